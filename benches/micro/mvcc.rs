@@ -7,8 +7,8 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
-use engine::apply::Applying;
-use engine::auth::By;
+use engine::apply::ApplyTask;
+use engine::auth::Principal;
 use engine::command::{self, RequestId};
 use engine::disk::Output;
 use engine::disk::mem::MemDisk;
@@ -18,7 +18,7 @@ use engine::mvcc::index::{Index, Root};
 use engine::mvcc::range::Progress;
 use engine::mvcc::reclaim::Reclaim;
 use engine::mvcc::scan::Budget;
-use engine::mvcc::store::{State, Store};
+use engine::mvcc::store::{Store, StoreState};
 use engine::pager::{self, Limits, Writer};
 use engine::request::{KeyRange, Put, RangeEnd, Write};
 use engine::types::{LeaseId, Seq};
@@ -45,7 +45,7 @@ fn empty() -> Store<Writer> {
         pager::open(&mut MemDisk::new(), None, limits).expect("an empty in-memory index opens").writer;
     let history = empty_history();
     let index = Index::new(pages, Root::EMPTY);
-    Store::new(index, history, State::INITIAL, BTreeSet::new(), Reclaim::default())
+    Store::new(index, history, StoreState::INITIAL, BTreeSet::new(), Reclaim::default())
 }
 
 /// Encodes the Raft entries that put [`BATCH`] keys, starting at key number `first`.
@@ -53,7 +53,7 @@ fn puts(first: u64) -> Vec<Bytes> {
     let encoded = |n| {
         let (key, mut entry) = (key(n), Vec::new());
         let put = Put { key: &key, value: VALUE, ..Put::default() };
-        command::encode(&mut entry, RequestId(n), By::Nobody, &Write::Put(put));
+        command::encode(&mut entry, RequestId(n), Principal::Anonymous, &Write::Put(put));
         Bytes::from(entry)
     };
     (first..first + BATCH).map(encoded).collect()
@@ -62,7 +62,7 @@ fn puts(first: u64) -> Vec<Bytes> {
 /// Applies `entries` and publishes them as one batch.
 fn apply(store: &mut Store<Writer>, entries: &[Bytes]) {
     for entry in entries {
-        let mut task = Applying::new(entry.clone()).expect("the command was just encoded");
+        let mut task = ApplyTask::new(entry.clone()).expect("the command was just encoded");
         let mut budget = Budget::SLICE;
         let progress = task.advance(store, &mut budget).expect("all data is in memory");
         assert!(matches!(progress, Progress::Done(Ok(_))), "{progress:?}");

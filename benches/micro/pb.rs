@@ -4,16 +4,16 @@
 use std::hint::black_box;
 
 use criterion::Criterion;
-use engine::response::{KvList, Kvs, PutAnswer, RangeAnswer, Response};
+use engine::response::{KvList, Kvs, PutResponse, RangeResponse, Response};
 use engine::types::{Revision, Seq};
-use net::api::header::Origin;
-use net::api::kv::encode_whole;
-use net::api::records::{Cold, RecordRef, Records};
+use net::api::header::HeaderIds;
+use net::api::kv::encode_small;
+use net::api::records::{RecordMiss, RecordRef, Records};
 use net::pb::hot;
 
 const KEY: &[u8] = b"/registry/pods/default/web-0";
-const HEADER_IDS: Origin =
-    Origin { cluster_id: 0x0cdf_8181_94e3_a8c3, member_id: 0x8e9e_05c5_2164_694d, raft_term: 2 };
+const HEADER_IDS: HeaderIds =
+    HeaderIds { cluster_id: 0x0cdf_8181_94e3_a8c3, member_id: 0x8e9e_05c5_2164_694d, raft_term: 2 };
 
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let len = match bytes.len() {
@@ -35,7 +35,7 @@ pub fn decode(c: &mut Criterion) {
 struct Record(Vec<u8>);
 
 impl Records for Record {
-    fn record(&self, _: Seq) -> Result<RecordRef<'_>, Cold> {
+    fn record(&self, _: Seq) -> Result<RecordRef<'_>, RecordMiss> {
         Ok(RecordRef { wire: &self.0 })
     }
 }
@@ -47,15 +47,15 @@ pub fn encode(c: &mut Criterion) {
     let encoded_len = field(2, &wire).len() as u64;
     let records = Record(wire);
     let revision = Revision(123_456_789);
-    let put = Response::Put(PutAnswer { revision, prev: None });
+    let put = Response::Put(PutResponse { revision, prev: None });
     let kvs = Kvs::List(KvList { seqs: vec![Seq(9)], encoded_len, keys_only: false });
-    let range = Response::Range(RangeAnswer { revision, read_at: revision, kvs, more: false, count: 1 });
+    let range = Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 1 });
     let mut out = Vec::with_capacity(1024);
     for (name, response) in [("pb/encode PutResponse", &put), ("pb/encode RangeResponse", &range)] {
         c.bench_function(name, |b| {
             b.iter(|| {
                 out.clear();
-                assert!(encode_whole(HEADER_IDS, black_box(response), &records, &mut out));
+                assert!(encode_small(HEADER_IDS, black_box(response), &records, &mut out));
             })
         });
     }

@@ -30,12 +30,13 @@ struct Member {
 impl Member {
     fn new(id: u64, size: u64) -> Member {
         let mut config = Config::new(1, id, 3);
-        config.founders = (1..=size).map(|id| types::Member { id, ..types::Member::default() }).collect();
+        config.initial_members =
+            (1..=size).map(|id| types::Member { id, ..types::Member::default() }).collect();
         config.quota_bytes = None;
         config.checkpoint_log_bytes = 16 << 20;
         config.wal.segment_bytes = 16 << 20;
         config.history.resident_bytes = 8 << 20;
-        config.map = Limits { page_count_max: 1 << 20, frame_count_max: 1 << 18, readers_max: 4 };
+        config.index_limits = Limits { page_count_max: 1 << 20, frame_count_max: 1 << 18, readers_max: 4 };
         let (mut disk, now) = (MemDisk::new(), Instant::now());
         let replica =
             open(config, &mut disk, None, 1 << 40, now).expect("an empty data directory opens").replica;
@@ -44,7 +45,7 @@ impl Member {
 
     fn advance(&mut self) {
         const NO_FAILURE: &str = "an in-memory disk does not fail";
-        self.replica.turn(self.now).expect(NO_FAILURE);
+        self.replica.advance(self.now).expect(NO_FAILURE);
         while let Some(work) = self.replica.poll_work() {
             match work {
                 Work::Disk(token, op) => {
@@ -115,7 +116,7 @@ impl Cluster {
         while applied < count {
             self.advance();
             while let Some(event) = self.members[0].replica.poll_event() {
-                assert!(matches!(event, Event::Answer { answer: Ok(_), .. }), "{event:?}");
+                assert!(matches!(event, Event::Applied { result: Ok(_), .. }), "{event:?}");
                 applied += 1;
             }
         }

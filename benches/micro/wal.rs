@@ -13,7 +13,7 @@ const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
 /// Returns a writer for an empty WAL in memory.
 fn writer() -> Writer {
     let mut disk = MemDisk::new();
-    let config = Config { ahead_bytes_min: 4 << 20, ..Config::default() };
+    let config = Config { preallocated_bytes_min: 4 << 20, ..Config::default() };
     let fresh = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single)
         .expect("an empty disk can be recovered");
     open(&mut disk, &fresh, config, 1 << 40).expect("an in-memory disk does not fail")

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum};
-use load::{Method, Pace, Plan, Summary, Target, VALUE_LEN_MAX, Workload, call, run_watched};
+use load::{LoadMode, Method, Plan, Summary, Target, VALUE_LEN_MAX, Workload, call_once, run_with_callback};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -120,7 +120,7 @@ pub(crate) enum BenchError {
 pub(crate) fn run(args: &BenchArgs) -> Result<ExitCode, BenchError> {
     let summary = measure(args, &target(args)?)
         .map_err(|error| BenchError::Connection(args.address().into(), error))?;
-    match summary.failure {
+    match summary.first_failure {
         Some(first) => Err(BenchError::RequestsFailed { count: summary.failures, first }),
         None if !summary.kept_up => Err(BenchError::RateNotSustained),
         None => Ok(ExitCode::SUCCESS),
@@ -135,7 +135,7 @@ fn measure(args: &BenchArgs, target: &Target) -> io::Result<Summary> {
     let preload = Plan {
         workload,
         connections: args.connections,
-        pace: Pace::Closed { streams: args.clients },
+        mode: LoadMode::ClosedLoop { streams: args.clients },
         duration: Duration::from_secs(3600),
         requests: Some(keys),
         seed: 0,
@@ -150,7 +150,7 @@ fn measure(args: &BenchArgs, target: &Target) -> io::Result<Summary> {
         };
         let plan = Plan {
             workload: Workload { method, ..workload },
-            pace: args.rate.map_or(preload.pace, |rate| Pace::Open { rate: rate as f64 }),
+            mode: args.rate.map_or(preload.mode, |rate| LoadMode::OpenLoop { rate: rate as f64 }),
             duration: Duration::from_secs(args.seconds),
             requests: None,
             seed: 1,
@@ -180,14 +180,14 @@ fn target(args: &BenchArgs) -> Result<Target, BenchError> {
         _ => None,
     };
     Target::from(address)
-        .secure(host, &read(ca_file)?, client_cert)
+        .with_tls(host, &read(ca_file)?, client_cert)
         .map_err(|error| BenchError::Tls(error.to_string()))
 }
 
 /// Runs `plan`, and prints the current throughput to standard error once a second.
 fn run_with_progress(phase: &str, target: &Target, plan: &Plan) -> io::Result<Summary> {
     let (mut reported, mut reported_at) = (0, Instant::now());
-    run_watched(target, plan, &mut |completed| {
+    run_with_callback(target, plan, &mut |completed| {
         let elapsed = reported_at.elapsed();
         if elapsed >= Duration::from_secs(1) {
             let rate = (completed - reported) as f64 / elapsed.as_secs_f64();
@@ -221,7 +221,7 @@ fn delete_group(target: &Target, group: u8) -> io::Result<()> {
         message.extend([tag, key.len() as u8]);
         message.extend_from_slice(key.as_bytes());
     }
-    call(target, "/etcdserverpb.KV/DeleteRange", &message)
+    call_once(target, "/etcdserverpb.KV/DeleteRange", &message)
 }
 
 #[cfg(test)]

@@ -39,34 +39,34 @@ impl Memory {
 }
 
 impl ReadPages for Memory {
-    fn page(&self, no: PageNo) -> Result<&Page, Miss> {
-        self.pages.get(no.0 as usize).map(|page| &page.0).ok_or(Miss { page: no })
+    fn page(&self, page_no: PageNo) -> Result<&Page, Miss> {
+        self.pages.get(page_no.0 as usize).map(|page| &page.0).ok_or(Miss { page: page_no })
     }
 }
 
 impl WritePages for Memory {
     fn allocate(&mut self) -> PageNo {
         self.copied += 1;
-        let no = self.free.pop().unwrap_or_else(|| {
+        let page_no = self.free.pop().unwrap_or_else(|| {
             self.pages.push(Aligned([0; PAGE_SIZE]));
             self.births.push(0);
             PageNo(self.pages.len() as u32 - 1)
         });
-        self.births[no.0 as usize] = self.batch;
-        no
+        self.births[page_no.0 as usize] = self.batch;
+        page_no
     }
 
-    fn is_private(&self, no: PageNo) -> bool {
-        self.births[no.0 as usize] == self.batch
+    fn is_private(&self, page_no: PageNo) -> bool {
+        self.births[page_no.0 as usize] == self.batch
     }
 
-    fn page_mut(&mut self, no: PageNo) -> &mut Page {
-        assert!(self.is_private(no));
-        &mut self.pages[no.0 as usize].0
+    fn page_mut(&mut self, page_no: PageNo) -> &mut Page {
+        assert!(self.is_private(page_no));
+        &mut self.pages[page_no.0 as usize].0
     }
 
-    fn retire(&mut self, no: PageNo) {
-        if self.is_private(no) { self.free.push(no) } else { self.retired.push(no) }
+    fn retire(&mut self, page_no: PageNo) {
+        if self.is_private(page_no) { self.free.push(page_no) } else { self.retired.push(page_no) }
     }
 }
 
@@ -88,9 +88,9 @@ fn entry(revision: i64, created: i64, version: i64) -> KeyEntry {
     }
 }
 
-fn report(what: &str, count: usize, start: Duration) {
+fn report(name: &str, count: usize, start: Duration) {
     let ns = (now() - start).as_nanos() as f64 / count as f64;
-    println!("{what:<28}{ns:>8.0} ns/op {:>8.2} M/s", 1e3 / ns);
+    println!("{name:<28}{ns:>8.0} ns/op {:>8.2} M/s", 1e3 / ns);
 }
 
 /// Returns the CPU time of this thread. On a shared machine, wall-clock time would include the load of other
@@ -122,11 +122,11 @@ fn main() -> Result<(), Error> {
         index.pages_mut().publish();
     }
     report("load, batches of 1024", count, start);
-    let whole = index.view().check()?;
-    let bytes = whole.pages() as usize * PAGE_SIZE / count;
+    let stats = index.view().check()?;
+    let bytes = stats.pages() as usize * PAGE_SIZE / count;
     println!(
-        "{whole:?}\nfill {:.0} %, {bytes} bytes per key, height {}",
-        whole.fill() * 100.0,
+        "{stats:?}\nfill {:.0} %, {bytes} bytes per key, height {}",
+        stats.fill() * 100.0,
         index.root().height
     );
 

@@ -21,12 +21,12 @@ const ENTRY_BYTES: usize = 300;
 fn main() {
     let mut arguments =
         std::env::args().skip(1).map(|argument| argument.parse::<u64>().expect("arguments must be numbers"));
-    let log_bytes = arguments.next().unwrap_or(320) << 20;
+    let wal_bytes = arguments.next().unwrap_or(320) << 20;
     let block_bytes = arguments.next().unwrap_or(32 << 10) as usize;
     let root = std::env::temp_dir().join(format!("kontiki-recover-{}", std::process::id()));
     let mut disk = FileDisk::open(&root).expect("cannot create the data directory");
-    for (stop, orderly) in [("killed", false), ("graceful shutdown", true)] {
-        let last = fill(&mut disk, if orderly { 40 << 20 } else { log_bytes }, block_bytes, orderly);
+    for (stop, graceful) in [("killed", false), ("graceful shutdown", true)] {
+        let last = fill(&mut disk, if graceful { 40 << 20 } else { wal_bytes }, block_bytes, graceful);
         for percent in [100, 80, 0] {
             let index = last * percent / 100;
             let applied = EntryId { index, term: index.min(1) };
@@ -42,8 +42,8 @@ fn main() {
                 recovered.segments.len()
             );
             assert_eq!(
-                (recovered.last().index, recovered.clean),
-                (last, orderly),
+                (recovered.last().index, recovered.clean_shutdown),
+                (last, graceful),
                 "{:?}",
                 recovered.warnings
             );
@@ -53,23 +53,23 @@ fn main() {
 }
 
 /// Appends about `wal_bytes` bytes of blocks to the WAL and returns the index of its last entry.
-fn fill(disk: &mut FileDisk, log_bytes: u64, block_bytes: usize, orderly: bool) -> u64 {
+fn fill(disk: &mut FileDisk, wal_bytes: u64, block_bytes: usize, graceful: bool) -> u64 {
     let recovered =
         recover(disk, IDENTITY, EntryId::default(), Voters::Single).expect("cannot recover the WAL");
     let mut writer =
-        open(disk, &recovered, Config::default(), recovered.start + 1).expect("cannot open the WAL");
+        open(disk, &recovered, Config::default(), recovered.incarnation + 1).expect("cannot open the WAL");
     let data = Bytes::from(vec![7; ENTRY_BYTES]);
     let count = block_bytes / (ENTRY_BYTES + 24);
     let mut index = recovered.last().index;
-    for position in 1..=log_bytes / block_bytes as u64 {
+    for position in 1..=wal_bytes / block_bytes as u64 {
         let entry = |index| Entry { term: 1, index, kind: 0, data: data.clone() };
         let entries: Vec<Entry> = (index + 1..).take(count).map(entry).collect();
         index += count as u64;
         writer.push_entries(position, &entries);
         run(&mut writer, disk);
     }
-    if orderly {
-        writer.push_stop(u64::MAX);
+    if graceful {
+        writer.push_shutdown(u64::MAX);
         run(&mut writer, disk);
     }
     index

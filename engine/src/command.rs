@@ -36,7 +36,7 @@
 //! The decoder validates all input, because entries come from the disk and from other members. A committed
 //! entry that cannot be decoded is treated as corruption and stops the process.
 
-use crate::auth::{AuthRequest, By};
+use crate::auth::{AuthRequest, Principal};
 use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
     KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, Write,
@@ -53,7 +53,7 @@ pub struct Command<'a> {
     /// Lets the proposing member match the result to the call that waits for it.
     pub id: RequestId,
     /// The principal that issued the request.
-    pub by: By<'a>,
+    pub principal: Principal<'a>,
     /// The write to apply.
     pub write: Write<'a>,
 }
@@ -78,7 +78,7 @@ const AUTH: u8 = 10;
 const UNSET: u8 = 0;
 
 // Tags for the principal.
-const NOBODY: u8 = 0;
+const ANONYMOUS: u8 = 0;
 const USER: u8 = 1;
 const MEMBER: u8 = 2;
 
@@ -91,7 +91,7 @@ const DEPTH_MAX: usize = 128;
 /// # Panics
 ///
 /// Panics if a length or count in `write` does not fit in 32 bits.
-pub fn encode(out: &mut Vec<u8>, id: RequestId, by: By<'_>, write: &Write<'_>) {
+pub fn encode(out: &mut Vec<u8>, id: RequestId, principal: Principal<'_>, write: &Write<'_>) {
     let kind = match write {
         Write::Put(_) => PUT,
         Write::DeleteRange(_) => DELETE_RANGE,
@@ -103,24 +103,24 @@ pub fn encode(out: &mut Vec<u8>, id: RequestId, by: By<'_>, write: &Write<'_>) {
         Write::LeaseCheckpoint(_) => LEASE_CHECKPOINT,
         Write::Auth(_) => AUTH,
     };
-    let who = match by {
-        By::Nobody => NOBODY,
-        By::User(..) => USER,
-        By::Member => MEMBER,
+    let principal_tag = match principal {
+        Principal::Anonymous => ANONYMOUS,
+        Principal::User(..) => USER,
+        Principal::Member => MEMBER,
     };
-    out.extend_from_slice(&[FORMAT, kind, who, 0]);
+    out.extend_from_slice(&[FORMAT, kind, principal_tag, 0]);
     out.extend_from_slice(&id.0.to_le_bytes());
-    if let By::User(name, revision) = by {
+    if let Principal::User(name, revision) = principal {
         out.extend_from_slice(&revision.to_le_bytes());
-        put_bytes(out, name.as_bytes());
+        encode_bytes(out, name.as_bytes());
     }
     match write {
         Write::Put(put) => {
-            put_head(out, put);
+            encode_put_header(out, put);
             out.extend_from_slice(put.value);
         }
-        Write::DeleteRange(delete) => put_delete(out, delete),
-        Write::Txn(txn) => put_txn(out, txn),
+        Write::DeleteRange(delete) => encode_delete(out, delete),
+        Write::Txn(txn) => encode_txn(out, txn),
         Write::Compact(compact) => {
             out.push(u8::from(compact.physical));
             out.extend_from_slice(&compact.revision.to_le_bytes());
@@ -135,59 +135,59 @@ pub fn encode(out: &mut Vec<u8>, id: RequestId, by: By<'_>, write: &Write<'_>) {
         }
         Write::LeaseRevoke(id) => out.extend_from_slice(&id.0.to_le_bytes()),
         Write::LeaseCheckpoint(checkpoints) => {
-            put_count(out, checkpoints.len());
+            encode_count(out, checkpoints.len());
             for checkpoint in checkpoints {
                 out.extend_from_slice(&checkpoint.id.0.to_le_bytes());
                 out.extend_from_slice(&checkpoint.remaining.to_le_bytes());
             }
         }
         Write::Auth(request) => {
-            let (what, texts, number) = request.parts();
-            out.extend_from_slice(&[what, number]);
-            texts.iter().for_each(|text| put_bytes(out, text));
+            let (request_kind, fields, number) = request.to_parts();
+            out.extend_from_slice(&[request_kind, number]);
+            fields.iter().for_each(|field| encode_bytes(out, field));
         }
     }
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_count(out, bytes.len());
+fn encode_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    encode_count(out, bytes.len());
     out.extend_from_slice(bytes);
 }
 
-fn put_count(out: &mut Vec<u8>, count: usize) {
+fn encode_count(out: &mut Vec<u8>, count: usize) {
     out.extend_from_slice(&u32::try_from(count).expect("a request must be smaller than 4 GiB").to_le_bytes());
 }
 
 /// Encodes all fields of a put except the value.
-fn put_head(out: &mut Vec<u8>, put: &Put<'_>) {
+fn encode_put_header(out: &mut Vec<u8>, put: &Put<'_>) {
     out.push(u8::from(put.prev_kv) | u8::from(put.ignore_value) << 1 | u8::from(put.ignore_lease) << 2);
     out.extend_from_slice(&put.lease.0.to_le_bytes());
-    put_bytes(out, put.key);
+    encode_bytes(out, put.key);
 }
 
-fn put_keys(out: &mut Vec<u8>, keys: &KeyRange<'_>) {
+fn encode_key_range(out: &mut Vec<u8>, keys: &KeyRange<'_>) {
     let tag = match keys.end {
         RangeEnd::Single => 0,
         RangeEnd::Unbounded => 1,
         RangeEnd::Before(_) => 2,
     };
     out.push(tag);
-    put_bytes(out, keys.key);
+    encode_bytes(out, keys.key);
     if let RangeEnd::Before(bound) = keys.end {
-        put_bytes(out, bound);
+        encode_bytes(out, bound);
     }
 }
 
-fn put_delete(out: &mut Vec<u8>, delete: &DeleteRange<'_>) {
+fn encode_delete(out: &mut Vec<u8>, delete: &DeleteRange<'_>) {
     out.push(u8::from(delete.prev_kv));
-    put_keys(out, &delete.keys);
+    encode_key_range(out, &delete.keys);
 }
 
-fn put_range(out: &mut Vec<u8>, range: &Range<'_>) {
+fn encode_range(out: &mut Vec<u8>, range: &Range<'_>) {
     let flags =
         u8::from(range.serializable) | u8::from(range.keys_only) << 1 | u8::from(range.count_only) << 2;
     out.push(flags);
-    put_keys(out, &range.keys);
+    encode_key_range(out, &range.keys);
     let order = match range.order {
         SortOrder::None => 0,
         SortOrder::Ascend => 1,
@@ -210,44 +210,44 @@ fn put_range(out: &mut Vec<u8>, range: &Range<'_>) {
     }
 }
 
-fn put_txn(out: &mut Vec<u8>, txn: &Txn<'_>) {
-    put_count(out, txn.compare.len());
+fn encode_txn(out: &mut Vec<u8>, txn: &Txn<'_>) {
+    encode_count(out, txn.compare.len());
     for compare in &txn.compare {
-        put_compare(out, compare);
+        encode_compare(out, compare);
     }
     for ops in [&txn.success, &txn.failure] {
-        put_count(out, ops.len());
+        encode_count(out, ops.len());
         for op in ops {
-            put_op(out, op);
+            encode_op(out, op);
         }
     }
 }
 
-fn put_op(out: &mut Vec<u8>, op: &Op<'_>) {
+fn encode_op(out: &mut Vec<u8>, op: &Op<'_>) {
     match op {
         Op::Unset => out.push(UNSET),
         Op::Put(put) => {
             out.push(PUT);
-            put_head(out, put);
-            put_bytes(out, put.value);
+            encode_put_header(out, put);
+            encode_bytes(out, put.value);
         }
         Op::DeleteRange(delete) => {
             out.push(DELETE_RANGE);
-            put_delete(out, delete);
+            encode_delete(out, delete);
         }
         Op::Txn(txn) => {
             out.push(TXN);
-            put_txn(out, txn);
+            encode_txn(out, txn);
         }
         Op::Range(range) => {
             out.push(RANGE);
-            put_range(out, range);
+            encode_range(out, range);
         }
     }
 }
 
-fn put_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
-    put_keys(out, &compare.keys);
+fn encode_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
+    encode_key_range(out, &compare.keys);
     let result = match compare.result {
         CompareResult::Equal => 0,
         CompareResult::Greater => 1,
@@ -266,7 +266,7 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
     };
     out.extend_from_slice(&target.to_le_bytes());
     match compare.target {
-        CompareTarget::Value(value) => put_bytes(out, value),
+        CompareTarget::Value(value) => encode_bytes(out, value),
         _ => out.extend_from_slice(&number.to_le_bytes()),
     }
 }
@@ -278,36 +278,41 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
 /// Returns [`Undecodable`] if the format version or a tag is unknown, a field is truncated or invalid, or
 /// bytes are left over.
 pub fn decode(bytes: &[u8]) -> Result<Command<'_>, Undecodable> {
-    let mut r = Reader { rest: bytes };
-    let (format, kind, who, reserved, id) = (r.u8()?, r.u8()?, r.u8()?, r.u8()?, r.u64()?);
+    let mut reader = Reader { remaining: bytes };
+    let (format, kind, principal_tag, reserved, id) =
+        (reader.u8()?, reader.u8()?, reader.u8()?, reader.u8()?, reader.u64()?);
     if format != FORMAT || reserved != 0 {
         return Err(Undecodable);
     }
-    let by = match who {
-        NOBODY => By::Nobody,
+    let principal = match principal_tag {
+        ANONYMOUS => Principal::Anonymous,
         USER => {
-            let revision = r.u64()?;
-            By::User(std::str::from_utf8(r.bytes()?).map_err(|_| Undecodable)?, revision)
+            let revision = reader.u64()?;
+            Principal::User(std::str::from_utf8(reader.bytes()?).map_err(|_| Undecodable)?, revision)
         }
-        MEMBER => By::Member,
+        MEMBER => Principal::Member,
         _ => return Err(Undecodable),
     };
     let write = match kind {
         PUT => {
-            let head = r.put_head()?;
-            Write::Put(Put { value: std::mem::take(&mut r.rest), ..head })
+            let head = reader.put_header()?;
+            Write::Put(Put { value: std::mem::take(&mut reader.remaining), ..head })
         }
-        DELETE_RANGE => Write::DeleteRange(r.delete()?),
-        TXN => Write::Txn(r.txn(DEPTH_MAX)?),
-        COMPACT => Write::Compact(Compact { physical: r.flag()?, revision: r.i64()? }),
-        ALARM => Write::Alarm(r.alarm()?),
-        LEASE_GRANT => Write::LeaseGrant(LeaseGrant { id: r.lease()?, ttl: r.i64()? }),
-        LEASE_REVOKE => Write::LeaseRevoke(r.lease()?),
-        LEASE_CHECKPOINT => Write::LeaseCheckpoint(r.lease_checkpoints()?),
-        AUTH => Write::Auth(r.auth()?),
+        DELETE_RANGE => Write::DeleteRange(reader.delete()?),
+        TXN => Write::Txn(reader.txn(DEPTH_MAX)?),
+        COMPACT => Write::Compact(Compact { physical: reader.flag()?, revision: reader.i64()? }),
+        ALARM => Write::Alarm(reader.alarm()?),
+        LEASE_GRANT => Write::LeaseGrant(LeaseGrant { id: reader.lease()?, ttl: reader.i64()? }),
+        LEASE_REVOKE => Write::LeaseRevoke(reader.lease()?),
+        LEASE_CHECKPOINT => Write::LeaseCheckpoint(reader.lease_checkpoints()?),
+        AUTH => Write::Auth(reader.auth()?),
         _ => return Err(Undecodable),
     };
-    if r.rest.is_empty() { Ok(Command { id: RequestId(id), by, write }) } else { Err(Undecodable) }
+    if reader.remaining.is_empty() {
+        Ok(Command { id: RequestId(id), principal, write })
+    } else {
+        Err(Undecodable)
+    }
 }
 
 /// Returns the request ID of an entry without decoding or validating the rest.
@@ -316,20 +321,20 @@ pub fn decode(bytes: &[u8]) -> Result<Command<'_>, Undecodable> {
 ///
 /// Returns [`Undecodable`] if `bytes` is shorter than the 12-byte header.
 pub fn request_id(bytes: &[u8]) -> Result<RequestId, Undecodable> {
-    let mut r = Reader { rest: bytes };
-    r.array::<4>()?;
-    Ok(RequestId(r.u64()?))
+    let mut reader = Reader { remaining: bytes };
+    reader.array::<4>()?;
+    Ok(RequestId(reader.u64()?))
 }
 
 /// A cursor over the bytes of a command. Each method consumes one field.
 struct Reader<'a> {
-    rest: &'a [u8],
+    remaining: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Undecodable> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(Undecodable)?;
-        self.rest = rest;
+        let (head, rest) = self.remaining.split_first_chunk::<N>().ok_or(Undecodable)?;
+        self.remaining = rest;
         Ok(*head)
     }
 
@@ -361,18 +366,18 @@ impl<'a> Reader<'a> {
     /// length is rejected before it can cause a large allocation.
     fn count(&mut self) -> Result<usize, Undecodable> {
         let count = u32::from_le_bytes(self.array()?) as usize;
-        if count <= self.rest.len() { Ok(count) } else { Err(Undecodable) }
+        if count <= self.remaining.len() { Ok(count) } else { Err(Undecodable) }
     }
 
     fn bytes(&mut self) -> Result<&'a [u8], Undecodable> {
         let len = self.count()?;
-        let (content, rest) = self.rest.split_at(len);
-        self.rest = rest;
+        let (content, rest) = self.remaining.split_at(len);
+        self.remaining = rest;
         Ok(content)
     }
 
     /// Reads all fields of a put except the value, which is left empty.
-    fn put_head(&mut self) -> Result<Put<'a>, Undecodable> {
+    fn put_header(&mut self) -> Result<Put<'a>, Undecodable> {
         let flags = self.u8()?;
         if flags > 7 {
             return Err(Undecodable);
@@ -383,7 +388,7 @@ impl<'a> Reader<'a> {
         Ok(Put { key, value: &[], lease, prev_kv, ignore_value, ignore_lease })
     }
 
-    fn keys(&mut self) -> Result<KeyRange<'a>, Undecodable> {
+    fn key_range(&mut self) -> Result<KeyRange<'a>, Undecodable> {
         let (tag, key) = (self.u8()?, self.bytes()?);
         let end = match tag {
             0 => RangeEnd::Single,
@@ -395,7 +400,7 @@ impl<'a> Reader<'a> {
     }
 
     fn delete(&mut self) -> Result<DeleteRange<'a>, Undecodable> {
-        Ok(DeleteRange { prev_kv: self.flag()?, keys: self.keys()? })
+        Ok(DeleteRange { prev_kv: self.flag()?, keys: self.key_range()? })
     }
 
     fn range(&mut self) -> Result<Range<'a>, Undecodable> {
@@ -403,7 +408,7 @@ impl<'a> Reader<'a> {
         if flags > 7 {
             return Err(Undecodable);
         }
-        let keys = self.keys()?;
+        let keys = self.key_range()?;
         let order = match self.i32()? {
             0 => SortOrder::None,
             1 => SortOrder::Ascend,
@@ -449,7 +454,7 @@ impl<'a> Reader<'a> {
         Ok(match self.u8()? {
             UNSET => Op::Unset,
             PUT => {
-                let head = self.put_head()?;
+                let head = self.put_header()?;
                 Op::Put(Put { value: self.bytes()?, ..head })
             }
             DELETE_RANGE => Op::DeleteRange(self.delete()?),
@@ -460,7 +465,7 @@ impl<'a> Reader<'a> {
     }
 
     fn compare(&mut self) -> Result<Compare<'a>, Undecodable> {
-        let keys = self.keys()?;
+        let keys = self.key_range()?;
         let result = match self.i32()? {
             0 => CompareResult::Equal,
             1 => CompareResult::Greater,
@@ -503,9 +508,9 @@ impl<'a> Reader<'a> {
     }
 
     fn auth(&mut self) -> Result<AuthRequest<'a>, Undecodable> {
-        let (what, number) = (self.u8()?, self.u8()?);
-        let texts = [self.bytes()?, self.bytes()?, self.bytes()?];
-        AuthRequest::of_parts((what, texts, number)).ok_or(Undecodable)
+        let (request_kind, number) = (self.u8()?, self.u8()?);
+        let fields = [self.bytes()?, self.bytes()?, self.bytes()?];
+        AuthRequest::from_parts((request_kind, fields, number)).ok_or(Undecodable)
     }
 
     fn lease_checkpoints(&mut self) -> Result<Vec<LeaseCheckpoint>, Undecodable> {
@@ -520,7 +525,7 @@ mod tests {
 
     use super::*;
 
-    fn sample() -> Vec<Write<'static>> {
+    fn sample_writes() -> Vec<Write<'static>> {
         let range = Range {
             limit: -3,
             revision: 9,
@@ -566,24 +571,24 @@ mod tests {
 
     #[test]
     fn commands_round_trip() {
-        for write in sample() {
-            for by in [By::Nobody, By::Member, By::User("ann", 7)] {
+        for write in sample_writes() {
+            for principal in [Principal::Anonymous, Principal::Member, Principal::User("ann", 7)] {
                 let (mut bytes, write) = (Vec::new(), write.clone());
-                encode(&mut bytes, RequestId(77), by, &write);
+                encode(&mut bytes, RequestId(77), principal, &write);
                 assert_eq!(request_id(&bytes), Ok(RequestId(77)));
-                assert_eq!(decode(&bytes), Ok(Command { id: RequestId(77), by, write }));
+                assert_eq!(decode(&bytes), Ok(Command { id: RequestId(77), principal, write }));
             }
         }
     }
 
     #[test]
     fn truncated_commands_and_trailing_bytes_are_rejected() {
-        for write in sample() {
+        for write in sample_writes() {
             let mut bytes = Vec::new();
-            encode(&mut bytes, RequestId(1), By::Nobody, &write);
+            encode(&mut bytes, RequestId(1), Principal::Anonymous, &write);
             if !matches!(write, Write::Put(_)) {
-                for cut in 0..bytes.len() {
-                    assert_eq!(decode(&bytes[..cut]), Err(Undecodable), "{write:?} truncated to {cut} bytes");
+                for len in 0..bytes.len() {
+                    assert_eq!(decode(&bytes[..len]), Err(Undecodable), "{write:?} truncated to {len} bytes");
                 }
                 bytes.push(0);
                 assert_eq!(decode(&bytes), Err(Undecodable), "{write:?} with a trailing byte");

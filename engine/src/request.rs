@@ -138,12 +138,12 @@ pub struct Filter {
 
 impl Filter {
     /// Returns whether all bounds are disabled.
-    pub fn is_off(&self) -> bool {
+    pub fn is_disabled(&self) -> bool {
         *self == Filter::default()
     }
 
     /// Returns whether a key with these revisions passes the filter.
-    pub fn keeps(&self, mod_revision: i64, create_revision: i64) -> bool {
+    pub fn matches(&self, mod_revision: i64, create_revision: i64) -> bool {
         (self.max_mod == 0 || mod_revision <= self.max_mod)
             && (self.min_mod == 0 || mod_revision >= self.min_mod)
             && (self.max_create == 0 || create_revision <= self.max_create)
@@ -387,12 +387,12 @@ mod tests {
     fn zero_disables_a_filter_and_other_bounds_apply_as_given() {
         let filter =
             |min_mod, max_mod, min_create, max_create| Filter { min_mod, max_mod, min_create, max_create };
-        assert!(filter(0, 0, 0, 0).is_off());
-        assert!(filter(0, 0, 0, 0).keeps(5, 3));
-        assert!(filter(5, 5, 3, 3).keeps(5, 3));
-        assert!(!filter(6, 0, 0, 0).keeps(5, 3));
-        assert!(!filter(0, -1, 0, 0).keeps(5, 3));
-        assert!(!filter(0, 0, 4, 0).keeps(5, 3));
-        assert!(!filter(0, 0, 0, 2).keeps(5, 3));
+        assert!(filter(0, 0, 0, 0).is_disabled());
+        assert!(filter(0, 0, 0, 0).matches(5, 3));
+        assert!(filter(5, 5, 3, 3).matches(5, 3));
+        assert!(!filter(6, 0, 0, 0).matches(5, 3));
+        assert!(!filter(0, -1, 0, 0).matches(5, 3));
+        assert!(!filter(0, 0, 4, 0).matches(5, 3));
+        assert!(!filter(0, 0, 0, 2).matches(5, 3));
     }
 }

@@ -5,8 +5,8 @@
 //! the connection's send buffer, when the response is encoded. Until then a response costs eight bytes per
 //! key, and a streamed one ([`Kvs::Scan`]) costs nothing per key.
 
-use crate::auth::{AuthAnswer, Forgotten};
-use crate::mvcc::range::LongList;
+use crate::auth::{AuthResponse, InvalidatedTokens};
+use crate::mvcc::range::LazyKvList;
 use crate::request::{AlarmKind, LeaseCheckpoint};
 use crate::types::{LeaseId, Member, Revision, Seq};
 
@@ -14,13 +14,13 @@ use crate::types::{LeaseId, Member, Revision, Seq};
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
     /// The response to a range request.
-    Range(RangeAnswer),
+    Range(RangeResponse),
     /// The response to a put.
-    Put(PutAnswer),
+    Put(PutResponse),
     /// The response to a delete.
-    DeleteRange(DeleteAnswer),
+    DeleteRange(DeleteResponse),
     /// The response to a transaction.
-    Txn(TxnAnswer),
+    Txn(TxnResponse),
     /// The response to a compaction.
     Compact {
         /// The current revision, for the response header.
@@ -61,9 +61,9 @@ pub enum Response {
         /// The current revision, for the response header.
         revision: Revision,
         /// The content of the response.
-        answer: AuthAnswer,
+        response: AuthResponse,
         /// The tokens that the request invalidated.
-        forgotten: Forgotten,
+        invalidated: InvalidatedTokens,
     },
     /// The response to a membership change.
     Members {
@@ -76,7 +76,7 @@ pub enum Response {
 
 /// The result of a range request.
 #[derive(Clone, Debug, PartialEq)]
-pub struct RangeAnswer {
+pub struct RangeResponse {
     /// The revision of the store at the time of the read, for the response header.
     pub revision: Revision,
     /// The revision at which the keys were read.
@@ -95,7 +95,7 @@ pub enum Kvs {
     /// An explicit list of records.
     List(KvList),
     /// A result that is too large to list. The index is scanned again while the response is sent.
-    Walk(Box<LongList>),
+    Scan(Box<LazyKvList>),
 }
 
 /// A list of history records in response order.
@@ -111,16 +111,16 @@ pub struct KvList {
 
 /// The result of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PutAnswer {
+pub struct PutResponse {
     /// The revision of the write.
     pub revision: Revision,
     /// The previous version, if `prev_kv` was requested and the key existed.
-    pub prev: Option<Previous>,
+    pub prev: Option<PrevKv>,
 }
 
 /// A reference to the version that a put replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Previous {
+pub struct PrevKv {
     /// The sequence number of the version's record.
     pub seq: Seq,
     /// The size in bytes of the version's encoded `KeyValue` message.
@@ -129,7 +129,7 @@ pub struct Previous {
 
 /// The result of a delete.
 #[derive(Clone, Debug, PartialEq)]
-pub struct DeleteAnswer {
+pub struct DeleteResponse {
     /// The revision of the delete, or the current revision if no key matched.
     pub revision: Revision,
     /// The number of deleted keys.
@@ -140,24 +140,24 @@ pub struct DeleteAnswer {
 
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq)]
-pub struct TxnAnswer {
+pub struct TxnResponse {
     /// The revision for the header of the outermost transaction.
     pub revision: Revision,
     /// Whether all compares held.
     pub succeeded: bool,
     /// One response for each operation of the executed branch.
-    pub ops: Vec<OpAnswer>,
+    pub ops: Vec<OpResponse>,
 }
 
 /// The result of one operation of a transaction. On the wire, its header contains only the revision.
 #[derive(Clone, Debug, PartialEq)]
-pub enum OpAnswer {
+pub enum OpResponse {
     /// The result of a range.
-    Range(RangeAnswer),
+    Range(RangeResponse),
     /// The result of a put.
-    Put(PutAnswer),
+    Put(PutResponse),
     /// The result of a delete.
-    DeleteRange(DeleteAnswer),
+    DeleteRange(DeleteResponse),
     /// The result of a nested transaction. On the wire, its header is present but empty.
-    Txn(TxnAnswer),
+    Txn(TxnResponse),
 }

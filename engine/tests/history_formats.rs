@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use engine::disk::Disk;
 use engine::disk::file::FileDisk;
 use engine::mvcc::history::record::{Change, NewRecord};
-use engine::mvcc::history::{Config, History, Mark};
+use engine::mvcc::history::{Config, History, HistoryMark};
 use engine::types::{LeaseId, Revision, Seq};
 
 fn fixture(name: &str) -> PathBuf {
@@ -17,7 +17,8 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 /// The end of the fixture's history. In a real data directory, the index's meta page stores this.
-const MARK: Mark = Mark { last_seq: 3, last_main: 3, segment: 0, offset: 0, written: 4096, records: 3 };
+const MARK: HistoryMark =
+    HistoryMark { last_seq: 3, last_main: 3, segment: 0, offset: 0, written: 4096, records: 3 };
 
 fn write_fixture(root: &Path) {
     let _ = std::fs::remove_dir_all(root);

@@ -11,7 +11,7 @@
 
 use engine::pager::epoch::{Publication, TAG_WORDS, Version};
 use engine::pager::page::PageNo;
-use engine::replica::view::Floor;
+use engine::replica::view::ReadWatermark;
 use engine::types::Revision;
 use loom::cell::UnsafeCell;
 use loom::sync::Arc;
@@ -140,7 +140,7 @@ fn reclaim_waits_for_readers_on_other_threads() {
         // A version's tag stands for its compaction revision, and page 0 for the records that the compaction
         // at 2 frees.
         let model = Model::new();
-        let watermark = Arc::new(Floor::default());
+        let watermark = Arc::new(ReadWatermark::default());
         let slot = model.publication.register().expect("a free slot");
         let reader = {
             let (model, watermark) = (Arc::clone(&model), Arc::clone(&watermark));

@@ -11,9 +11,9 @@ use bytes::{BufMut, BytesMut};
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, FileName};
-use engine::wal::inspect::{self, Verdict};
+use engine::wal::inspect::{self, CheckResult};
 use engine::wal::layout::{HEADER_BYTES, Header};
-use engine::wal::recover::{RecoverError, Standing, Voters};
+use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Mode, Recovered, Writer, open, recover};
 use wal_world::{IDENTITY, World, config, segments};
 
@@ -31,14 +31,14 @@ fn sealed_world(seed: u64) -> World {
         }
         world.poll(true);
         if event % 3 == 0 {
-            world.settle();
+            world.flush();
         }
     }
-    world.settle();
+    world.flush();
     world.writer.poll_timer(world.now);
     world.now += Duration::from_millis(100);
     world.writer.poll_timer(world.now);
-    world.settle();
+    world.flush();
     world
 }
 
@@ -64,16 +64,16 @@ fn blocks(world: &mut World) -> Vec<(FileName, u64, Header)> {
 
 /// The effect of a fault on recovery.
 #[derive(Debug, PartialEq)]
-enum Seen {
+enum FaultEffect {
     Harmless,
     Detected,
     /// The fault hit a block that no later block reports as durable, so it was discarded as a torn write.
-    TakenForTorn,
+    MistakenForTorn,
 }
 
 /// Recovers a disk with a fault and classifies the result. In every case, verifies that only entries that
 /// were written are returned.
-fn judge(world: &World, disk: &mut MemDisk) -> Seen {
+fn recover_and_classify(world: &World, disk: &mut MemDisk) -> FaultEffect {
     let state = world.state();
     let prefix = |recovered: &Recovered| {
         let all = &recovered.entries;
@@ -85,19 +85,23 @@ fn judge(world: &World, disk: &mut MemDisk) -> Seen {
         Ok(recovered) => {
             assert!(prefix(&recovered), "recovery returned entries that were never written");
             let whole = recovered.last() == state.last() && recovered.hard_state.term == state.term;
-            if whole { Seen::Harmless } else { Seen::TakenForTorn }
+            if whole { FaultEffect::Harmless } else { FaultEffect::MistakenForTorn }
         }
         Err(RecoverError::Corrupt { .. } | RecoverError::CommitLost { .. } | RecoverError::Format { .. }) => {
-            let recovered = recover(disk, IDENTITY, world.applied, Voters::Group);
+            let recovered = recover(disk, IDENTITY, world.applied, Voters::Multiple);
             if let Ok(recovered) = recovered {
                 assert!(prefix(&recovered), "recovery returned entries that were never written");
-                let Standing::Recovering { promised } = recovered.standing else {
+                let RecoveryStatus::Recovering { recovery_target } = recovered.status else {
                     panic!("a member that lost acknowledged data is not recovering");
                 };
-                assert!(promised.index >= state.last().index, "{promised:?} below {:?}", state.last());
+                assert!(
+                    recovery_target.index >= state.last().index,
+                    "{recovery_target:?} below {:?}",
+                    state.last()
+                );
                 assert_eq!(recovered.hard_state.term, state.term);
             }
-            Seen::Detected
+            FaultEffect::Detected
         }
         Err(error) => panic!("{error}"),
     }
@@ -119,7 +123,7 @@ fn bit_rot_is_detected_or_harmless() {
             let mut disk = world.disk.clone();
             disk.flip_bit(*file, at + byte, pcg.below(8) as u8);
             flips += 1;
-            if judge(&world, &mut disk) == Seen::TakenForTorn {
+            if recover_and_classify(&world, &mut disk) == FaultEffect::MistakenForTorn {
                 panic!("block {} byte {byte}: sealed data was silently discarded", header.number);
             }
         }
@@ -132,20 +136,20 @@ fn bit_rot_is_detected_or_harmless() {
     );
     let mut disk = world.disk.clone();
     disk.flip_bit(seal_file, seal_at + 20, 0);
-    assert_eq!(judge(&world, &mut disk), Seen::Harmless);
+    assert_eq!(recover_and_classify(&world, &mut disk), FaultEffect::Harmless);
 
     // Without a seal, exactly the blocks above the durable watermark are mistaken for torn writes.
     world.push_entries(&[100]);
-    world.settle();
+    world.flush();
     world.push_entries(&[100]);
-    world.settle();
-    let open_end = self::blocks(&mut world);
-    let proven = open_end.iter().map(|(_, _, header)| header.durable_upto).max().unwrap();
-    for (file, at, header) in &open_end[open_end.len() - 6..] {
+    world.flush();
+    let unsealed = self::blocks(&mut world);
+    let watermark = unsealed.iter().map(|(_, _, header)| header.durable_upto).max().unwrap();
+    for (file, at, header) in &unsealed[unsealed.len() - 6..] {
         let mut disk = world.disk.clone();
         disk.flip_bit(*file, at + 130, 0);
-        let torn = judge(&world, &mut disk) == Seen::TakenForTorn;
-        assert_eq!(torn, header.number > proven, "block {} with watermark {proven}", header.number);
+        let torn = recover_and_classify(&world, &mut disk) == FaultEffect::MistakenForTorn;
+        assert_eq!(torn, header.number > watermark, "block {} with watermark {watermark}", header.number);
     }
 }
 
@@ -156,14 +160,14 @@ fn corruption_below_the_applied_entry_drops_only_the_earlier_blocks() {
     world.applied = EntryId { index: last.index - 10, ..last };
     world.applied.term = world.state().entries[world.applied.index as usize - 1].term;
     let blocks = blocks(&mut world);
-    let damaged = blocks[blocks.len() / 2].clone();
+    let corrupt = blocks[blocks.len() / 2].clone();
     let mut disk = world.disk.clone();
-    disk.flip_bit(damaged.0, damaged.1 + 50, 3);
+    disk.flip_bit(corrupt.0, corrupt.1 + 50, 3);
     let recovered = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap();
     assert_eq!(recovered.entries, world.state().entries[world.applied.index as usize..]);
-    assert_eq!(recovered.standing, Standing::Sound);
+    assert_eq!(recovered.status, RecoveryStatus::Intact);
     assert!(recovered.warnings[0].contains("is corrupt at offset"), "{:?}", recovered.warnings);
-    assert!(!recovered.clean);
+    assert!(!recovered.clean_shutdown);
 
     // The WAL can be opened for writing, and the next recovery returns the same entries.
     drop(open(&mut disk, &recovered, config(DSYNC), 99).unwrap());
@@ -177,33 +181,33 @@ fn recovering_status_persists_across_restarts_until_it_is_cleared() {
     let blocks = blocks(&mut world);
     let (file, at, _) = blocks[blocks.len() / 2].clone();
     world.disk.flip_bit(file, at + 40, 0);
-    let refused = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
+    let error = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
     assert!(
-        matches!(&refused, RecoverError::Corrupt { file: f, offset, .. } if (*f, *offset) == (file, at)),
-        "{refused}"
+        matches!(&error, RecoverError::Corrupt { file: f, offset, .. } if (*f, *offset) == (file, at)),
+        "{error}"
     );
-    assert!(refused.to_string().contains(&file.to_string()), "{refused}");
-    let mut promised = None;
+    assert!(error.to_string().contains(&file.to_string()), "{error}");
+    let mut recovery_target = None;
     for nonce in 0..3 {
-        let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Group).unwrap();
-        let Standing::Recovering { promised: now } = recovered.standing else {
+        let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Multiple).unwrap();
+        let RecoveryStatus::Recovering { recovery_target: now } = recovered.status else {
             panic!("the member is no longer recovering")
         };
-        assert_eq!(*promised.get_or_insert(now), now);
+        assert_eq!(*recovery_target.get_or_insert(now), now);
         open(&mut world.disk, &recovered, config(DSYNC), nonce).unwrap();
     }
     // Restarting as the only voter does not clear the status either.
     recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
 
-    let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Group).unwrap();
+    let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Multiple).unwrap();
     let mut writer = open(&mut world.disk, &recovered, config(DSYNC), 7).unwrap();
     writer.push_recovered(1);
     while let Some((token, op)) = writer.poll(true) {
         let outcome = world.disk.run(op);
         writer.on_completed(token, outcome).unwrap();
     }
-    let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Group).unwrap();
-    assert_eq!(recovered.standing, Standing::Sound);
+    let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Multiple).unwrap();
+    assert_eq!(recovered.status, RecoveryStatus::Intact);
 }
 
 #[test]
@@ -212,14 +216,14 @@ fn crash_during_startup_preserves_the_recovering_status() {
     let blocks = blocks(&mut world);
     let (file, at, _) = blocks[blocks.len() / 2].clone();
     world.disk.flip_bit(file, at + 40, 0);
-    let start = |disk: &mut MemDisk| -> Result<Standing, RecoverError> {
-        let recovered = recover(disk, IDENTITY, EntryId::default(), Voters::Group)?;
+    let start = |disk: &mut MemDisk| -> Result<RecoveryStatus, RecoverError> {
+        let recovered = recover(disk, IDENTITY, EntryId::default(), Voters::Multiple)?;
         open(disk, &recovered, config(DSYNC), 11)?;
-        Ok(recovered.standing)
+        Ok(recovered.status)
     };
     let mut whole = world.disk.clone();
-    let standing = start(&mut whole).unwrap();
-    assert!(matches!(standing, Standing::Recovering { .. }));
+    let status = start(&mut whole).unwrap();
+    assert!(matches!(status, RecoveryStatus::Recovering { .. }));
     // Only the last operations of a startup modify the disk.
     let operations = whole.operations() - 20..whole.operations();
     for (nth, seed) in operations.flat_map(|nth| (0..8).map(move |seed| (nth, seed))) {
@@ -227,7 +231,7 @@ fn crash_during_startup_preserves_the_recovering_status() {
         disk.inject(nth, Fault::PowerCut);
         let _ = start(&mut disk);
         disk.crash(&mut Pcg::new(seed));
-        assert_eq!(start(&mut disk), Ok(standing), "power cut at operation {nth}, seed {seed}");
+        assert_eq!(start(&mut disk), Ok(status), "power cut at operation {nth}, seed {seed}");
     }
 }
 
@@ -243,18 +247,18 @@ fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
             world.disk.flip_bit(*file, at + pcg.below(u64::from(header.length)), pcg.below(8) as u8);
         }
         let mut expected: Option<Recovered> = None;
-        for life in 0..4 {
-            let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Group).unwrap();
+        for run in 0..4 {
+            let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Multiple).unwrap();
             if let Some(expected) = &expected {
-                assert_eq!(recovered.entries, expected.entries, "seed {seed} run {life}");
-                assert_eq!(recovered.standing, expected.standing, "seed {seed} run {life}");
-                assert_eq!(recovered.hard_state, expected.hard_state, "seed {seed} run {life}");
+                assert_eq!(recovered.entries, expected.entries, "seed {seed} run {run}");
+                assert_eq!(recovered.status, expected.status, "seed {seed} run {run}");
+                assert_eq!(recovered.hard_state, expected.hard_state, "seed {seed} run {run}");
             }
-            recovering += usize::from(recovered.standing != Standing::Sound);
+            recovering += usize::from(recovered.status != RecoveryStatus::Intact);
             let mut writer = open(&mut world.disk, &recovered, config(DSYNC), pcg.next_u64()).unwrap();
             let mut next = recovered;
             for index in next.last().index + 1..next.last().index + 30 {
-                let entry = Entry { term: 50, index, kind: 0, data: vec![life; 900].into() };
+                let entry = Entry { term: 50, index, kind: 0, data: vec![run; 900].into() };
                 writer.push_entries(index, std::slice::from_ref(&entry));
                 next.entries.push(entry);
                 while let Some((token, op)) = writer.poll(true) {
@@ -273,7 +277,7 @@ fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
 fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     let mut world = sealed_world(4);
     let report = inspect::check(&mut world.disk, 0).unwrap();
-    assert_eq!(report.verdict, Verdict::Sound { torn: 0 }, "{report}");
+    assert_eq!(report.result, CheckResult::Intact { torn: 0 }, "{report}");
     assert!(report.to_string().contains("WAL of member 3e of cluster c1"), "{report}");
 
     let blocks = blocks(&mut world);
@@ -281,7 +285,7 @@ fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     world.disk.flip_bit(file, at, 0);
     let before = world.disk.clone();
     let report = inspect::check(&mut world.disk, 0).unwrap();
-    let Verdict::Damaged { file: f, offset, block, from_index, to_index } = report.verdict else {
+    let CheckResult::Corrupt { file: f, offset, block, from_index, to_index } = report.result else {
         panic!("{report}");
     };
     assert_eq!((f, offset, block), (file, at, header.number));
@@ -299,8 +303,8 @@ fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     world.disk.crash(&mut Pcg::new(4));
     let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
     assert_eq!(recovered.last().index, from_index - 1);
-    let sound = inspect::check(&mut world.disk, 0).unwrap();
-    assert_eq!(sound.verdict, Verdict::Sound { torn: 0 }, "{sound}");
+    let after_cut = inspect::check(&mut world.disk, 0).unwrap();
+    assert_eq!(after_cut.result, CheckResult::Intact { torn: 0 }, "{after_cut}");
 }
 
 /// Returns a well-formed block with the given number and nonce, as client data might contain it.
@@ -313,7 +317,7 @@ fn forged(number: u64, nonce: u64) -> Vec<u8> {
     let header = Header {
         flags: 0,
         identity: IDENTITY,
-        start: 1,
+        incarnation: 1,
         nonce,
         number,
         length: 4096,
@@ -340,7 +344,7 @@ fn client_data_is_never_mistaken_for_a_block() {
     for (number, nonce) in [(u64::MAX - 1, nonce ^ 1), (2, nonce)] {
         let mut world = World::new(DSYNC, seed);
         world.push_entries(&[10]);
-        world.settle();
+        world.flush();
         // The payload starts at offset `HEADER_BYTES + 24` of its block. Pad it so that the forged block
         // starts at a 4 KiB boundary.
         let mut data = vec![0; 4096 - HEADER_BYTES - 24];
@@ -352,7 +356,7 @@ fn client_data_is_never_mistaken_for_a_block() {
         state.entries.push(entry.clone());
         world.steps.push((world.position, state));
         world.writer.push_entries(world.position, &[entry]);
-        world.settle();
+        world.flush();
         let (file, at, _) = blocks(&mut world).last().unwrap().clone();
         let real = world.disk.content(file).unwrap();
         assert!(Header::decode(&real[at as usize + 4096..]).is_ok(), "the forgery is on a boundary");
@@ -363,7 +367,7 @@ fn client_data_is_never_mistaken_for_a_block() {
         disk.flip_bit(file, at + 8, 1);
         let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
         assert_eq!((recovered.last(), recovered.hard_state.term), (last, 0), "{:?}", recovered.warnings);
-        assert_eq!(recovered.standing, Standing::Sound);
+        assert_eq!(recovered.status, RecoveryStatus::Intact);
         assert!(
             recovered.next_block < 10,
             "the forged block advanced the block number to {}",
@@ -380,20 +384,20 @@ fn lost_and_misdirected_writes_are_detected_once_a_later_block_reports_them_dura
         let mut world = World::new(DSYNC, 1000 + seed);
         for _ in 0..10 {
             world.push_entries(&[200]);
-            world.settle();
+            world.flush();
         }
         let operation = world.disk.operations() + world.pcg.below(3);
-        let elsewhere = 4096 * (1 + world.pcg.below(8));
-        let fault = if seed % 2 == 0 { Fault::LoseWrite } else { Fault::Misdirect(elsewhere) };
+        let wrong_offset = 4096 * (1 + world.pcg.below(8));
+        let fault = if seed % 2 == 0 { Fault::LoseWrite } else { Fault::Misdirect(wrong_offset) };
         world.disk.inject(operation, fault);
         for _ in 0..6 {
             world.push_entries(&[200]);
-            world.settle();
+            world.flush();
         }
         cases += 1;
-        let seen = judge(&world, &mut world.disk.clone());
-        assert_ne!(seen, Seen::TakenForTorn, "seed {seed} {fault:?}");
-        detected += usize::from(seen == Seen::Detected);
+        let effect = recover_and_classify(&world, &mut world.disk.clone());
+        assert_ne!(effect, FaultEffect::MistakenForTorn, "seed {seed} {fault:?}");
+        detected += usize::from(effect == FaultEffect::Detected);
     }
     // Some faults hit an operation that is not a write, and have no effect.
     assert!(detected * 10 > cases * 8, "only {detected} of {cases} faults were detected");
@@ -404,19 +408,19 @@ fn lost_and_misdirected_writes_are_detected_once_a_later_block_reports_them_dura
 /// The block that is `from_end` blocks before the last is moved `shift` blocks forward, and the checkpoint
 /// contains all entries before it. Returns the world, the original location and header of that block, and the
 /// faulty disk.
-fn gone_astray(behind: usize, blocks_on: usize) -> (World, (FileName, u64, Header), MemDisk) {
+fn with_misdirected_block(from_end: usize, shift: usize) -> (World, (FileName, u64, Header), MemDisk) {
     let mut world = World::new(DSYNC, 1);
     for _ in 0..6 {
         world.push_entries(&[100]);
-        world.settle();
+        world.flush();
     }
     let blocks = blocks(&mut world);
-    let (file, at, header) = blocks[blocks.len() - 1 - behind].clone();
+    let (file, at, header) = blocks[blocks.len() - 1 - from_end].clone();
     world.applied = world.state().entries[header.first_index as usize - 2].id();
     let mut disk = world.disk.clone();
     let mut content = disk.content(file).unwrap().to_vec();
     let (from, len) = (at as usize, header.length as usize);
-    content.copy_within(from..from + len, from + blocks_on * len);
+    content.copy_within(from..from + len, from + shift * len);
     content[from..from + len].fill(0);
     disk.put(file, content);
     (world, (file, at, header), disk)
@@ -427,22 +431,22 @@ fn gone_astray(behind: usize, blocks_on: usize) -> (World, (FileName, u64, Heade
 /// error was reported unless a header recorded them as durable.
 #[test]
 fn misdirected_block_does_not_end_the_wal() {
-    for (behind, blocks_on) in [(0, 2), (0, 5), (1, 3), (1, 5), (2, 4), (2, 5), (4, 6), (4, 9)] {
-        let (world, (_, at, header), mut disk) = gone_astray(behind, blocks_on);
+    for (from_end, shift) in [(0, 2), (0, 5), (1, 3), (1, 5), (2, 4), (2, 5), (4, 6), (4, 9)] {
+        let (world, (_, at, header), mut disk) = with_misdirected_block(from_end, shift);
         let recovered = recover(&mut disk, IDENTITY, world.applied, Voters::Single);
-        let recovered = recovered.unwrap_or_else(|error| panic!("{behind} {blocks_on}: {error}"));
+        let recovered = recovered.unwrap_or_else(|error| panic!("{from_end} {shift}: {error}"));
         world.check(&recovered);
-        assert_eq!(recovered.last(), world.state().last(), "{behind} {blocks_on}");
-        let place = format!("block {} is at offset {}", header.number, at + 4096 * blocks_on as u64);
+        assert_eq!(recovered.last(), world.state().last(), "{from_end} {shift}");
+        let expected_warning = format!("block {} is at offset {}", header.number, at + 4096 * shift as u64);
         assert!(
-            recovered.warnings.iter().any(|warning| warning.starts_with(&place)),
+            recovered.warnings.iter().any(|warning| warning.starts_with(&expected_warning)),
             "{:?}",
             recovered.warnings
         );
         // The next recovery must find the block at the same wrong location.
         open(&mut disk, &recovered, config(DSYNC), 77).unwrap();
         let again = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap();
-        assert_eq!(again.entries, recovered.entries, "{behind} {blocks_on}");
+        assert_eq!(again.entries, recovered.entries, "{from_end} {shift}");
     }
 }
 
@@ -450,12 +454,12 @@ fn misdirected_block_does_not_end_the_wal() {
 /// one.
 #[test]
 fn block_possibly_overwritten_by_a_misdirected_write_is_reported_as_corrupt() {
-    for (behind, blocks_on) in [(1, 1), (2, 2), (3, 3), (0, 1), (1, 2), (2, 3)] {
-        let (world, (file, at, header), mut disk) = gone_astray(behind, blocks_on);
-        let refused = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap_err();
-        let (on, offset) = (blocks_on as u64, at + 4096 * blocks_on as u64);
+    for (from_end, shift) in [(1, 1), (2, 2), (3, 3), (0, 1), (1, 2), (2, 3)] {
+        let (world, (file, at, header), mut disk) = with_misdirected_block(from_end, shift);
+        let error = recover(&mut disk, IDENTITY, world.applied, Voters::Single).unwrap_err();
+        let (on, offset) = (shift as u64, at + 4096 * shift as u64);
         let (block, index) = (header.number + on, header.last_index + on);
-        assert_eq!(refused, RecoverError::Corrupt { file, offset, block, index });
+        assert_eq!(error, RecoverError::Corrupt { file, offset, block, index });
     }
 }
 
@@ -475,8 +479,8 @@ fn nothing_is_acknowledged_after_any_operation_fails() {
                 let (token, outcome) = world.disk.complete(0);
                 let failed = outcome.is_err();
                 let durable = world.writer.durable();
-                let answer = world.writer.on_completed(token, outcome);
-                assert_eq!(answer.is_err(), failed);
+                let result = world.writer.on_completed(token, outcome);
+                assert_eq!(result.is_err(), failed);
                 if failed {
                     assert_eq!(world.writer.durable(), durable);
                     world.push_entries(&[1]);
@@ -504,7 +508,7 @@ fn nothing_is_acknowledged_after_any_operation_fails() {
 #[test]
 fn full_disk_is_reported_while_preallocated_space_remains() {
     let mut world = World::new(DSYNC, 6);
-    world.settle();
+    world.flush();
     let total = world.writer.total_bytes();
     world.disk.set_capacity(Some(total + (64 << 10)));
     let mut written_after_alarm = 0;
@@ -532,7 +536,7 @@ fn full_disk_is_reported_while_preallocated_space_remains() {
     }
     world.disk.set_capacity(None);
     world.writer.retry_space();
-    world.settle();
+    world.flush();
     assert!(!world.writer.needs_space());
     world.restart();
 }
@@ -541,7 +545,7 @@ fn full_disk_is_reported_while_preallocated_space_remains() {
 fn wal_opens_on_a_full_disk() {
     let mut world = World::new(DSYNC, 12);
     world.push_entries(&[100]);
-    world.settle();
+    world.flush();
     let total = world.writer.total_bytes();
     world.disk.set_capacity(Some(total));
     // The restart reuses the segment that had been prepared as the next one.
@@ -553,8 +557,8 @@ fn wal_opens_on_a_full_disk() {
 fn wal_of_another_member_is_rejected() {
     let mut world = World::new(DSYNC, 8);
     let other = engine::wal::Identity { member: 9, ..IDENTITY };
-    let refused = recover(&mut world.disk, other, EntryId::default(), Voters::Single).unwrap_err();
-    assert!(matches!(refused, RecoverError::WrongIdentity { found: IDENTITY, .. }), "{refused}");
+    let error = recover(&mut world.disk, other, EntryId::default(), Voters::Single).unwrap_err();
+    assert!(matches!(error, RecoverError::WrongIdentity { found: IDENTITY, .. }), "{error}");
 }
 
 #[test]
@@ -562,12 +566,16 @@ fn new_wal_opens_with_4_mib_and_stays_below_32_mib() {
     let mut disk = MemDisk::new();
     let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
     let mut writer = open(&mut disk, &recovered, Config::default(), 1).unwrap();
-    assert_eq!(segments(&mut disk), [(FileName::Log(1), 4 << 20)]);
+    assert_eq!(segments(&mut disk), [(FileName::Wal(1), 4 << 20)]);
     while let Some((token, op)) = writer.poll(true) {
         let outcome = disk.run(op);
         writer.on_completed(token, outcome).unwrap();
     }
-    assert!(writer.ahead_bytes() >= 8 << 20, "only {} bytes are preallocated", writer.ahead_bytes());
+    assert!(
+        writer.preallocated_bytes() >= 8 << 20,
+        "only {} bytes are preallocated",
+        writer.preallocated_bytes()
+    );
     let on_disk: u64 = disk.list().unwrap().iter().map(|(_, len)| len).sum();
     assert_eq!(on_disk, writer.total_bytes());
     assert!(on_disk <= 32 << 20, "a new WAL occupies {on_disk} bytes");
@@ -615,12 +623,16 @@ fn entries_after_a_snapshot_that_was_never_installed_are_ignored() {
                 write_all(&mut world.writer, &mut world.disk);
             }
             let applied = EntryId { index: 2, term: 1 };
-            let mut found = recover(&mut world.disk, IDENTITY, applied, Voters::Group).unwrap();
+            let mut found = recover(&mut world.disk, IDENTITY, applied, Voters::Multiple).unwrap();
             let expected = EntryId { index: before as u64, term: 1 };
             for nonce in [77, 78] {
-                assert_eq!((found.last(), found.standing), (expected, Standing::Sound), "{before} {after}");
+                assert_eq!(
+                    (found.last(), found.status),
+                    (expected, RecoveryStatus::Intact),
+                    "{before} {after}"
+                );
                 open(&mut world.disk, &found, config(DSYNC), nonce).unwrap();
-                found = recover(&mut world.disk, IDENTITY, applied, Voters::Group).unwrap();
+                found = recover(&mut world.disk, IDENTITY, applied, Voters::Multiple).unwrap();
             }
         }
     }
@@ -636,7 +648,7 @@ fn wal_that_continues_from_a_lost_snapshot_is_rejected() {
     let mark = EntryId { index: 50, term: 4 };
     world.writer.push_snapshot_mark(10, mark);
     write_all(&mut world.writer, &mut world.disk);
-    let voters = Voters::Group;
+    let voters = Voters::Multiple;
     let installed = recover(&mut world.disk, IDENTITY, mark, voters).unwrap();
     let mut writer = open(&mut world.disk, &installed, config(DSYNC), 77).unwrap();
     for entries in [0, 1] {
@@ -648,8 +660,8 @@ fn wal_that_continues_from_a_lost_snapshot_is_rejected() {
         let kept = recover(&mut world.disk, IDENTITY, mark, voters).unwrap();
         assert_eq!(kept.last().index, last);
         for applied in [EntryId::default(), EntryId { index: 2, term: 1 }] {
-            let refused = recover(&mut world.disk, IDENTITY, applied, voters).unwrap_err();
-            assert_eq!(refused, RecoverError::Gap { last_available: 3, last });
+            let error = recover(&mut world.disk, IDENTITY, applied, voters).unwrap_err();
+            assert_eq!(error, RecoverError::Gap { last_available: 3, last });
         }
     }
 }
@@ -668,15 +680,15 @@ fn entry_is_discarded_if_the_block_that_replaced_it_is_lost() {
     world.writer.push_truncate(50, keep);
     world.writer.push_entries(51, &[Entry { term: 5, index: 3, kind: 0, data: "final".into() }]);
     write_all(&mut world.writer, &mut world.disk);
-    let whole = recover(&mut world.disk, IDENTITY, applied, Voters::Group).unwrap();
-    assert_eq!((whole.entries.len(), whole.standing), (0, Standing::Sound));
-    let recovered = recover(&mut before, IDENTITY, applied, Voters::Group).unwrap();
+    let whole = recover(&mut world.disk, IDENTITY, applied, Voters::Multiple).unwrap();
+    assert_eq!((whole.entries.len(), whole.status), (0, RecoveryStatus::Intact));
+    let recovered = recover(&mut before, IDENTITY, applied, Voters::Multiple).unwrap();
     assert_eq!((recovered.last(), recovered.entries), (applied, vec![]));
     // Entry 4 has an earlier term than the applied entry, so it is not part of the recovery target.
-    assert_eq!(recovered.standing, Standing::Recovering { promised: applied });
+    assert_eq!(recovered.status, RecoveryStatus::Recovering { recovery_target: applied });
     // The entries of a single voter are never replaced, so for it this state is a mismatch.
-    let refused = recover(&mut before, IDENTITY, applied, Voters::Single).unwrap_err();
-    assert_eq!(refused, RecoverError::Mismatch { applied, term: 1 });
+    let error = recover(&mut before, IDENTITY, applied, Voters::Single).unwrap_err();
+    assert_eq!(error, RecoverError::Mismatch { applied, term: 1 });
 }
 
 mod random_input {
@@ -693,22 +705,22 @@ mod random_input {
         ) {
             let mut disk = MemDisk::new();
             for (number, content) in files.into_iter().enumerate() {
-                disk.put(FileName::Log(number as u64), content);
+                disk.put(FileName::Wal(number as u64), content);
             }
             let _ = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single);
             let _ = inspect::check(&mut disk, 0);
         }
 
         #[test]
-        fn random_bit_flips_never_produce_a_wrong_entry(seed in any::<u64>(), strokes in 1..20) {
+        fn random_bit_flips_never_produce_a_wrong_entry(seed in any::<u64>(), flips in 1..20) {
             let mut world = sealed_world(seed % 4);
             let mut pcg = Pcg::new(seed);
             let files = segments(&mut world.disk);
-            for _ in 0..strokes {
+            for _ in 0..flips {
                 let (file, len) = files[pcg.below(files.len() as u64) as usize];
                 world.disk.flip_bit(file, pcg.below(len), pcg.below(8) as u8);
             }
-            judge(&world, &mut world.disk.clone());
+            recover_and_classify(&world, &mut world.disk.clone());
             let _ = inspect::check(&mut world.disk, 0);
         }
     }

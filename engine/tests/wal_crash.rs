@@ -38,12 +38,12 @@ fn wal_recovers_from_a_power_failure_after_every_event() {
 fn wal_recovers_from_repeated_crashes() {
     for (seed, mode) in (100..130).flat_map(|seed| MODES.map(|mode| (seed, mode))) {
         let mut world = World::new(mode, seed);
-        for life in 0..8 {
+        for run in 0..8 {
             for _ in 0..world.pcg.below(150) {
                 world.event();
             }
-            let mut pcg = Pcg::new(seed << 8 | life);
-            match life % 3 {
+            let mut pcg = Pcg::new(seed << 8 | run);
+            match run % 3 {
                 0 => world.disk.kill(&mut pcg),
                 _ => world.disk.crash(&mut pcg),
             }
@@ -111,18 +111,18 @@ fn graceful_shutdown_is_detected() {
         for _ in 0..100 {
             world.event();
         }
-        world.settle();
+        world.flush();
         let dirty = world.recover_on(&mut world.disk.clone()).unwrap();
-        assert!(!dirty.clean);
+        assert!(!dirty.clean_shutdown);
         world.position += 1;
         let state = world.state().clone();
         world.steps.push((world.position, state));
-        world.writer.push_stop(world.position);
-        world.settle();
+        world.writer.push_shutdown(world.position);
+        world.flush();
         let clean = world.recover_on(&mut world.disk.clone()).unwrap();
-        assert!(clean.clean && clean.warnings.is_empty(), "{:?}", clean.warnings);
+        assert!(clean.clean_shutdown && clean.warnings.is_empty(), "{:?}", clean.warnings);
         world.restart();
         let dirty = world.recover_on(&mut world.disk.clone()).unwrap();
-        assert!(!dirty.clean, "reopening the WAL must clear the shutdown mark");
+        assert!(!dirty.clean_shutdown, "reopening the WAL must clear the shutdown mark");
     }
 }

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use engine::disk::mem::MemDisk;
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
-use engine::wal::inspect::{self, Verdict};
+use engine::wal::inspect::{self, CheckResult};
 use engine::wal::layout::Header;
-use engine::wal::recover::{RecoverError, Standing, Voters};
+use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
 
 const IDENTITY: Identity = Identity { cluster: 0xc1, member: 0x3e };
@@ -20,7 +20,7 @@ fn config() -> Config {
         mode: Mode::Dsync { depth: 4 },
         segment_bytes: 2 << 20,
         segment_bytes_first: 2 << 20,
-        ahead_bytes_min: 2 << 20,
+        preallocated_bytes_min: 2 << 20,
         entry_bytes_max: 256 << 10,
         ..Config::default()
     }
@@ -48,7 +48,7 @@ fn run(writer: &mut Writer, disk: &mut MemDisk) {
 
 /// Returns a gracefully closed WAL of seven segments with 66 entries, one per block. Two of the blocks also
 /// contain a configuration.
-fn stopped_log() -> MemDisk {
+fn closed_wal() -> MemDisk {
     let mut disk = MemDisk::new();
     let (mut writer, _) = start(&mut disk, 0, 1);
     writer.push_hard_state(0, HardState { term: 1, vote: Some(0x3e), commit: 0 });
@@ -59,7 +59,7 @@ fn stopped_log() -> MemDisk {
         writer.push_entries(index, &[entry(index)]);
         run(&mut writer, &mut disk);
     }
-    writer.push_stop(LAST + 1);
+    writer.push_shutdown(LAST + 1);
     run(&mut writer, &mut disk);
     disk
 }
@@ -85,12 +85,12 @@ fn blocks(disk: &mut MemDisk) -> Vec<(FileName, u64, Header)> {
 }
 
 /// A disk that records the file, offset and length of every read.
-struct Watched<'a> {
+struct ReadTracker<'a> {
     disk: &'a mut MemDisk,
     reads: Vec<(FileName, u64, usize)>,
 }
 
-impl Disk for Watched<'_> {
+impl Disk for ReadTracker<'_> {
     fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
         self.disk.list()
     }
@@ -105,7 +105,7 @@ impl Disk for Watched<'_> {
 
 #[test]
 fn checkpointed_blocks_are_not_read() {
-    let mut disk = stopped_log();
+    let mut disk = closed_wal();
     let blocks = blocks(&mut disk);
     let last_file = blocks.last().unwrap().0;
     // Corrupt every block body except the last two and the one that holds the latest configuration.
@@ -114,10 +114,10 @@ fn checkpointed_blocks_are_not_read() {
             disk.flip_bit(*file, at + 200, 1);
         }
     }
-    let mut watched = Watched { disk: &mut disk, reads: Vec::new() };
-    let recovered = recover(&mut watched, IDENTITY, applied(LAST), Voters::Single).unwrap();
-    let reads = watched.reads;
-    assert!(recovered.clean && recovered.entries.is_empty(), "{:?}", recovered.warnings);
+    let mut tracker = ReadTracker { disk: &mut disk, reads: Vec::new() };
+    let recovered = recover(&mut tracker, IDENTITY, applied(LAST), Voters::Single).unwrap();
+    let reads = tracker.reads;
+    assert!(recovered.clean_shutdown && recovered.entries.is_empty(), "{:?}", recovered.warnings);
     assert_eq!(recovered.hard_state, HardState { term: 1, vote: Some(0x3e), commit: LAST });
     assert_eq!(recovered.conf_state.unwrap(), format!("voters as of {CONF_AT}"));
     let outside = reads.iter().filter(|(file, ..)| *file != last_file);
@@ -130,20 +130,20 @@ fn checkpointed_blocks_are_not_read() {
 
 #[test]
 fn corrupt_body_is_an_error_only_above_the_applied_entry() {
-    let disk = stopped_log();
+    let disk = closed_wal();
     let blocks = blocks(&mut disk.clone());
     let sealed = &blocks[..blocks.len() - 1];
     // The applied entry ranges over the first, last and middle entries of a segment.
     for applied_index in [27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37] {
         for (file, at, header) in sealed.iter().filter(|(.., header)| header.last_index.abs_diff(32) < 12) {
-            let mut rotten = disk.clone();
-            rotten.flip_bit(*file, at + 200, 1);
-            let outcome = recover(&mut rotten, IDENTITY, applied(applied_index), Voters::Single);
+            let mut corrupted = disk.clone();
+            corrupted.flip_bit(*file, at + 200, 1);
+            let outcome = recover(&mut corrupted, IDENTITY, applied(applied_index), Voters::Single);
             let context = format!("block {} with {applied_index} applied", header.number);
             match outcome {
                 Ok(recovered) if header.last_index <= applied_index => {
                     let expected: Vec<Entry> = (applied_index + 1..=LAST).map(entry).collect();
-                    assert!(recovered.entries == expected && recovered.clean, "{context}");
+                    assert!(recovered.entries == expected && recovered.clean_shutdown, "{context}");
                 }
                 Err(RecoverError::Corrupt { file: f, offset, index, .. }) => {
                     assert_eq!((f, offset, index), (*file, *at, header.first_index), "{context}");
@@ -157,26 +157,30 @@ fn corrupt_body_is_an_error_only_above_the_applied_entry() {
 
 #[test]
 fn corrupt_header_below_the_applied_entry_drops_only_the_earlier_blocks() {
-    let disk = stopped_log();
+    let disk = closed_wal();
     let blocks = blocks(&mut disk.clone());
     let last_file = blocks.last().unwrap().0;
     for index in [5, 64] {
-        let mut rotten = disk.clone();
+        let mut corrupted = disk.clone();
         let (file, at, _) = blocks.iter().find(|(.., header)| header.last_index == index).unwrap().clone();
-        rotten.flip_bit(file, at + 50, 3);
-        let recovered = recover(&mut rotten, IDENTITY, applied(65), Voters::Single).unwrap();
-        assert_eq!((recovered.entries, recovered.standing), (vec![entry(LAST)], Standing::Sound));
+        corrupted.flip_bit(file, at + 50, 3);
+        let recovered = recover(&mut corrupted, IDENTITY, applied(65), Voters::Single).unwrap();
+        assert_eq!((recovered.entries, recovered.status), (vec![entry(LAST)], RecoveryStatus::Intact));
         // Recovery does not notice corruption in a segment that it skips entirely, but `inspect::check` does.
         let noticed = recovered.warnings.iter().any(|warning| warning.contains("is corrupt at offset"));
-        assert_eq!((noticed, recovered.clean), (file == last_file, file != last_file), "entry {index}");
-        let report = inspect::check(&mut rotten, 0).unwrap();
-        assert!(matches!(report.verdict, Verdict::Damaged { .. }), "{report}");
+        assert_eq!(
+            (noticed, recovered.clean_shutdown),
+            (file == last_file, file != last_file),
+            "entry {index}"
+        );
+        let report = inspect::check(&mut corrupted, 0).unwrap();
+        assert!(matches!(report.result, CheckResult::Corrupt { .. }), "{report}");
     }
 }
 
 #[test]
 fn corrupt_configuration_below_the_applied_entry_is_detected() {
-    let mut disk = stopped_log();
+    let mut disk = closed_wal();
     let (file, at, _) =
         blocks(&mut disk).into_iter().find(|(.., header)| header.last_index == CONF_AT).unwrap();
     disk.flip_bit(file, at + 200, 1);
@@ -187,21 +191,25 @@ fn corrupt_configuration_below_the_applied_entry_is_detected() {
 
 #[test]
 fn checkpoint_of_another_member_is_detected() {
-    let mut disk = stopped_log();
+    let mut disk = closed_wal();
     for index in [20, 45, LAST] {
         let other = EntryId { index, term: 2 };
-        let refused = recover(&mut disk, IDENTITY, other, Voters::Single).unwrap_err();
-        assert_eq!(refused, RecoverError::Mismatch { applied: other, term: 1 });
+        let error = recover(&mut disk, IDENTITY, other, Voters::Single).unwrap_err();
+        assert_eq!(error, RecoverError::Mismatch { applied: other, term: 1 });
     }
 }
 
 #[test]
 fn recovery_finds_the_same_log_for_every_applied_entry() {
-    let mut disk = stopped_log();
+    let mut disk = closed_wal();
     for index in 0..=LAST {
         let recovered = recover(&mut disk, IDENTITY, applied(index), Voters::Single).unwrap();
         let expected: Vec<Entry> = (index + 1..=LAST).map(entry).collect();
-        assert!(recovered.entries == expected && recovered.clean, "{index}: {:?}", recovered.warnings);
+        assert!(
+            recovered.entries == expected && recovered.clean_shutdown,
+            "{index}: {:?}",
+            recovered.warnings
+        );
         let conf_state = format!("voters as of {CONF_AT}");
         assert_eq!(recovered.conf_state.unwrap(), conf_state, "with {index} applied");
         assert_eq!(recovered.next_block, recovered.cut);
@@ -220,12 +228,12 @@ fn stale_head_block_does_not_hide_lost_head_blocks() {
         writer.release(index.saturating_sub(30), false);
     }
     let mut logs = disk.list().unwrap();
-    logs.retain(|(file, _)| matches!(file, FileName::Log(_)));
+    logs.retain(|(file, _)| matches!(file, FileName::Wal(_)));
     let (ready, _) = logs.pop().unwrap();
     let first_block =
         |file| Header::decode(disk.content(file).unwrap()).expect("the head block is intact").0.number;
     assert!(first_block(ready) < first_block(logs[0].0), "{ready} is not a recycled segment");
-    assert!(logs[0].0 > FileName::Log(2) && logs.len() > 2, "{logs:?}");
+    assert!(logs[0].0 > FileName::Wal(2) && logs.len() > 2, "{logs:?}");
     for (file, len) in logs {
         disk.flip_bit(file, 50, 0);
         disk.flip_bit(file, len - 4096 + 50, 0);
@@ -246,9 +254,9 @@ fn recovery_succeeds_from_either_checkpoint_after_repeated_crashes() {
         let mut pcg = Pcg::new(seed);
         let mut disk = MemDisk::new();
         let (mut last, mut checkpoints) = (0, [0, 0]);
-        for life in 0..8 {
-            let (mut writer, recovered) = start(&mut disk, checkpoints[1], seed << 8 | life);
-            assert!(recovered.last().index >= last, "seed {seed} run {life}: {:?}", recovered.warnings);
+        for restarts in 0..8 {
+            let (mut writer, recovered) = start(&mut disk, checkpoints[1], seed << 8 | restarts);
+            assert!(recovered.last().index >= last, "seed {seed} run {restarts}: {:?}", recovered.warnings);
             last = recovered.last().index;
             for index in last + 1..=last + 10 + pcg.below(30) {
                 writer.push_entries(index, &[entry(index)]);
@@ -274,11 +282,14 @@ fn recovery_succeeds_from_either_checkpoint_after_repeated_crashes() {
             for checkpoint in checkpoints {
                 let mut copy = disk.clone();
                 let recovered = recover(&mut copy, IDENTITY, applied(checkpoint), Voters::Single)
-                    .unwrap_or_else(|error| panic!("seed {seed} run {life} from {checkpoint}: {error}"));
+                    .unwrap_or_else(|error| panic!("seed {seed} run {restarts} from {checkpoint}: {error}"));
                 let found = recovered.entries.iter().all(|found| *found == entry(found.index));
-                assert!(found && recovered.last().index >= last, "seed {seed} run {life} from {checkpoint}");
-                let damaged = recovered.warnings.iter().any(|warning| warning.contains("corrupt"));
-                assert!(!damaged, "seed {seed} run {life}: {:?}", recovered.warnings);
+                assert!(
+                    found && recovered.last().index >= last,
+                    "seed {seed} run {restarts} from {checkpoint}"
+                );
+                let reports_corruption = recovered.warnings.iter().any(|warning| warning.contains("corrupt"));
+                assert!(!reports_corruption, "seed {seed} run {restarts}: {:?}", recovered.warnings);
             }
         }
     }

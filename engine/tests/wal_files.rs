@@ -24,22 +24,22 @@ fn wal_on_real_files_can_be_reopened_copied_and_cut() {
         mode: Mode::Fdatasync,
         segment_bytes_first: 128 << 10,
         segment_bytes: 256 << 10,
-        ahead_bytes_min: 128 << 10,
+        preallocated_bytes_min: 128 << 10,
         block_bytes_max: 16 << 10,
         entry_bytes_max: 32 << 10,
         ..Config::default()
     };
     let mut entries = Vec::new();
-    for life in 0..4 {
+    for restarts in 0..4 {
         let mut disk = FileDisk::open(root.join("data")).unwrap();
         let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
         assert_eq!(recovered.entries, entries);
-        assert_eq!((recovered.fresh, recovered.hard_state.term), (life == 0, life));
-        let mut writer = open(&mut disk, &recovered, config, life).unwrap();
-        writer.push_hard_state(1, HardState { term: life + 1, vote: Some(2), commit: 0 });
+        assert_eq!((recovered.fresh, recovered.hard_state.term), (restarts == 0, restarts));
+        let mut writer = open(&mut disk, &recovered, config, restarts).unwrap();
+        writer.push_hard_state(1, HardState { term: restarts + 1, vote: Some(2), commit: 0 });
         let first = entries.len() as u64 + 1;
         let new = (first..first + 100).map(|index| Entry {
-            term: life + 1,
+            term: restarts + 1,
             index,
             kind: 0,
             data: Bytes::from(vec![index as u8; 700]),

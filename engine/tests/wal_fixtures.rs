@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, FileName, Op};
-use engine::wal::recover::{RecoverError, Standing, Voters};
+use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, inspect, open, recover};
 
 const IDENTITY: Identity = Identity { cluster: 0xcdf8_18c7_5aa1_ebc3, member: 0x8e9e_05c5_2164_694d };
@@ -51,7 +51,7 @@ fn write_log() -> MemDisk {
         entry_bytes_max: 1024,
         segment_bytes: 20 << 10,
         segment_bytes_first: 20 << 10,
-        ahead_bytes_min: 4096,
+        preallocated_bytes_min: 4096,
         seal_after: Duration::from_millis(100),
         ..Config::default()
     };
@@ -68,7 +68,7 @@ fn write_log() -> MemDisk {
     writer.push_truncate(1, EntryId { index: 2, term: 1 });
     writer.push_hard_state(2, HardState { term: 2, vote: None, commit: 2 });
     writer.push_entries(3, &[entry(3, 2, 0, "second")]);
-    writer.push_stop(4);
+    writer.push_shutdown(4);
     run(&mut writer, &mut disk);
     disk
 }
@@ -81,7 +81,10 @@ fn format_1_fixture_is_recovered() {
     assert_eq!(recovered.entries, [entry(1, 1, 1, ""), entry(2, 1, 0, "first"), entry(3, 2, 0, "second")]);
     assert_eq!(recovered.hard_state, HardState { term: 2, vote: None, commit: 2 });
     assert_eq!(recovered.conf_state.as_deref(), Some(&b"one voter"[..]));
-    assert_eq!((recovered.standing, recovered.clean, recovered.start), (Standing::Sound, true, 2));
+    assert_eq!(
+        (recovered.status, recovered.clean_shutdown, recovered.incarnation),
+        (RecoveryStatus::Intact, true, 2)
+    );
     assert_eq!(
         inspect::check(&mut disk, 0).unwrap().to_string(),
         "WAL of member 8e9e05c52164694d of cluster cdf818c75aa1ebc3\n\
@@ -108,11 +111,11 @@ fn writer_output_matches_the_format_1_fixture() {
 
 #[test]
 fn unsupported_format_is_rejected_with_a_clear_error() {
-    let refused = recover(&mut load("log-v99"), IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
-    let file = FileName::Log(1);
-    assert_eq!(refused, RecoverError::Format { file, format: 99 });
+    let error = recover(&mut load("log-v99"), IDENTITY, EntryId::default(), Voters::Single).unwrap_err();
+    let file = FileName::Wal(1);
+    assert_eq!(error, RecoverError::Format { file, format: 99 });
     assert_eq!(
-        refused.to_string(),
+        error.to_string(),
         "WAL segment log/0000000000000001.log has format 99, but this version of Kontiki supports only \
          format 1; use the version that wrote it"
     );
@@ -130,7 +133,7 @@ fn fixtures_are_regenerated_on_request() {
         let path = fixture("log-v1").join(file.path());
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, &content).unwrap();
-        if file == FileName::Log(1) {
+        if file == FileName::Wal(1) {
             for block in content.chunks_mut(4096).filter(|block| block.starts_with(b"KontiLog")) {
                 block[8..12].copy_from_slice(&99u32.to_le_bytes());
                 let crc = crc32fast::hash(&block[..124]);

@@ -46,7 +46,7 @@ fn serve(mut socket: TcpStream) -> std::io::Result<()> {
         let mut input = &buffer[..filled];
         let polled = handle(&mut server, now, &mut input);
         let unread = input.len();
-        let refused = !server.wants_input();
+        let input_paused = !server.wants_input();
         while !server.output().is_empty() {
             let sent = socket.write(server.output())?;
             server.consume_output(Instant::now(), sent);
@@ -54,7 +54,7 @@ fn serve(mut socket: TcpStream) -> std::io::Result<()> {
         polled.map_err(std::io::Error::other)?;
         buffer.copy_within(filled - unread..filled, 0);
         filled = unread;
-        if refused && unread > 0 {
+        if input_paused && unread > 0 {
             continue;
         }
         match read(&mut socket, &mut buffer[filled..], server.next_timeout())? {

@@ -24,7 +24,7 @@ fn serve(mut socket: TcpStream) -> std::io::Result<()> {
     let mut filled = 0;
     loop {
         let mut input = &buffer[..filled];
-        let polled = answer(&mut http, &mut input);
+        let polled = handle_input(&mut http, &mut input);
         let unread = input.len();
         while !http.output().is_empty() {
             let sent = socket.write(http.output())?;
@@ -45,7 +45,7 @@ fn serve(mut socket: TcpStream) -> std::io::Result<()> {
     }
 }
 
-fn answer(http: &mut Connection, input: &mut &[u8]) -> Result<(), ConnectionError> {
+fn handle_input(http: &mut Connection, input: &mut &[u8]) -> Result<(), ConnectionError> {
     while let Some(event) = http.poll_event(Instant::now(), input)? {
         match event {
             Event::Headers { stream, end_stream: true } | Event::Data { stream, end_stream: true, .. } => {

@@ -27,7 +27,7 @@ pub enum Address {
 
 /// A socket that may still be connecting, and is not yet registered with an executor.
 #[derive(Debug)]
-pub struct Dialled(Socket);
+pub struct OutboundSocket(Socket);
 
 /// Aggressive TCP keep-alive for peer connections. Connections between followers are mostly idle, and a dead
 /// one must be detected before an election needs it.
@@ -44,13 +44,13 @@ const KEEPALIVE: TcpKeepalive =
 ///
 /// Returns an error if the socket cannot be created or the connect fails immediately. Later failures are
 /// reported by the first write.
-pub fn dial(address: &Address, silence_max: Duration) -> io::Result<Dialled> {
+pub fn dial(address: &Address, user_timeout: Duration) -> io::Result<OutboundSocket> {
     let (socket, address) = match address {
         Address::Tcp(address) => {
             let socket = Socket::new(Domain::for_address(*address), Type::STREAM, Some(Protocol::TCP))?;
             socket.set_tcp_nodelay(true)?;
             socket.set_tcp_keepalive(&KEEPALIVE)?;
-            socket.set_tcp_user_timeout(Some(silence_max))?;
+            socket.set_tcp_user_timeout(Some(user_timeout))?;
             (socket, (*address).into())
         }
         Address::Unix(path) => (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?),
@@ -60,7 +60,7 @@ pub fn dial(address: &Address, silence_max: Duration) -> io::Result<Dialled> {
         Err(error) if error.raw_os_error() != Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {
             Err(error)
         }
-        _ => Ok(Dialled(socket)),
+        _ => Ok(OutboundSocket(socket)),
     }
 }
 
@@ -77,15 +77,15 @@ pub fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     (outcome == 0 && info.tcpi_rtt > 0).then(|| Duration::from_micros(info.tcpi_rtt.into()))
 }
 
-impl Dialled {
+impl OutboundSocket {
     /// Wraps an already connected Unix stream, such as one end of a socket pair.
     ///
     /// # Errors
     ///
     /// Returns an error if the stream cannot be made non-blocking.
-    pub fn from_unix(stream: UnixStream) -> io::Result<Dialled> {
+    pub fn from_unix(stream: UnixStream) -> io::Result<OutboundSocket> {
         stream.set_nonblocking(true)?;
-        Ok(Dialled(stream.into()))
+        Ok(OutboundSocket(stream.into()))
     }
 
     /// Converts to a non-blocking standard library stream, for the epoll backend.
@@ -137,7 +137,7 @@ mod tests {
         stream.set_nonblocking(false).unwrap();
         stream.write_all(b"hello").unwrap();
         drop(listener);
-        let refused = dial(&Address::Tcp(address), Duration::from_secs(1)).and_then(Dialled::into_std);
+        let refused = dial(&Address::Tcp(address), Duration::from_secs(1)).and_then(OutboundSocket::into_std);
         if let Ok(StdStream::Tcp(mut stream)) = refused {
             stream.set_nonblocking(false).unwrap();
             assert_eq!(stream.write_all(b"hello").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn round_trip_time_is_available_only_for_tcp() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        assert!(round_trip(&near).is_some());
+        let stream = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        assert!(round_trip(&stream).is_some());
         assert_eq!(round_trip(&UnixStream::pair().unwrap().0), None);
     }
 }

@@ -20,8 +20,8 @@ pub struct Jwt {
     algorithm: Algorithm,
     /// The signing key. Without one, this member can verify tokens but cannot issue them.
     signing: Option<EncodingKey>,
-    checking: DecodingKey,
-    seconds_to_live: u64,
+    verifying: DecodingKey,
+    ttl_seconds: u64,
 }
 
 impl fmt::Debug for Jwt {
@@ -43,7 +43,7 @@ pub struct Claims {
 }
 
 impl Claims {
-    fn is_over(&self, unix_seconds: u64) -> bool {
+    fn is_expired(&self, unix_seconds: u64) -> bool {
         self.exp.is_some_and(|exp| exp <= unix_seconds)
     }
 }
@@ -114,18 +114,18 @@ impl Jwt {
         seconds: impl Fn(&str) -> Result<u64, ParseDurationError>,
         read: impl Fn(&str) -> io::Result<Vec<u8>>,
     ) -> Result<Jwt, JwtConfigError> {
-        let mut given = BTreeMap::new();
+        let mut values = BTreeMap::new();
         for option in options.split(',') {
             let (name, value) =
                 option.split_once('=').ok_or_else(|| JwtConfigError::MissingValue(option.to_owned()))?;
-            if given.insert(name, value).is_some() {
+            if values.insert(name, value).is_some() {
                 return Err(JwtConfigError::Duplicate(name.to_owned()));
             }
         }
-        let method = *given.get("sign-method").ok_or(JwtConfigError::MissingMethod)?;
+        let method = *values.get("sign-method").ok_or(JwtConfigError::MissingMethod)?;
         let algorithm =
             Algorithm::from_str(method).map_err(|_| JwtConfigError::UnsupportedMethod(method.to_owned()))?;
-        let file = |option: &'static str| match given.get(option) {
+        let file = |option: &'static str| match values.get(option) {
             None => Ok(None),
             Some(path) => read(path).map(Some).map_err(|error| JwtConfigError::ReadKey {
                 option,
@@ -134,13 +134,13 @@ impl Jwt {
             }),
         };
         let (private, public) = (file("priv-key")?, file("pub-key")?);
-        let (signing, checking) = keys(algorithm, private.as_deref(), public.as_deref())?;
-        let seconds_to_live =
-            given.get("ttl").map_or(Ok(300), |ttl| seconds(ttl)).map_err(JwtConfigError::InvalidTtl)?;
-        let jwt = Jwt { algorithm, signing, checking, seconds_to_live };
+        let (signing, verifying) = keys(algorithm, private.as_deref(), public.as_deref())?;
+        let ttl_seconds =
+            values.get("ttl").map_or(Ok(300), |ttl| seconds(ttl)).map_err(JwtConfigError::InvalidTtl)?;
+        let jwt = Jwt { algorithm, signing, verifying, ttl_seconds };
         if let Some(token) = jwt.sign("", 0, 0) {
             let token = token.map_err(JwtConfigError::Sign)?;
-            jwt.check(&token).ok_or(JwtConfigError::KeyMismatch)?;
+            jwt.verify(&token).ok_or(JwtConfigError::KeyMismatch)?;
         }
         Ok(jwt)
     }
@@ -156,19 +156,19 @@ impl Jwt {
         revision: u64,
         unix_seconds: u64,
     ) -> Option<jsonwebtoken::errors::Result<String>> {
-        let exp = Some(unix_seconds + self.seconds_to_live);
+        let exp = Some(unix_seconds + self.ttl_seconds);
         let claims = Claims { username: username.to_owned(), revision, exp };
         let key = self.signing.as_ref()?;
         Some(jsonwebtoken::encode(&Header::new(self.algorithm), &claims, key))
     }
 
     /// Returns the claims of a token if its signature is valid. Does not check for expiry.
-    fn check(&self, token: &str) -> Option<Claims> {
+    fn verify(&self, token: &str) -> Option<Claims> {
         let mut validation = Validation::new(self.algorithm);
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;
-        jsonwebtoken::decode(token, &self.checking, &validation).ok().map(|found| found.claims)
+        jsonwebtoken::decode(token, &self.verifying, &validation).ok().map(|found| found.claims)
     }
 }
 
@@ -197,20 +197,20 @@ fn keys(
 }
 
 /// Maximum number of cached tokens. The cache is cleared when it is full.
-const REMEMBERED_MAX: usize = 4096;
+const CACHED_TOKENS_MAX: usize = 4096;
 
 /// Verifies tokens for one thread. Verified tokens are cached, because a client sends its token with every
 /// call.
 #[derive(Debug)]
-pub struct Checker {
+pub struct JwtVerifier {
     jwt: Arc<Jwt>,
-    good: HashMap<String, Claims>,
+    cache: HashMap<String, Claims>,
 }
 
-impl Checker {
+impl JwtVerifier {
     /// Creates a verifier with an empty cache.
-    pub fn new(jwt: Arc<Jwt>) -> Checker {
-        Checker { jwt, good: HashMap::new() }
+    pub fn new(jwt: Arc<Jwt>) -> JwtVerifier {
+        JwtVerifier { jwt, cache: HashMap::new() }
     }
 
     /// Returns the shared configuration, which also signs tokens.
@@ -219,15 +219,15 @@ impl Checker {
     }
 
     /// Returns the claims of `token` if its signature is valid and it has not expired at `unix_seconds`.
-    pub fn check(&mut self, token: &str, unix_seconds: u64) -> Option<&Claims> {
-        if !self.good.contains_key(token) {
-            let claims = self.jwt.check(token)?;
-            if self.good.len() == REMEMBERED_MAX {
-                self.good.clear();
+    pub fn verify(&mut self, token: &str, unix_seconds: u64) -> Option<&Claims> {
+        if !self.cache.contains_key(token) {
+            let claims = self.jwt.verify(token)?;
+            if self.cache.len() == CACHED_TOKENS_MAX {
+                self.cache.clear();
             }
-            self.good.insert(token.to_owned(), claims);
+            self.cache.insert(token.to_owned(), claims);
         }
-        self.good.get(token).filter(|claims| !claims.is_over(unix_seconds))
+        self.cache.get(token).filter(|claims| !claims.is_expired(unix_seconds))
     }
 }
 
@@ -235,16 +235,16 @@ impl Checker {
 mod tests {
     use super::*;
     use crate::gocompat::duration::GoDuration;
-    use crate::tls::testing::Authority;
+    use crate::tls::testing::TestCa;
 
     /// Opens `options` with fake key files: `FILE` is the private key of `CERTIFICATE`, `OTHER` is an
     /// unrelated certificate, and `SECRET` is an HMAC secret.
     fn open(options: &str) -> Result<Jwt, JwtConfigError> {
-        let issued = Authority::new("ca").issue("any", &[]);
+        let issued = TestCa::new("ca").issue("any", &[]);
         let read = |name: &str| match name {
             "FILE" => Ok(issued.key.clone().into_bytes()),
             "CERTIFICATE" => Ok(issued.certificate.clone().into_bytes()),
-            "OTHER" => Ok(Authority::new("ca").issue("any", &[]).certificate.into_bytes()),
+            "OTHER" => Ok(TestCa::new("ca").issue("any", &[]).certificate.into_bytes()),
             "SECRET" => Ok(b"secret".to_vec()),
             _ => Err(io::ErrorKind::NotFound.into()),
         };
@@ -258,11 +258,12 @@ mod tests {
         for options in ["sign-method=HS512,priv-key=SECRET,ttl=60s", ES384] {
             let jwt = Arc::new(open(options).unwrap());
             let token = jwt.sign("ann", 7, 1000).unwrap().unwrap();
-            let mut checker = Checker::new(Arc::clone(&jwt));
-            let found = checker.check(&token, 1059).map(|claims| (claims.username.as_str(), claims.revision));
+            let mut verifier = JwtVerifier::new(Arc::clone(&jwt));
+            let found =
+                verifier.verify(&token, 1059).map(|claims| (claims.username.as_str(), claims.revision));
             assert_eq!(found, Some(("ann", 7)));
-            assert_eq!(checker.check(&token, 1060), None);
-            assert_eq!(checker.check(&format!("{token}x"), 1000), None);
+            assert_eq!(verifier.verify(&token, 1060), None);
+            assert_eq!(verifier.verify(&format!("{token}x"), 1000), None);
         }
     }
 
@@ -274,7 +275,7 @@ mod tests {
 
     #[test]
     fn invalid_options_are_named_in_the_error() {
-        for (options, why) in [
+        for (options, expected) in [
             ("pub-key=CERTIFICATE", "sign-method is missing"),
             ("sign-method=none", "sign-method=none is not supported"),
             ("sign-method=HS256", "priv-key is missing"),
@@ -287,7 +288,7 @@ mod tests {
             ("sign-method=HS256,sign-method=HS256", "option \"sign-method\" is specified more than once"),
         ] {
             let error = open(options).unwrap_err().to_string();
-            assert!(error.starts_with(why), "{options}: {error}");
+            assert!(error.starts_with(expected), "{options}: {error}");
         }
     }
 }

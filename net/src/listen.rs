@@ -29,7 +29,7 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 ///
 /// Without it, the kernel would buffer up to 4 MiB of a large response. That memory would escape the server's
 /// accounting, and would delay the small responses behind it.
-const UNSENT_MAX: u32 = 128 << 10;
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// A listening socket that is not yet registered with an executor.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Listener {
         // the HTTP/2 keep-alive does.
         socket.set_tcp_keepalive(&KEEPALIVE)?;
         // Ignore failure, because a sandbox with its own network stack may not support this option.
-        let _ = socket.set_tcp_notsent_lowat(UNSENT_MAX);
+        let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
@@ -72,7 +72,7 @@ impl Listener {
         socket.set_nonblocking(true)?;
         let mut bound = socket.bind(&address);
         let in_use = bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
-        if in_use && is_left_over(path, &address)? {
+        if in_use && is_stale_socket(path, &address)? {
             std::fs::remove_file(path)?;
             bound = socket.bind(&address);
         }
@@ -155,11 +155,11 @@ pub enum StdListener {
 }
 
 /// Returns whether `path` is a socket on which no process is listening.
-fn is_left_over(path: &Path, address: &SockAddr) -> io::Result<bool> {
+fn is_stale_socket(path: &Path, address: &SockAddr) -> io::Result<bool> {
     use std::os::unix::fs::FileTypeExt;
     let is_socket = path.symlink_metadata()?.file_type().is_socket();
-    let asked = Socket::new(Domain::UNIX, Type::STREAM, None)?.connect(address);
-    Ok(is_socket && asked.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))
+    let connected = Socket::new(Domain::UNIX, Type::STREAM, None)?.connect(address);
+    Ok(is_socket && connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))
 }
 
 #[cfg(test)]
@@ -180,10 +180,10 @@ mod tests {
     #[test]
     fn accepted_connections_inherit_the_unsent_bytes_limit() {
         let listener = Listener::bind(([127, 0, 0, 1], 0).into(), false).unwrap();
-        let _deaf = std::net::TcpStream::connect(listener.local_address().unwrap()).unwrap();
+        let _client = std::net::TcpStream::connect(listener.local_address().unwrap()).unwrap();
         listener.0.set_nonblocking(false).unwrap();
         let (accepted, _) = listener.0.accept().unwrap();
-        assert_eq!(accepted.tcp_notsent_lowat().unwrap(), UNSENT_MAX);
+        assert_eq!(accepted.tcp_notsent_lowat().unwrap(), UNSENT_BYTES_MAX);
     }
 
     #[test]

@@ -40,7 +40,7 @@ mod tests {
         let second = map.insert("second").to_u64();
         assert_eq!(map.remove(Key::from_u64(first)), None);
         assert_eq!(map.get(Key::from_u64(second)), Some(&"second"));
-        assert_eq!(map.get(Key::from_u64(CallId::NOBODY.0)), None);
+        assert_eq!(map.get(Key::from_u64(CallId::DETACHED.0)), None);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 mod support;
 
-use net::grpc::{Code, Config, Server, Status, Tally};
+use net::grpc::{CallStats, Code, Config, Server, Status};
 use net::h2::frame::{flag, kind};
 use net::h2::{self, abuse};
 use std::rc::Rc;
@@ -68,9 +68,10 @@ fn incomplete_unary_request_times_out() {
     client.wait(abuse::MESSAGE_TIME_MAX / 2);
     client.feed(&data(3, &message[6..7], 0));
     client.wait(abuse::MESSAGE_TIME_MAX / 2);
-    let late = "200, content-type=application/grpc, grpc-status=4, grpc-message=message timeout end";
-    client.expect(&[&format!("< headers 3 :status={late}"), &format!("< headers 5 :status={late}")]);
-    assert_eq!(client.server.take_limit(), Some(abuse::MESSAGE_LATE));
+    let timed_out = "200, content-type=application/grpc, grpc-status=4, grpc-message=message timeout end";
+    client
+        .expect(&[&format!("< headers 3 :status={timed_out}"), &format!("< headers 5 :status={timed_out}")]);
+    assert_eq!(client.server.take_limit(), Some(abuse::MESSAGE_TIMEOUT));
 }
 
 /// The timeout applies to each message separately, and does not run between messages.
@@ -94,17 +95,17 @@ fn incomplete_message_on_a_stream_times_out() {
     // An incomplete prefix also starts the timeout.
     client.feed(&data(3, &half[..2], 0));
     client.wait(abuse::MESSAGE_TIME_MAX);
-    let late = "200, content-type=application/grpc, grpc-status=4, grpc-message=message timeout end";
-    client.expect(&["! cancelled 3", &format!("< headers 3 :status={late}")]);
-    assert_eq!(client.server.take_limit(), Some(abuse::MESSAGE_LATE));
+    let timed_out = "200, content-type=application/grpc, grpc-status=4, grpc-message=message timeout end";
+    client.expect(&["! cancelled 3", &format!("< headers 3 :status={timed_out}")]);
+    assert_eq!(client.server.take_limit(), Some(abuse::MESSAGE_TIMEOUT));
     assert!(client.server.next_timeout().is_none_or(|due| due > client.now));
 }
 
 #[test]
 fn calls_are_counted_however_they_end() {
     let mut client = Client::new();
-    let tally = Rc::new(Tally::default());
-    client.server = Server::counting(config(), client.now, Rc::clone(&tally));
+    let stats = Rc::new(CallStats::default());
+    client.server = Server::with_stats(config(), client.now, Rc::clone(&stats));
     client.feed(&hello());
     let mut bytes = client.call(1, "/t.T/Echo", &[], b"four");
     bytes.extend(client.call(3, "/t.T/Hold", &[], b""));
@@ -117,7 +118,7 @@ fn calls_are_counted_however_they_end() {
     client.feed(&bytes);
     client.server.on_closed();
     let (ok, cancelled) = (Code::Ok as usize, Code::Canceled as usize);
-    let counts = tally.counts();
+    let counts = stats.counts();
     let row = |method: usize| {
         let counts = &counts[method];
         let handled: u64 = counts.handled.iter().sum();
@@ -125,7 +126,7 @@ fn calls_are_counted_however_they_end() {
         (counts.started, counts.received, counts.sent, counts.handled[ok], counts.handled[cancelled])
     };
     assert_eq!((row(0), row(1), row(3)), ((1, 1, 1, 1, 0), (1, 1, 0, 0, 1), (1, 2, 2, 0, 1)));
-    assert_eq!(tally.bytes(), (7, 7));
+    assert_eq!(stats.bytes(), (7, 7));
 }
 
 #[test]
@@ -172,15 +173,15 @@ fn calls_with_invalid_headers_are_rejected_like_grpc_go() {
         "400, content-type=application/grpc, grpc-status=13, grpc-message=malformed grpc-timeout: transport: timeout \
          unit is not recognized: \"xx\"",
     );
-    let twelve =
+    let unimplemented_line =
         |text: &str| format!("200, content-type=application/grpc, grpc-status=12, grpc-message={text}");
-    check("/nopath", &[], &twelve("malformed method name: \"/nopath\""));
-    check("/t.T/Nope", &[], &twelve("unknown method Nope for service t.T"));
-    check("/foo.Bar/Echo", &[], &twelve("unknown service foo.Bar"));
+    check("/nopath", &[], &unimplemented_line("malformed method name: \"/nopath\""));
+    check("/t.T/Nope", &[], &unimplemented_line("unknown method Nope for service t.T"));
+    check("/foo.Bar/Echo", &[], &unimplemented_line("unknown service foo.Bar"));
     check(
         "/t.T/Echo",
         &[("grpc-encoding", "snappy")],
-        &twelve("grpc: Decompressor is not installed for grpc-encoding \"snappy\""),
+        &unimplemented_line("grpc: Decompressor is not installed for grpc-encoding \"snappy\""),
     );
     check(
         "/t.T/Echo",
@@ -230,18 +231,21 @@ fn request_without_a_body_fails_with_eof() {
 
 #[test]
 fn unary_call_uses_only_the_first_message() {
-    let answer = [
+    let expected_lines = [
         "! request 1 \"one\"",
         &format!("< headers 1 {HEAD}"),
         "< data 1 \"\\x00\\x00\\x00\\x00\\x03one\"",
         &format!("< headers 1 {OK}"),
     ];
     let one_frame = [grpc(b"one"), grpc(b"two")].concat();
-    check(|c| [c.headers(1, "/t.T/Echo", &[], 0), data(1, &one_frame, flag::END_STREAM)].concat(), &answer);
+    check(
+        |c| [c.headers(1, "/t.T/Echo", &[], 0), data(1, &one_frame, flag::END_STREAM)].concat(),
+        &expected_lines,
+    );
     let head = |c: &mut Client| c.headers(1, "/t.T/Echo", &[], 0);
     check(
         |c| [head(c), data(1, &grpc(b"one"), 0), data(1, &grpc(b"two"), flag::END_STREAM)].concat(),
-        &answer,
+        &expected_lines,
     );
 }
 
@@ -522,56 +526,61 @@ fn trailers_end_a_request() {
 /// A request with an incomplete body must not delay the requests after it.
 #[test]
 fn http_request_is_reported_when_its_body_is_complete() {
-    let mut client = Client::with(Config { http: h2::Config { is_web: true, ..config().http }, ..config() });
+    let mut client =
+        Client::with(Config { http: h2::Config { serves_http: true, ..config().http }, ..config() });
     let json = [("content-type", "application/json"), ("grpc-metadata-token", "t")];
     let head = client.headers(1, "/v3/kv/range", &json, 0);
     client.feed(&[hello(), head, data(1, b"{\"key\"", 0)].concat());
-    assert_eq!(client.server.poll_page(), None);
+    assert_eq!(client.server.poll_http_request(), None);
     let get = client.headers(3, "/health", &[(":method", "GET"), ("content-type", "")], flag::END_STREAM);
     client.feed(&get);
-    let health = client.server.poll_page().expect("a request without a body is complete");
-    assert_eq!((&*health.method, &*health.target, client.server.poll_page()), ("GET", "/health", None));
+    let health = client.server.poll_http_request().expect("a request without a body is complete");
+    assert_eq!(
+        (&*health.method, &*health.target, client.server.poll_http_request()),
+        ("GET", "/health", None)
+    );
     client.feed(&data(1, b":\"\"}", flag::END_STREAM));
-    let range = client.server.poll_page().expect("the body has ended");
+    let range = client.server.poll_http_request().expect("the body has ended");
     assert_eq!(range.body, b"{\"key\":\"\"}");
-    assert_eq!(range.credentials, [("grpc-metadata-token", b"t".to_vec())]);
+    assert_eq!(range.forwarded_headers, [("grpc-metadata-token", b"t".to_vec())]);
     client.lines.clear();
-    client.server.begin_page(range.call, &[(":status", b"200")]);
-    assert!(client.server.push_page(range.call, b"{}\n"));
-    client.server.end_page(range.call);
+    client.server.begin_http_response(range.call, &[(":status", b"200")]);
+    assert!(client.server.push_http_body(range.call, b"{}\n"));
+    client.server.end_http_response(range.call);
     client.flush();
     client.expect(&["< headers 1 :status=200", "< data 1 \"{}\\n\"", "< data 1 \"\" end"]);
-    assert!(!client.server.push_page(range.call, b"more"), "the response has already ended");
+    assert!(!client.server.push_http_body(range.call, b"more"), "the response has already ended");
 }
 
 /// A reset releases the body's memory, and an oversized body is cut off.
 #[test]
 fn http_request_bodies_use_bounded_memory() {
-    let mut client = Client::with(Config { http: h2::Config { is_web: true, ..config().http }, ..config() });
+    let mut client =
+        Client::with(Config { http: h2::Config { serves_http: true, ..config().http }, ..config() });
     client.feed(&hello());
     let json = [("content-type", "application/json")];
-    let idle = client.server.waiting_bytes();
+    let idle = client.server.buffered_bytes();
     let head = client.headers(1, "/v3/kv/put", &json, 0);
     client.feed(&[head, data(1, &[b' '; 16 << 10], 0)].concat());
-    assert!(client.server.waiting_bytes() >= idle + (16 << 10));
+    assert!(client.server.buffered_bytes() >= idle + (16 << 10));
     client.feed(&reset(1));
-    assert_eq!((client.server.waiting_bytes(), client.server.poll_page()), (idle, None));
+    assert_eq!((client.server.buffered_bytes(), client.server.poll_http_request()), (idle, None));
     let head = client.headers(3, "/v3/kv/put", &json, 0);
     client.feed(&head);
     let mut sent = 0;
-    let page = loop {
+    let request = loop {
         client.feed(&data(3, &[b' '; 16 << 10], 0));
         sent += 16 << 10;
-        match client.server.poll_page() {
-            Some(page) => break page,
+        match client.server.poll_http_request() {
+            Some(request) => break request,
             None => {
                 assert!(sent <= 2 * config().message_len_max, "the body was not cut off after {sent} bytes")
             }
         }
     };
-    assert_eq!(page.body.len(), sent);
+    assert_eq!(request.body.len(), sent);
     client.feed(&data(3, &[b' '; 16 << 10], 0));
-    client.server.end_page(page.call);
+    client.server.end_http_response(request.call);
     client.flush();
-    assert_eq!(client.server.waiting_bytes(), idle);
+    assert_eq!(client.server.buffered_bytes(), idle);
 }

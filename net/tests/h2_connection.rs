@@ -15,7 +15,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Feeds `bytes` after the handshake, and asserts that the connection ends with a GOAWAY that has this code
 /// and text.
 #[track_caller]
-fn dies(bytes: &[u8], code: u32, text: &str) {
+fn assert_goaway(bytes: &[u8], code: u32, text: &str) {
     let mut client = Client::new();
     client.feed(bytes);
     assert!(client.error.is_some(), "the connection is still open: {:?}", client.lines);
@@ -74,7 +74,7 @@ fn frequent_pings_without_responses_close_the_connection() {
     assert_eq!(client.lines.last().unwrap(), "< goaway last 0 code 11 too_many_pings");
 
     // The PING policy does not apply to connections that also serve plain HTTP.
-    let mut client = Client::of_web();
+    let mut client = Client::serving_http();
     client.feed(&pings(500));
     assert!(client.error.is_none());
 
@@ -102,14 +102,14 @@ fn frequent_pings_without_responses_close_the_connection() {
 #[test]
 fn exceeding_a_frame_limit_closes_the_connection() {
     let calm = 11;
-    dies(&settings(&[]).repeat(abuse::SETTINGS_COUNT_MAX as usize), calm, "too_many_settings");
+    assert_goaway(&settings(&[]).repeat(abuse::SETTINGS_COUNT_MAX as usize), calm, "too_many_settings");
     let mut client = Client::new();
     let mut resets = Vec::new();
     for n in 0..=abuse::RESET_COUNT_FREE + abuse::RESET_COUNT_MAX {
         resets.extend(client.headers(2 * n + 1, "/t.T/Hold", &[], 0));
         resets.extend(reset(2 * n + 1));
     }
-    dies(&resets, calm, "too_many_resets");
+    assert_goaway(&resets, calm, "too_many_resets");
     // Resets that the server sends because of stream errors count towards the same limit.
     let mut bad_updates = Vec::new();
     let mut client = Client::new();
@@ -117,18 +117,18 @@ fn exceeding_a_frame_limit_closes_the_connection() {
         bad_updates.extend(client.headers(2 * n + 1, "/t.T/Hold", &[], 0));
         bad_updates.extend(window(2 * n + 1, 0));
     }
-    dies(&bad_updates, calm, "too_many_resets");
+    assert_goaway(&bad_updates, calm, "too_many_resets");
     let head = Client::new().headers(1, "/t.T/Hold", &[], 0);
     let empty = [head.clone(), data(1, &[], 0).repeat(1100)].concat();
-    dies(&empty, calm, "too_many_idle_frames");
+    assert_goaway(&empty, calm, "too_many_idle_frames");
     let priority = raw(kind::PRIORITY, 0, 1, &[0, 0, 0, 3, 1]);
-    dies(&[head.clone(), priority.repeat(1100)].concat(), calm, "too_many_idle_frames");
-    dies(&window(0, 1).repeat(10_100), calm, "too_many_window_updates");
+    assert_goaway(&[head.clone(), priority.repeat(1100)].concat(), calm, "too_many_idle_frames");
+    assert_goaway(&window(0, 1).repeat(10_100), calm, "too_many_window_updates");
     let start = raw(kind::HEADERS, 0, 1, &[]);
     let more = raw(kind::CONTINUATION, 0, 1, &[]);
-    dies(&[start.clone(), more.repeat(17)].concat(), calm, "too_many_continuations");
+    assert_goaway(&[start.clone(), more.repeat(17)].concat(), calm, "too_many_continuations");
     let large = raw(kind::CONTINUATION, 0, 1, &[0; 16_384]);
-    dies(&[start, large.repeat(5)].concat(), calm, "header block too large");
+    assert_goaway(&[start, large.repeat(5)].concat(), calm, "header block too large");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn client_that_ignores_the_stream_limit_is_disconnected() {
 
 #[test]
 fn every_limit_has_a_specific_remedy() {
-    let unknown = abuse::cure("some protocol error");
+    let unknown = abuse::remedy("some protocol error");
     for limit in [
         "too_many_resets",
         "too_many_pings",
@@ -189,9 +189,9 @@ fn every_limit_has_a_specific_remedy() {
         abuse::TOO_MANY_STREAMS,
         abuse::MEMORY_FULL,
         abuse::MEMORY_FULL_ALL,
-        abuse::MESSAGE_LATE,
+        abuse::MESSAGE_TIMEOUT,
     ] {
-        assert_ne!(abuse::cure(limit), unknown, "{limit}");
+        assert_ne!(abuse::remedy(limit), unknown, "{limit}");
     }
 }
 
@@ -247,21 +247,25 @@ fn protocol_errors_close_the_connection() {
     let head = Client::new().headers(1, "/t.T/Hold", &[], 0);
     let body = Client::new().call(1, "/t.T/Echo", &[], b"");
     let after = |bytes: Vec<u8>| [head.clone(), bytes].concat();
-    dies(&data(1, b"x", 0), 1, "DATA on an idle stream");
-    dies(&data(0, b"x", 0), 1, "DATA on an idle stream");
-    dies(&reset(3), 1, "RST_STREAM on an idle stream");
-    dies(&window(1, 1), 1, "WINDOW_UPDATE on an idle stream");
-    dies(&window(0, 0), 1, "WINDOW_UPDATE of nothing");
-    dies(&window(0, 0x7fff_ffff), 3, "connection window overflow");
-    dies(&after([window(1, 1000), settings(&[(4, 0x7fff_ffff)])].concat()), 3, "stream window overflow");
-    dies(&raw(kind::PUSH_PROMISE, 0, 1, &[0; 4]), 1, "push from a client");
-    dies(&raw(kind::HEADERS, 4, 2, &[]), 1, "HEADERS on an even stream");
-    dies(&raw(kind::HEADERS, 4, 1, &[0x80]), 9, "broken header block");
-    dies(&[raw(kind::HEADERS, 0, 1, &[]), ping()].concat(), 1, "header block interrupted");
-    dies(&after(raw(kind::DATA, flag::PADDED, 1, &[9])), 1, "DATA padding");
-    dies(&[body.clone(), head.clone()].concat(), 5, "HEADERS on a closed stream");
-    dies(&raw(kind::PING, 0, 0, &[0; 7]), 6, "PING payload");
-    dies(&[0, 0x40, 1, 0, 0, 0, 0, 0, 1], 6, "frame too large");
+    assert_goaway(&data(1, b"x", 0), 1, "DATA on an idle stream");
+    assert_goaway(&data(0, b"x", 0), 1, "DATA on an idle stream");
+    assert_goaway(&reset(3), 1, "RST_STREAM on an idle stream");
+    assert_goaway(&window(1, 1), 1, "WINDOW_UPDATE on an idle stream");
+    assert_goaway(&window(0, 0), 1, "WINDOW_UPDATE of nothing");
+    assert_goaway(&window(0, 0x7fff_ffff), 3, "connection window overflow");
+    assert_goaway(
+        &after([window(1, 1000), settings(&[(4, 0x7fff_ffff)])].concat()),
+        3,
+        "stream window overflow",
+    );
+    assert_goaway(&raw(kind::PUSH_PROMISE, 0, 1, &[0; 4]), 1, "push from a client");
+    assert_goaway(&raw(kind::HEADERS, 4, 2, &[]), 1, "HEADERS on an even stream");
+    assert_goaway(&raw(kind::HEADERS, 4, 1, &[0x80]), 9, "broken header block");
+    assert_goaway(&[raw(kind::HEADERS, 0, 1, &[]), ping()].concat(), 1, "header block interrupted");
+    assert_goaway(&after(raw(kind::DATA, flag::PADDED, 1, &[9])), 1, "DATA padding");
+    assert_goaway(&[body.clone(), head.clone()].concat(), 5, "HEADERS on a closed stream");
+    assert_goaway(&raw(kind::PING, 0, 0, &[0; 7]), 6, "PING payload");
+    assert_goaway(&[0, 0x40, 1, 0, 0, 0, 0, 0, 1], 6, "frame too large");
 }
 
 #[test]
@@ -386,10 +390,10 @@ fn unread_output_stops_the_input() {
     let mut input = &acks[..];
     client.poll(&mut input);
     assert!(input.is_empty());
-    let mut made = Client::new();
+    let mut builder = Client::new();
     let mut flood = Vec::new();
     for stream in (1..400).step_by(2) {
-        flood.extend(made.headers(stream, "/t.T/Hold", &[(":scheme", "http"), ("connection", "x")], 0));
+        flood.extend(builder.headers(stream, "/t.T/Hold", &[(":scheme", "http"), ("connection", "x")], 0));
     }
     let mut input = &flood[..];
     client.poll(&mut input);
@@ -426,7 +430,7 @@ fn conversation() -> Vec<u8> {
 
 /// Returns the events in order, and the HEADERS frames sorted by stream. Other frames are left out, because
 /// their order and size depend on how the input is split.
-fn heard(client: &mut Client) -> (Vec<String>, Vec<String>) {
+fn events_and_headers(client: &mut Client) -> (Vec<String>, Vec<String>) {
     let (events, frames): (Vec<String>, Vec<String>) =
         std::mem::take(&mut client.lines).into_iter().partition(|line| line.starts_with('!'));
     let mut blocks: Vec<String> = frames.into_iter().filter(|line| line.starts_with("< headers")).collect();
@@ -440,20 +444,20 @@ fn result_does_not_depend_on_how_the_input_is_split() {
     let mut whole = Client::with(config());
     whole.feed(&bytes);
     assert!(whole.error.is_none());
-    let expected = heard(&mut whole);
+    let expected = events_and_headers(&mut whole);
     assert_eq!((expected.0.len(), expected.1.len()), (9, 8), "{expected:?}");
     for cut in 1..bytes.len() {
         let mut client = Client::with(config());
         client.feed(&bytes[..cut]);
         client.feed(&bytes[cut..]);
-        assert_eq!(heard(&mut client), expected, "cut at {cut}");
+        assert_eq!(events_and_headers(&mut client), expected, "cut at {cut}");
         assert_eq!(client.body.len(), whole.body.len(), "cut at {cut}");
     }
     let mut client = Client::with(config());
     for byte in &bytes {
         client.feed(&[*byte]);
     }
-    assert_eq!(heard(&mut client), expected);
+    assert_eq!(events_and_headers(&mut client), expected);
 }
 
 proptest! {

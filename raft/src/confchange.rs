@@ -52,7 +52,7 @@ pub struct MalformedConfChange;
 
 /// The reason why the leader rejected a requested membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConfChangeRefusal {
+pub enum ConfChangeError {
     /// The change would remove the only voter.
     #[error("the last voter cannot be removed")]
     LastVoter,
@@ -139,7 +139,7 @@ impl Raft {
         if !self.has_committed_in_term() {
             return Err(ProposeError::LeaderNotReady);
         }
-        self.refusal(change).map_or(Ok(()), |refusal| Err(ProposeError::Refused(refusal)))?;
+        self.conf_change_error(change).map_or(Ok(()), |error| Err(ProposeError::InvalidConfChange(error)))?;
         let index = self.append_entry(EntryKind::ConfChange, change.encode());
         self.pending_conf_index = index;
         self.after_append();
@@ -148,9 +148,9 @@ impl Raft {
 
     /// Returns whether this member is ready for a membership change. That requires it to be the leader, to
     /// have committed an entry in its term, and to have no leader transfer or other change in progress.
-    pub fn takes_conf_changes(&self) -> bool {
-        let settled = self.pending_conf_index <= self.log.applied();
-        self.has_committed_in_term() && self.transfer.is_none() && settled
+    pub fn accepts_conf_changes(&self) -> bool {
+        let none_pending = self.pending_conf_index <= self.log.applied();
+        self.has_committed_in_term() && self.transfer.is_none() && none_pending
     }
 
     /// Returns whether `member` has at least 90% of the leader's durable log (etcd's `isLearnerReady`).
@@ -181,7 +181,7 @@ impl Raft {
         self.conf = conf;
         self.sync_peers();
         if self.transfer.as_ref().is_some_and(|transfer| !self.conf.is_voter(transfer.to)) {
-            self.end_transfer();
+            self.abort_transfer();
         }
         if !self.is_leader() {
             return;
@@ -208,20 +208,20 @@ impl Raft {
         self.peers.retain(|peer, _| self.conf.is_voter(*peer) || self.conf.is_learner(*peer));
         let next = self.log.last_index().next();
         for peer in self.conf.members().filter(|&member| member != id) {
-            self.peers.entry(peer).or_insert_with(|| Progress::newcomer(&self.config, next));
+            self.peers.entry(peer).or_insert_with(|| Progress::for_new_member(&self.config, next));
         }
     }
 
     /// Returns the reason why `change` is not allowed in the current configuration, if there is one.
-    fn refusal(&self, change: &ConfChange) -> Option<ConfChangeRefusal> {
+    fn conf_change_error(&self, change: &ConfChange) -> Option<ConfChangeError> {
         let member = change.member;
         let is_voter = self.conf.is_voter(member);
         match change.op {
-            _ if member == MemberId(0) => Some(ConfChangeRefusal::ZeroId),
-            ConfChangeOp::Remove if self.conf.voters == [member] => Some(ConfChangeRefusal::LastVoter),
-            ConfChangeOp::AddLearner if is_voter => Some(ConfChangeRefusal::AlreadyVoter),
+            _ if member == MemberId(0) => Some(ConfChangeError::ZeroId),
+            ConfChangeOp::Remove if self.conf.voters == [member] => Some(ConfChangeError::LastVoter),
+            ConfChangeOp::AddLearner if is_voter => Some(ConfChangeError::AlreadyVoter),
             ConfChangeOp::AddVoter if self.conf.is_learner(member) && !self.is_caught_up(member) => {
-                Some(ConfChangeRefusal::LearnerNotReady)
+                Some(ConfChangeError::LearnerNotReady)
             }
             _ => None,
         }
@@ -229,8 +229,8 @@ impl Raft {
 
     /// Returns whether `learner` has at least 90% of the leader's durable log (etcd's `isLearnerReady`).
     fn is_caught_up(&self, learner: MemberId) -> bool {
-        let learnt = self.peers.get(&learner).map_or(LogIndex(0), Progress::counted);
-        learnt.0.saturating_mul(10) >= self.log.stable().0.saturating_mul(9)
+        let matched = self.peers.get(&learner).map_or(LogIndex(0), Progress::quorum_match_index);
+        matched.0.saturating_mul(10) >= self.log.stable().0.saturating_mul(9)
     }
 }
 

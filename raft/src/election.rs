@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::message::{Message, Payload};
 use crate::progress::Progress;
 use crate::quorum::{self, VoteResult};
-use crate::raft::{Raft, Role, Transfer};
+use crate::raft::{LeaderTransfer, Raft, Role};
 use crate::seeded::{self, Bug};
 use crate::types::{EntryKind, LogIndex, MemberId, Term};
 
@@ -39,12 +39,12 @@ impl Raft {
     /// that is installing a snapshot. If a committed membership change has not been applied yet, the election
     /// starts when it has been.
     pub fn campaign(&mut self) {
-        self.campaign_wanted = false;
+        self.campaign_deferred = false;
         if self.is_leader() || !self.is_promotable() {
             return;
         }
         if self.has_unapplied_conf_change() {
-            self.campaign_wanted = true;
+            self.campaign_deferred = true;
         } else if self.config.pre_vote {
             self.become_pre_candidate();
         } else {
@@ -73,8 +73,8 @@ impl Raft {
             return Ok(());
         }
         let forwarded = self.take_forwarded();
-        self.transfer = Some(Transfer { to, elapsed: 0, forwarded });
-        if !self.finish_transfer(to) {
+        self.transfer = Some(LeaderTransfer { to, elapsed: 0, forwarded });
+        if !self.maybe_send_timeout_now(to) {
             self.send_append(to, true);
         }
         Ok(())
@@ -82,7 +82,7 @@ impl Raft {
 
     /// Abandons the leader transfer, and proposes the entries that followers forwarded while it was in
     /// progress.
-    pub(crate) fn end_transfer(&mut self) {
+    pub(crate) fn abort_transfer(&mut self) {
         for data in self.take_forwarded() {
             // As with any forwarded proposal, a rejection is not reported to the follower.
             let _ = self.propose(data);
@@ -96,9 +96,10 @@ impl Raft {
 
     /// Tells `to` to start an election if it is the target of the leader transfer and has the whole log.
     /// Returns whether `TimeoutNow` was sent.
-    pub(crate) fn finish_transfer(&mut self, to: MemberId) -> bool {
+    pub(crate) fn maybe_send_timeout_now(&mut self, to: MemberId) -> bool {
         let is_target = self.transfer.as_ref().is_some_and(|transfer| transfer.to == to);
-        let complete = self.peers.get(&to).is_some_and(|peer| peer.counted() == self.log.last_index());
+        let complete =
+            self.peers.get(&to).is_some_and(|peer| peer.quorum_match_index() == self.log.last_index());
         if is_target && complete {
             self.send(to, Payload::TimeoutNow);
         }
@@ -115,7 +116,7 @@ impl Raft {
     /// A false alarm is harmless, because members that still receive heartbeats do not grant the pre-vote,
     /// and a pre-vote changes no state (thesis §9.6). For that reason the call has no effect if pre-vote is
     /// disabled.
-    pub fn suspect(&mut self, peer: MemberId) {
+    pub fn report_disconnected(&mut self, peer: MemberId) {
         if self.leader != Some(peer) || self.is_leader() || !self.config.pre_vote {
             return;
         }
@@ -143,7 +144,7 @@ impl Raft {
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
             self.election_elapsed = 0;
-            if self.config.check_quorum && !self.hears_quorum() {
+            if self.config.check_quorum && !self.check_quorum_active() {
                 self.become_follower(self.term, None);
                 return;
             }
@@ -151,27 +152,27 @@ impl Raft {
         if let Some(transfer) = &mut self.transfer {
             transfer.elapsed += 1;
             if transfer.elapsed >= self.config.election_ticks {
-                self.end_transfer();
+                self.abort_transfer();
             }
         }
         self.broadcast_heartbeat();
     }
 
     /// Returns whether a majority has responded since the previous check, and starts a new check interval.
-    fn hears_quorum(&mut self) -> bool {
+    fn check_quorum_active(&mut self) -> bool {
         let own = self.config.id;
-        let heard = quorum::tally(&self.conf.voters, |id| {
+        let result = quorum::tally(&self.conf.voters, |id| {
             Some(id == own || self.peers.get(&id).is_some_and(|peer| peer.active))
         });
         for peer in self.peers.values_mut() {
             peer.active = false;
         }
-        heard == VoteResult::Won || seeded::is(Bug::LeadWithoutQuorum)
+        result == VoteResult::Won || seeded::is(Bug::LeadWithoutQuorum)
     }
 
     /// Returns whether leader stickiness applies: this member has had contact with its leader within the
     /// minimum election timeout, and therefore ignores vote requests (thesis §4.2.3).
-    pub(crate) fn is_loyal(&self) -> bool {
+    pub(crate) fn has_active_leader(&self) -> bool {
         self.config.check_quorum
             && self.leader.is_some()
             && self.election_elapsed < self.config.election_ticks
@@ -189,7 +190,7 @@ impl Raft {
     }
 
     /// Records `from` as the leader of the current term after receiving a message that only a leader sends.
-    pub(crate) fn follow(&mut self, from: MemberId) {
+    pub(crate) fn accept_leader(&mut self, from: MemberId) {
         if self.role != Role::Follower {
             self.become_follower(self.term, Some(from));
         }
@@ -204,11 +205,11 @@ impl Raft {
     }
 
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<MemberId>) {
-        self.enter(term, Role::Follower, leader);
+        self.reset_role(term, Role::Follower, leader);
     }
 
     fn become_pre_candidate(&mut self) {
-        self.enter(self.term, Role::PreCandidate, None);
+        self.reset_role(self.term, Role::PreCandidate, None);
         self.votes.insert(self.config.id, true);
         let payload = Payload::PreVote { last_index: self.log.last_index(), last_term: self.log.last_term() };
         for to in self.other_voters() {
@@ -220,7 +221,7 @@ impl Raft {
 
     /// Starts an election in the next term. `transfer` is true if the previous leader requested the election.
     fn become_candidate(&mut self, transfer: bool) {
-        self.enter(self.term.next(), Role::Candidate, None);
+        self.reset_role(self.term.next(), Role::Candidate, None);
         self.set_hard_state(self.term, Some(self.config.id));
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         // Like any other vote, the candidate's own vote counts only when it is durable. It is queued as a
@@ -233,7 +234,7 @@ impl Raft {
 
     fn become_leader(&mut self) {
         assert_eq!(self.role, Role::Candidate, "only a candidate can become leader (term {})", self.term);
-        self.enter(self.term, Role::Leader, Some(self.config.id));
+        self.reset_role(self.term, Role::Leader, Some(self.config.id));
         self.forwards.begin_term();
         let next = self.log.last_index().next();
         for peer in self.peers.values_mut() {
@@ -242,8 +243,8 @@ impl Raft {
         // Any inherited entry could be a membership change. Assume that the last one is, to avoid scanning
         // the log.
         self.pending_conf_index = self.log.last_index();
-        self.settled = self.log.commit().min(self.log.stable());
-        let inherited = self.log.range(self.settled.next(), self.log.last_index());
+        self.quota_released_index = self.log.commit().min(self.log.stable());
+        let inherited = self.log.range(self.quota_released_index.next(), self.log.last_index());
         self.pending_bytes = inherited.map(crate::log::entry_bytes).sum();
         // Entries from earlier terms are committed only together with an entry from the current term (thesis
         // §3.6.2), so the leader appends an empty one.
@@ -252,7 +253,7 @@ impl Raft {
     }
 
     /// Switches to `role` in `term`, clears the state of the previous role, and draws a new election timeout.
-    fn enter(&mut self, term: Term, role: Role, leader: Option<MemberId>) {
+    fn reset_role(&mut self, term: Term, role: Role, leader: Option<MemberId>) {
         if term > self.term {
             self.set_hard_state(term, None);
         }
@@ -263,7 +264,7 @@ impl Raft {
         self.leader = leader;
         self.votes.clear();
         self.transfer = None;
-        self.campaign_wanted = false;
+        self.campaign_deferred = false;
         self.election_elapsed = 0;
         self.election_timeout = self.config.election_ticks + self.random.below(self.config.election_ticks);
     }
@@ -279,9 +280,10 @@ impl Raft {
         if self.recovering.is_some() {
             return;
         }
-        let free = term > self.term || self.may_vote_for(from);
-        let covered = self.log.is_covered_by(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
-        let granted = free && covered;
+        let can_vote = term > self.term || self.may_vote_for(from);
+        let up_to_date =
+            self.log.is_candidate_up_to_date(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
+        let granted = can_vote && up_to_date;
         let term = if granted { term } else { self.term };
         let reply = Message { term, ..self.message(from, self.pre_vote_reply(granted)) };
         self.send_after(self.outbox.tail(), reply);
@@ -291,8 +293,9 @@ impl Raft {
         if self.recovering.is_some() {
             return;
         }
-        let covered = self.log.is_covered_by(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
-        let granted = self.may_vote_for(from) && covered;
+        let up_to_date =
+            self.log.is_candidate_up_to_date(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
+        let granted = self.may_vote_for(from) && up_to_date;
         if granted {
             self.set_hard_state(self.term, Some(from));
             self.election_elapsed = 0;
@@ -322,7 +325,7 @@ impl Raft {
         }
         if self.role != Role::Follower && self.has_unapplied_conf_change() {
             self.become_follower(self.term, None);
-            self.campaign_wanted = true;
+            self.campaign_deferred = true;
         }
     }
 
@@ -332,8 +335,8 @@ impl Raft {
 
     pub(crate) fn handle_pre_vote_reply(&mut self, from: MemberId, term: Term, granted: bool) {
         // A granted pre-vote carries the requested term. A rejection carries the voter's own term.
-        let asked = if granted { self.term.next() } else { self.term };
-        if self.role == Role::PreCandidate && term == asked {
+        let expected_term = if granted { self.term.next() } else { self.term };
+        if self.role == Role::PreCandidate && term == expected_term {
             self.record_vote(from, granted);
         }
     }

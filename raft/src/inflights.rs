@@ -91,10 +91,10 @@ mod tests {
 
     #[test]
     fn acknowledgement_frees_all_earlier_messages() {
-        let check = |answered: u64, left: usize, bytes: u64| {
+        let check = |acknowledged: u64, left: usize, bytes: u64| {
             let mut window = filled(&[3, 5, 9]);
-            window.free_to(LogIndex(answered));
-            assert_eq!((window.len(), window.bytes), (left, bytes), "acknowledged up to {answered}");
+            window.free_to(LogIndex(acknowledged));
+            assert_eq!((window.len(), window.bytes), (left, bytes), "acknowledged up to {acknowledged}");
         };
         check(2, 3, 90);
         check(3, 2, 60);

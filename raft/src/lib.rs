@@ -125,7 +125,7 @@ mod status;
 mod step;
 mod types;
 
-pub use crate::confchange::{ConfChange, ConfChangeOp, ConfChangeRefusal, MalformedConfChange};
+pub use crate::confchange::{ConfChange, ConfChangeError, ConfChangeOp, MalformedConfChange};
 pub use crate::config::{Config, ConfigError};
 pub use crate::election::TransferError;
 pub use crate::message::{AppendOutcome, Message, Payload};
@@ -134,7 +134,7 @@ pub use crate::progress::ProgressState;
 pub use crate::propose::{ProposeError, Proposed};
 pub use crate::raft::{Raft, Role};
 pub use crate::read_index::{ReadError, ReadState};
-pub use crate::restore::{Promise, RestoreError, Restored};
+pub use crate::restore::{RecoveryTarget, RestoreError, Restored};
 pub use crate::status::{FollowerStatus, Status};
 pub use crate::step::StepError;
 pub use crate::types::{

@@ -33,7 +33,7 @@ use crate::types::{Entry, EntryKind, LogIndex, LogPosition, Term};
 pub(crate) struct RaftLog {
     boundary: (LogIndex, Term),
     entries: VecDeque<Entry>,
-    writes: VecDeque<Write>,
+    writes: VecDeque<InflightWrite>,
     stable: LogIndex,
     commit: LogIndex,
     applying: LogIndex,
@@ -42,7 +42,7 @@ pub(crate) struct RaftLog {
 
 /// A write in flight. When `position` is durable, every entry up to `last` is durable.
 #[derive(Debug)]
-struct Write {
+struct InflightWrite {
     position: LogPosition,
     last: LogIndex,
 }
@@ -115,7 +115,7 @@ impl RaftLog {
 
     /// Returns whether a candidate's log that ends at `last_index` and `last_term` is at least as up to date
     /// as this log (thesis §3.6.1).
-    pub(crate) fn is_covered_by(&self, last_index: LogIndex, last_term: Term) -> bool {
+    pub(crate) fn is_candidate_up_to_date(&self, last_index: LogIndex, last_term: Term) -> bool {
         (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
@@ -195,7 +195,7 @@ impl RaftLog {
                         newest.position
                     );
                 }
-                self.writes.push_back(Write { position, last });
+                self.writes.push_back(InflightWrite { position, last });
             }
         }
     }
@@ -297,7 +297,7 @@ impl RaftLog {
         // the snapshot completes.
         self.stable = LogIndex(0);
         self.writes.clear();
-        self.writes.push_back(Write { position, last: boundary.0 });
+        self.writes.push_back(InflightWrite { position, last: boundary.0 });
     }
 
     fn entry(&self, index: LogIndex) -> Option<&Entry> {
@@ -378,7 +378,11 @@ mod tests {
     fn up_to_date_check_compares_terms_before_indexes() {
         let log = log(0, &[1, 1, 2]);
         let check = |index: u64, term: u64, expected: bool| {
-            assert_eq!(log.is_covered_by(LogIndex(index), Term(term)), expected, "({index}, {term})");
+            assert_eq!(
+                log.is_candidate_up_to_date(LogIndex(index), Term(term)),
+                expected,
+                "({index}, {term})"
+            );
         };
         check(2, 2, false);
         check(3, 2, true);

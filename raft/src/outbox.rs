@@ -39,7 +39,7 @@ pub struct Append {
 /// The queues of outputs that the caller has not polled yet.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    open: Option<Open>,
+    open: Option<OpenWrite>,
     /// The position of the newest write, whether it is still open or already polled.
     tail: LogPosition,
     /// The position of the newest write that the caller has polled.
@@ -56,7 +56,7 @@ pub(crate) struct Outbox {
 
 /// The contents of the write that the caller has not polled yet.
 #[derive(Debug, Default)]
-struct Open {
+struct OpenWrite {
     snapshot: Option<SnapshotMeta>,
     truncate_from: Option<LogIndex>,
     entries: Vec<Entry>,
@@ -68,7 +68,7 @@ impl Outbox {
     /// because every write carries the hard state.
     pub(crate) fn open(&mut self) -> LogPosition {
         if self.open.is_none() {
-            self.open = Some(Open::default());
+            self.open = Some(OpenWrite::default());
             self.tail = self.tail.next();
         }
         self.tail
@@ -76,7 +76,7 @@ impl Outbox {
 
     /// Returns the entries of the open write, opening one if necessary.
     pub(crate) fn entries(&mut self) -> &mut Vec<Entry> {
-        &mut self.opened().entries
+        &mut self.open_write().entries
     }
 
     /// Discards the entries at `from` and later.
@@ -85,7 +85,7 @@ impl Outbox {
     /// them is enough. Otherwise earlier writes may contain some of them, so the write also carries a
     /// truncation.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
-        let open = self.opened();
+        let open = self.open_write();
         let kept = open.entries.partition_point(|entry| entry.index < from);
         open.entries.truncate(kept);
         if kept == 0 {
@@ -95,7 +95,7 @@ impl Outbox {
 
     /// Adds a snapshot to the open write. It supersedes the entries and the truncation already in that write.
     pub(crate) fn snapshot(&mut self, meta: SnapshotMeta) {
-        let open = self.opened();
+        let open = self.open_write();
         open.truncate_from = None;
         open.entries.clear();
         open.conf_state = Some(meta.conf_state.clone());
@@ -103,7 +103,7 @@ impl Outbox {
     }
 
     pub(crate) fn conf_state(&mut self, conf_state: ConfState) {
-        self.opened().conf_state = Some(conf_state);
+        self.open_write().conf_state = Some(conf_state);
     }
 
     /// Returns the position of the newest write. When it is durable, so is every change made up to now.
@@ -116,7 +116,7 @@ impl Outbox {
     }
 
     pub(crate) fn poll_append(&mut self, hard_state: HardState) -> Option<Append> {
-        let Open { snapshot, truncate_from, entries, conf_state } = self.open.take()?;
+        let OpenWrite { snapshot, truncate_from, entries, conf_state } = self.open.take()?;
         self.taken = self.tail;
         Some(Append { position: self.tail, hard_state, snapshot, truncate_from, entries, conf_state })
     }
@@ -128,9 +128,9 @@ impl Outbox {
             "write {position} was reported durable, but the last polled write is {}",
             self.taken
         );
-        let news = position > self.durable;
+        let advanced = position > self.durable;
         self.durable = self.durable.max(position);
-        news
+        advanced
     }
 
     pub(crate) fn send(&mut self, message: Message) {
@@ -177,7 +177,7 @@ impl Outbox {
         self.snapshot_requests.pop_front()
     }
 
-    fn opened(&mut self) -> &mut Open {
+    fn open_write(&mut self) -> &mut OpenWrite {
         self.open();
         self.open.as_mut().expect("a write was just opened")
     }

@@ -50,11 +50,11 @@ pub(crate) struct Progress {
     sent_commit: LogIndex,
     /// Whether a periodic heartbeat is awaiting its reply. That reply triggers a check for lost `Append`
     /// messages.
-    tick_unanswered: bool,
+    awaiting_heartbeat_reply: bool,
     inflights: Inflights,
     /// Whether sending is paused because a probe is outstanding or the window is full. A reply to an `Append`
     /// or to the next periodic heartbeat resumes it.
-    waiting: bool,
+    paused: bool,
 }
 
 impl Progress {
@@ -68,26 +68,26 @@ impl Progress {
             round_sent: ReadRound(0),
             round_acked: ReadRound(0),
             sent_commit: LogIndex(0),
-            tick_unanswered: false,
+            awaiting_heartbeat_reply: false,
             inflights: Inflights::new(config.inflight_count_max, config.inflight_bytes_max),
-            waiting: false,
+            paused: false,
         }
     }
 
     /// Creates the state for a member that was just added. It counts as active until the next quorum check,
     /// which gives it time to respond.
-    pub(crate) fn newcomer(config: &Config, next: LogIndex) -> Self {
+    pub(crate) fn for_new_member(config: &Config, next: LogIndex) -> Self {
         Self { active: true, ..Self::new(config, next) }
     }
 
     /// Returns the match index to use for quorum decisions, which is zero while the follower is recovering.
-    pub(crate) fn counted(&self) -> LogIndex {
+    pub(crate) fn quorum_match_index(&self) -> LogIndex {
         if self.counting { self.match_index } else { LogIndex(0) }
     }
 
     pub(crate) fn is_paused(&self) -> bool {
         match self.state {
-            ProgressState::Probe | ProgressState::Replicate => self.waiting,
+            ProgressState::Probe | ProgressState::Replicate => self.paused,
             ProgressState::Snapshot => true,
         }
     }
@@ -101,19 +101,19 @@ impl Progress {
     }
 
     /// Returns whether the follower has committed entries that it has not been told are committed.
-    pub(crate) fn wants_commit(&self, commit: LogIndex) -> bool {
+    pub(crate) fn needs_commit_update(&self, commit: LogIndex) -> bool {
         self.sent_commit < commit.min(self.match_index)
     }
 
     /// Records the commit index and the read round of a message sent to the follower.
-    pub(crate) fn on_told(&mut self, commit: LogIndex, round: ReadRound) {
+    pub(crate) fn record_sent_state(&mut self, commit: LogIndex, round: ReadRound) {
         self.sent_commit = commit;
         self.round_sent = round;
     }
 
     /// Records that a periodic heartbeat was sent.
     pub(crate) fn on_tick(&mut self) {
-        self.tick_unanswered = true;
+        self.awaiting_heartbeat_reply = true;
     }
 
     /// Records that an `Append` was sent with `count` entries that total `bytes` bytes.
@@ -126,9 +126,9 @@ impl Progress {
                 }
                 // Pause if the window is full. After each periodic heartbeat, one empty message then checks
                 // whether the messages in the window were lost.
-                self.waiting = self.inflights.is_full();
+                self.paused = self.inflights.is_full();
             }
-            ProgressState::Probe => self.waiting = true,
+            ProgressState::Probe => self.paused = true,
             ProgressState::Snapshot => {
                 unreachable!("an Append was sent to a follower that is waiting for a snapshot")
             }
@@ -143,14 +143,14 @@ impl Progress {
 
     /// Records that the follower has all entries up to `index`. Returns whether the match index advanced.
     pub(crate) fn on_matched(&mut self, index: LogIndex) -> bool {
-        let news = index > self.match_index;
+        let advanced = index > self.match_index;
         self.match_index = self.match_index.max(index);
         self.next = self.next.max(index.next());
         self.inflights.free_to(index);
-        if news {
-            self.waiting = false;
+        if advanced {
+            self.paused = false;
         }
-        news
+        advanced
     }
 
     /// Handles the follower's rejection of `prev_index`. `hint` is the greatest index at which the logs could
@@ -165,7 +165,7 @@ impl Progress {
             _ if self.next.prev() != prev_index => false,
             _ => {
                 self.next = prev_index.min(hint.next()).max(self.match_index.next());
-                self.waiting = false;
+                self.paused = false;
                 true
             }
         }
@@ -173,7 +173,7 @@ impl Progress {
 
     /// Lowers the match index of a recovering follower to `index`, because it has lost entries that it had
     /// acknowledged.
-    pub(crate) fn on_lost(&mut self, index: LogIndex) {
+    pub(crate) fn on_log_lost(&mut self, index: LogIndex) {
         self.match_index = self.match_index.min(index);
     }
 
@@ -181,10 +181,10 @@ impl Progress {
     ///
     /// Resuming ensures that a lost `Append` does not pause the follower forever. It happens only once per
     /// tick because reads can cause many more heartbeats.
-    pub(crate) fn on_alive(&mut self) -> bool {
+    pub(crate) fn on_heartbeat_reply(&mut self) -> bool {
         self.active = true;
-        let due = std::mem::take(&mut self.tick_unanswered);
-        self.waiting &= !due;
+        let due = std::mem::take(&mut self.awaiting_heartbeat_reply);
+        self.paused &= !due;
         due
     }
 
@@ -208,12 +208,12 @@ impl Progress {
     pub(crate) fn on_snapshot_done(&mut self, installed: LogIndex) {
         self.become_probe();
         self.next = self.next.max(installed.next());
-        self.waiting = true;
+        self.paused = true;
     }
 
     fn reset_state(&mut self, state: ProgressState) {
         self.state = state;
-        self.waiting = false;
+        self.paused = false;
         self.inflights.clear();
     }
 }
@@ -266,7 +266,7 @@ mod tests {
     fn match_index_drops_when_a_recovering_follower_has_lost_entries() {
         let check = |state, next: u64, lost: u64, (matched, after): (u64, u64)| {
             let mut progress = progress(state, 7, next);
-            progress.on_lost(LogIndex(lost));
+            progress.on_log_lost(LogIndex(lost));
             assert!(progress.on_rejected(LogIndex(next - 1), LogIndex(lost)));
             assert_eq!(
                 (progress.match_index.0, progress.next.0),
@@ -285,10 +285,10 @@ mod tests {
         probe.on_sent(3, 30);
         assert!(probe.is_paused());
         assert_eq!(probe.next, LogIndex(1), "a probe must not advance the next index");
-        assert!(!probe.on_alive(), "only a periodic heartbeat resumes sending");
+        assert!(!probe.on_heartbeat_reply(), "only a periodic heartbeat resumes sending");
         assert!(probe.is_paused());
         probe.on_tick();
-        assert!(probe.on_alive());
+        assert!(probe.on_heartbeat_reply());
         assert!(!probe.is_paused());
 
         let mut replicate = progress(Replicate, 0, 1);

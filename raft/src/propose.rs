@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::confchange::{ConfChange, ConfChangeRefusal};
+use crate::confchange::{ConfChange, ConfChangeError};
 use crate::log::entry_bytes;
 use crate::message::Payload;
 use crate::raft::Raft;
@@ -55,7 +55,7 @@ pub enum ProposeError {
     LeaderNotReady,
     /// The membership change is not allowed in the current configuration.
     #[error(transparent)]
-    Refused(ConfChangeRefusal),
+    InvalidConfChange(ConfChangeError),
 }
 
 fn describe_leader(leader: Option<MemberId>) -> String {
@@ -69,36 +69,36 @@ fn describe_leader(leader: Option<MemberId>) -> String {
 /// the current term. [`Raft::step`] discards messages from earlier terms. A message that arrives after a
 /// later one is dropped, which is equivalent to losing it in the network.
 #[derive(Debug)]
-pub(crate) struct Forwards {
+pub(crate) struct ForwardSequence {
     /// The number of the last message that this member forwarded.
-    sent: u64,
+    last_sent: u64,
     /// On the leader, the highest number accepted from each member in the current term.
-    taken: BTreeMap<MemberId, u64>,
+    last_accepted: BTreeMap<MemberId, u64>,
 }
 
-impl Forwards {
+impl ForwardSequence {
     /// Creates the state for a member that has been started `incarnation` times before.
-    pub(crate) fn new(starts: u64) -> Self {
-        Self { sent: starts << NUMBERS_PER_START_LOG2, taken: BTreeMap::new() }
+    pub(crate) fn new(incarnation: u64) -> Self {
+        Self { last_sent: incarnation << NUMBERS_PER_START_LOG2, last_accepted: BTreeMap::new() }
     }
 
     /// Forgets the accepted numbers when this member becomes leader. That is safe because messages from
     /// earlier terms are discarded.
     pub(crate) fn begin_term(&mut self) {
-        self.taken.clear();
+        self.last_accepted.clear();
     }
 
     fn next(&mut self) -> u64 {
-        self.sent += 1;
-        self.sent
+        self.last_sent += 1;
+        self.last_sent
     }
 
     /// Records `number` as received from `from`, and returns whether it is higher than all earlier ones.
-    fn take(&mut self, from: MemberId, number: u64) -> bool {
-        let taken = self.taken.entry(from).or_default();
-        let news = number > *taken || seeded::is(Bug::TakeForwardsAgain);
-        *taken = number.max(*taken);
-        news
+    fn accept(&mut self, from: MemberId, number: u64) -> bool {
+        let last_accepted = self.last_accepted.entry(from).or_default();
+        let is_new = number > *last_accepted || seeded::is(Bug::TakeForwardsAgain);
+        *last_accepted = number.max(*last_accepted);
+        is_new
     }
 }
 
@@ -136,7 +136,7 @@ impl Raft {
 
     /// Returns whether a leader is known and this member is not transferring leadership. If not, the caller
     /// should queue its proposals instead of proposing or forwarding them.
-    pub fn takes_proposals(&self) -> bool {
+    pub fn accepts_proposals(&self) -> bool {
         self.leader.is_some() && self.transfer.is_none()
     }
 
@@ -164,7 +164,7 @@ impl Raft {
     /// Handles proposals that a follower has forwarded. Rejections are not reported, so the follower's
     /// requests time out.
     pub(crate) fn handle_propose(&mut self, from: MemberId, number: u64, kind: EntryKind, data: Vec<Bytes>) {
-        if !self.is_leader() || !self.peers.contains_key(&from) || !self.forwards.take(from, number) {
+        if !self.is_leader() || !self.peers.contains_key(&from) || !self.forwards.accept(from, number) {
             return;
         }
         match kind {
@@ -232,23 +232,24 @@ impl Raft {
 
     /// Raises the commit index to `index` and updates the proposal quota. Returns whether the index advanced.
     pub(crate) fn commit_to(&mut self, index: LogIndex) -> bool {
-        let is_news = self.log.commit_to(index);
-        self.settle_quota();
-        is_news
+        let advanced = self.log.commit_to(index);
+        self.release_quota();
+        advanced
     }
 
     /// Releases the proposal quota of the entries that are now both committed and durable on this member.
-    pub(crate) fn settle_quota(&mut self) {
-        let settled = self.log.commit().min(self.log.stable());
-        if self.is_leader() && settled > self.settled {
-            let bytes: u64 = self.log.range(self.settled.next(), settled).map(entry_bytes).sum();
+    pub(crate) fn release_quota(&mut self) {
+        let releasable = self.log.commit().min(self.log.stable());
+        if self.is_leader() && releasable > self.quota_released_index {
+            let bytes: u64 =
+                self.log.range(self.quota_released_index.next(), releasable).map(entry_bytes).sum();
             assert!(
                 bytes <= self.pending_bytes,
                 "cannot release {bytes} bytes of quota: {} are in use",
                 self.pending_bytes
             );
             self.pending_bytes -= bytes;
-            self.settled = settled;
+            self.quota_released_index = releasable;
         }
     }
 }

@@ -23,7 +23,7 @@ pub(crate) fn majority(voters: usize) -> usize {
 
 /// Returns the greatest value that a majority of `voters` has reached or exceeded. With no voters, it returns
 /// the default value (zero).
-pub(crate) fn reached<T: Ord + Copy + Default>(
+pub(crate) fn majority_value<T: Ord + Copy + Default>(
     voters: &[MemberId],
     mut value_of: impl FnMut(MemberId) -> T,
 ) -> T {
@@ -42,18 +42,18 @@ pub(crate) fn reached<T: Ord + Copy + Default>(
 /// Counts the votes. `vote_of` returns `None` for a voter that has not replied yet. With no voters, the
 /// election is lost.
 pub(crate) fn tally(voters: &[MemberId], mut vote_of: impl FnMut(MemberId) -> Option<bool>) -> VoteResult {
-    let (mut granted, mut refused) = (0, 0);
+    let (mut granted, mut rejected) = (0, 0);
     for &id in voters {
         match vote_of(id) {
             Some(true) => granted += 1,
-            Some(false) => refused += 1,
+            Some(false) => rejected += 1,
             None => {}
         }
     }
     let needed = majority(voters.len());
     if granted >= needed {
         VoteResult::Won
-    } else if voters.len() - refused < needed {
+    } else if voters.len() - rejected < needed {
         VoteResult::Lost
     } else {
         VoteResult::Pending
@@ -71,7 +71,7 @@ mod tests {
     }
 
     fn majority_reaches(values: &[u64], expected: u64) {
-        assert_eq!(reached(&voters(values.len()), |id| values[id.0 as usize - 1]), expected);
+        assert_eq!(majority_value(&voters(values.len()), |id| values[id.0 as usize - 1]), expected);
     }
 
     cases! {
@@ -122,7 +122,7 @@ mod tests {
         #[test]
         fn majority_value_agrees_with_counting(values in proptest::collection::vec(0u64..20, 1..8)) {
             let ids = voters(values.len());
-            let got = reached(&ids, |id| values[id.0 as usize - 1]);
+            let got = majority_value(&ids, |id| values[id.0 as usize - 1]);
             let count = |at_least: u64| values.iter().filter(|&&v| v >= at_least).count();
             prop_assert!(count(got) >= majority(ids.len()));
             prop_assert!(count(got + 1) < majority(ids.len()));
@@ -134,9 +134,9 @@ mod tests {
         fn majorities_one_voter_apart_overlap(count in 1usize..9, order in any::<u64>()) {
             let larger = voters(count + 1);
             let smaller = &larger[..count];
-            let pick = |from: &[MemberId], turn: u64| {
+            let pick = |from: &[MemberId], multiplier: u64| {
                 let mut ids = from.to_vec();
-                ids.sort_by_key(|id| (id.0.wrapping_mul(turn | 1)) % 97);
+                ids.sort_by_key(|id| (id.0.wrapping_mul(multiplier | 1)) % 97);
                 ids.truncate(majority(from.len()));
                 ids
             };

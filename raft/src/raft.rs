@@ -21,10 +21,10 @@ use crate::log::RaftLog;
 use crate::message::{Message, Payload};
 use crate::outbox::{Append, Outbox};
 use crate::progress::Progress;
-use crate::propose::Forwards;
+use crate::propose::ForwardSequence;
 use crate::random::Pcg;
 use crate::read_index::{ReadRounds, ReadState};
-use crate::restore::{BOOTSTRAP_TERM, Promise, RestoreError, Restored, founding_changes};
+use crate::restore::{BOOTSTRAP_TERM, RecoveryTarget, RestoreError, Restored, bootstrap_changes};
 use crate::seeded::{self, Bug};
 use crate::types::{ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, Term};
 
@@ -50,24 +50,24 @@ pub struct Raft {
     /// the term changes.
     pub(crate) election_timeout: u32,
     /// Whether an election is waiting for committed membership changes to be applied.
-    pub(crate) campaign_wanted: bool,
-    pub(crate) transfer: Option<Transfer>,
+    pub(crate) campaign_deferred: bool,
+    pub(crate) transfer: Option<LeaderTransfer>,
     /// On the leader, the highest index that may hold a membership change. No new change is accepted until
     /// this index is applied.
     pub(crate) pending_conf_index: LogIndex,
     /// On the leader, the bytes of entries that are not yet both committed and durable on this member.
     pub(crate) pending_bytes: u64,
     /// On the leader, the last entry that no longer counts toward `pending_bytes`.
-    pub(crate) settled: LogIndex,
+    pub(crate) quota_released_index: LogIndex,
     pub(crate) reads: ReadRounds,
-    pub(crate) forwards: Forwards,
+    pub(crate) forwards: ForwardSequence,
     /// Set while this member is recovering from the loss of acknowledged data.
-    pub(crate) recovering: Option<Promise>,
+    pub(crate) recovering: Option<RecoveryTarget>,
     /// The last entry written by [`Raft::bootstrap`]. These entries are identical on all initial members, so
     /// they are committed as soon as they are durable.
-    founding_index: LogIndex,
+    bootstrap_index: LogIndex,
     /// The position of the write that carries the current term and vote.
-    hard_position: LogPosition,
+    hard_state_position: LogPosition,
     pub(crate) outbox: Outbox,
 }
 
@@ -86,7 +86,7 @@ pub enum Role {
 
 /// A leader transfer in progress.
 #[derive(Debug)]
-pub(crate) struct Transfer {
+pub(crate) struct LeaderTransfer {
     pub(crate) to: MemberId,
     /// The ticks since the transfer started.
     pub(crate) elapsed: u32,
@@ -95,10 +95,10 @@ pub(crate) struct Transfer {
 }
 
 /// The maximum number of entries retained for a follower that is receiving a snapshot.
-const FOLLOWING_ENTRIES_MAX: u64 = 1_000_000;
+const SNAPSHOT_CATCH_UP_ENTRIES_MAX: u64 = 1_000_000;
 
 /// The maximum total size of the entries retained for a follower that is receiving a snapshot.
-const FOLLOWING_BYTES_MAX: u64 = 256 << 20;
+const SNAPSHOT_CATCH_UP_BYTES_MAX: u64 = 256 << 20;
 
 impl Raft {
     /// Creates a member from the state that was read from its disk. The member starts as a follower.
@@ -118,7 +118,7 @@ impl Raft {
             boundary_index,
             boundary_term,
             entries,
-            starts,
+            incarnation,
             recovering,
         } = restored;
         // The stored commit index is only a hint, and can be older than the applied state.
@@ -135,16 +135,16 @@ impl Raft {
             votes: BTreeMap::new(),
             election_elapsed: 0,
             election_timeout: 0,
-            campaign_wanted: false,
+            campaign_deferred: false,
             transfer: None,
             pending_conf_index: LogIndex(0),
             pending_bytes: 0,
-            settled: LogIndex(0),
-            reads: ReadRounds::new(starts),
-            forwards: Forwards::new(starts),
+            quota_released_index: LogIndex(0),
+            reads: ReadRounds::new(incarnation),
+            forwards: ForwardSequence::new(incarnation),
             recovering,
-            founding_index: LogIndex(0),
-            hard_position: LogPosition(0),
+            bootstrap_index: LogIndex(0),
+            hard_state_position: LogPosition(0),
             outbox: Outbox::default(),
             config,
         };
@@ -165,17 +165,17 @@ impl Raft {
     /// [`RestoreError::Config`] if `config` is invalid.
     pub fn bootstrap(
         config: Config,
-        founders: impl IntoIterator<Item = (MemberId, Bytes)>,
+        initial_members: impl IntoIterator<Item = (MemberId, Bytes)>,
     ) -> Result<Self, RestoreError> {
-        let changes = founding_changes(founders.into_iter().collect());
+        let changes = bootstrap_changes(initial_members.into_iter().collect());
         if !changes.iter().any(|change| change.member == config.id) {
-            return Err(RestoreError::NotAFounder);
+            return Err(RestoreError::NotAnInitialMember);
         }
         let hard_state = HardState { term: BOOTSTRAP_TERM, ..HardState::default() };
         let mut raft = Self::new(config, Restored { hard_state, ..Restored::default() })?;
-        raft.hard_position = raft.outbox.open();
+        raft.hard_state_position = raft.outbox.open();
         for change in &changes {
-            raft.founding_index = raft.append_entry(EntryKind::ConfChange, change.encode());
+            raft.bootstrap_index = raft.append_entry(EntryKind::ConfChange, change.encode());
         }
         // The initial configuration takes effect immediately, because no election is possible without voters.
         // Applying the entries later does not change it.
@@ -205,8 +205,8 @@ impl Raft {
             return;
         }
         self.log.persisted(position);
-        if self.log.commit() < self.founding_index && self.log.stable() >= self.founding_index {
-            self.log.commit_to(self.founding_index);
+        if self.log.commit() < self.bootstrap_index && self.log.stable() >= self.bootstrap_index {
+            self.log.commit_to(self.bootstrap_index);
         }
         while let Some(message) = self.outbox.pop_released() {
             if message.to == self.config.id {
@@ -217,7 +217,7 @@ impl Raft {
         }
         if self.is_leader() {
             self.maybe_commit();
-            self.settle_quota();
+            self.release_quota();
         }
     }
 
@@ -230,7 +230,7 @@ impl Raft {
     /// for applying or covered by a snapshot.
     pub fn applied(&mut self, index: LogIndex) {
         self.log.applied_to(index);
-        if self.campaign_wanted {
+        if self.campaign_deferred {
             self.campaign();
         }
     }
@@ -250,9 +250,9 @@ impl Raft {
     ///
     /// Without those entries, the follower would need another snapshot as soon as it had installed this one,
     /// and might never catch up. At most 1,000,000 entries or 256 MiB are retained for this purpose.
-    pub fn compact_behind(&mut self, upto: LogIndex, index: LogIndex) {
-        let wanted = upto.since(index.min(upto)).min(FOLLOWING_ENTRIES_MAX);
-        self.log.compact(upto, wanted.max(self.config.kept_entries_max), FOLLOWING_BYTES_MAX);
+    pub fn compact_during_snapshot(&mut self, upto: LogIndex, index: LogIndex) {
+        let needed = upto.since(index.min(upto)).min(SNAPSHOT_CATCH_UP_ENTRIES_MAX);
+        self.log.compact(upto, needed.max(self.config.kept_entries_max), SNAPSHOT_CATCH_UP_BYTES_MAX);
     }
 
     /// Returns the next write for the WAL, if there is one. Writes must be carried out in order, and several
@@ -384,7 +384,7 @@ impl Raft {
             return;
         }
         (self.term, self.vote) = (term, vote);
-        self.hard_position = self.outbox.open();
+        self.hard_state_position = self.outbox.open();
     }
 
     /// Queues a message immediately. Use this for messages that do not depend on durable state.
@@ -403,12 +403,12 @@ impl Raft {
     /// on the log, so that they do not wait for later writes of entries.
     pub(crate) fn send_in_term(&mut self, to: MemberId, payload: Payload) {
         let message = self.message(to, payload);
-        self.send_after(self.hard_position, message);
+        self.send_after(self.hard_state_position, message);
     }
 
     /// Queues `message` once the write at `position` is durable.
     pub(crate) fn send_after(&mut self, position: LogPosition, message: Message) {
-        if position <= self.outbox.durable() || self.is_hasty(&message) {
+        if position <= self.outbox.durable() || self.skips_durability_wait(&message) {
             self.outbox.send(message);
         } else {
             self.outbox.hold(position, message);
@@ -416,7 +416,7 @@ impl Raft {
     }
 
     /// Returns whether an active seeded bug sends `message` before the state that it depends on is durable.
-    fn is_hasty(&self, message: &Message) -> bool {
+    fn skips_durability_wait(&self, message: &Message) -> bool {
         let bug = match message.payload {
             Payload::VoteReply { .. } => Bug::VoteBeforeDurable,
             Payload::Vote { .. } => Bug::AskBeforeDurable,

@@ -52,7 +52,7 @@ pub(crate) struct ReadRounds {
     /// The newest closed round. The open round has the next number.
     closed: ReadRound,
     open: Readers,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingRound>,
 }
 
 /// The members that are waiting for a round to be confirmed.
@@ -67,7 +67,7 @@ struct Readers {
 
 /// A closed round that a majority has not echoed yet.
 #[derive(Debug)]
-struct Pending {
+struct PendingRound {
     round: ReadRound,
     /// The commit index when the round was closed.
     index: LogIndex,
@@ -76,9 +76,9 @@ struct Pending {
 
 impl ReadRounds {
     /// Creates the state for a member that has been started `incarnation` times before.
-    pub(crate) fn new(starts: u64) -> Self {
+    pub(crate) fn new(incarnation: u64) -> Self {
         // Numbering starts at one, because an echo of zero indicates a recovering member.
-        Self { closed: ReadRound((starts << ROUNDS_PER_START_LOG2) + 1), ..Self::default() }
+        Self { closed: ReadRound((incarnation << ROUNDS_PER_START_LOG2) + 1), ..Self::default() }
     }
 
     /// Adds a local read to the open round, and returns the number of that round.
@@ -87,18 +87,18 @@ impl ReadRounds {
         if seeded::is(Bug::JoinAskedRound) { self.closed } else { self.closed.next() }
     }
 
-    fn is_wanted(&self) -> bool {
+    fn has_readers(&self) -> bool {
         self.open.local || !self.open.remote.is_empty()
     }
 
     /// Closes the open round at commit index `index`, unless it has no readers or [`PENDING_MAX`] rounds are
     /// already waiting.
     fn close(&mut self, index: LogIndex) {
-        if !self.is_wanted() || self.pending.len() == PENDING_MAX {
+        if !self.has_readers() || self.pending.len() == PENDING_MAX {
             return;
         }
         self.closed = self.closed.next();
-        self.pending.push_back(Pending {
+        self.pending.push_back(PendingRound {
             round: self.closed,
             index,
             readers: std::mem::take(&mut self.open),
@@ -170,7 +170,7 @@ impl Raft {
             if self.reads.pending.is_empty() {
                 self.close_round();
             }
-            self.spread_round();
+            self.broadcast_round();
         } else if let Some(leader) = self.leader
             && self.reads.open.local
         {
@@ -203,7 +203,7 @@ impl Raft {
             return;
         }
         let own = self.reads.closed;
-        let echoed = quorum::reached(&self.conf.voters, |id| {
+        let echoed = quorum::majority_value(&self.conf.voters, |id| {
             if id == self.config.id || seeded::is(Bug::ReadWithoutRound) {
                 own
             } else {
@@ -211,7 +211,7 @@ impl Raft {
             }
         });
         while self.reads.pending.front().is_some_and(|pending| pending.round <= echoed) {
-            let Pending { round, index, readers } =
+            let PendingRound { round, index, readers } =
                 self.reads.pending.pop_front().expect("the queue is not empty");
             if readers.local {
                 self.outbox.confirm_read(ReadState { round, index });
@@ -223,13 +223,13 @@ impl Raft {
     }
 
     /// Sends a heartbeat to each voter that has not been sent the newest unconfirmed round yet.
-    fn spread_round(&mut self) {
+    fn broadcast_round(&mut self) {
         let Some(newest) = self.reads.pending.back().map(|pending| pending.round) else { return };
         let behind = |(id, progress): (&MemberId, &crate::progress::Progress)| {
             (self.conf.is_voter(*id) && progress.round_sent < newest).then_some(*id)
         };
-        let unaware: Vec<MemberId> = self.peers.iter().filter_map(behind).collect();
-        for id in unaware {
+        let lagging: Vec<MemberId> = self.peers.iter().filter_map(behind).collect();
+        for id in lagging {
             self.send_heartbeat(id);
         }
     }

@@ -35,13 +35,13 @@ impl Raft {
     /// The leader sends no entries to `to` until [`snapshot_status`](Self::snapshot_status) reports the
     /// result or `to` acknowledges an index from which replication can continue.
     pub fn begin_snapshot(&mut self, to: MemberId, meta: SnapshotMeta) -> bool {
-        let wanted = self.is_leader()
+        let is_needed = self.is_leader()
             && self.peers.get(&to).is_some_and(|peer| peer.state == ProgressState::Snapshot)
             && meta.index.next() >= self.log.first_index();
-        if wanted {
+        if is_needed {
             self.send(to, Payload::Snapshot { meta });
         }
-        wanted
+        is_needed
     }
 
     /// Reports the result of sending a snapshot to `peer`. `sent` is the snapshot's last index, or `None` if
@@ -85,7 +85,7 @@ impl Raft {
     ///
     /// A message without entries is sent only if `send_if_empty` is true. If the entries that `to` needs have
     /// been compacted, this requests a snapshot instead.
-    pub(crate) fn send_append(&mut self, to: MemberId, even_empty: bool) -> bool {
+    pub(crate) fn send_append(&mut self, to: MemberId, send_if_empty: bool) -> bool {
         let Some(progress) = self.peers.get_mut(&to) else { return false };
         if progress.is_paused() {
             return false;
@@ -97,13 +97,13 @@ impl Raft {
             return false;
         };
         let entries = next_entries(&self.log, progress, self.config.append_bytes_max);
-        if entries.is_empty() && !even_empty {
+        if entries.is_empty() && !send_if_empty {
             return false;
         }
         progress.on_sent(entries.len() as u64, entries.iter().map(entry_bytes).sum());
         let round = self.reads.closed();
         let commit = self.log.commit();
-        progress.on_told(commit, round);
+        progress.record_sent_state(commit, round);
         self.send(to, Payload::Append { prev_index, prev_term, entries, commit, round });
         true
     }
@@ -128,7 +128,7 @@ impl Raft {
         let bound =
             if seeded::is(Bug::HeartbeatCommitsAll) { self.log.commit() } else { progress.match_index };
         let commit = self.log.commit().min(bound);
-        progress.on_told(commit, round);
+        progress.record_sent_state(commit, round);
         self.send(to, Payload::Heartbeat { commit, round });
     }
 
@@ -155,9 +155,9 @@ impl Raft {
             return;
         }
         let last_new = LogIndex(prev_index.0 + entries.len() as u64);
-        self.store(entries);
+        self.store_entries(entries);
         if seeded::is(Bug::TruncateRepeated) && last_new < self.log.last_index() && !self.is_leader() {
-            self.drop_from(last_new.next());
+            self.truncate_from(last_new.next());
         }
         self.commit_to(leader_commit.min(last_new));
         self.leave_recovery(last_new, leader_commit);
@@ -166,7 +166,7 @@ impl Raft {
 
     /// Appends the entries that the log lacks, after truncating any entries that conflict with them. Entries
     /// that the log already has are not written again.
-    fn store(&mut self, mut entries: Vec<Entry>) {
+    fn store_entries(&mut self, mut entries: Vec<Entry>) {
         let Some(at) = self.log.find_conflict(&entries) else { return };
         assert!(!self.is_leader(), "the leader of term {} must not store entries from a peer", self.term);
         let mut fresh = entries.split_off(at);
@@ -175,7 +175,7 @@ impl Raft {
         }
         let Some(first) = fresh.first().map(|entry| entry.index) else { return };
         if first <= self.log.last_index() {
-            self.drop_from(first);
+            self.truncate_from(first);
         }
         let position = self.outbox.open();
         for entry in &fresh {
@@ -186,7 +186,7 @@ impl Raft {
     }
 
     /// Removes the entry at `from` and all later entries, in memory and in the WAL.
-    fn drop_from(&mut self, from: LogIndex) {
+    fn truncate_from(&mut self, from: LogIndex) {
         self.outbox.open();
         self.log.truncate(from);
         self.outbox.truncate(from);
@@ -244,10 +244,10 @@ impl Raft {
     /// the current leader. This is harmless because the election is decided, and it prevents a vote for any
     /// other candidate.
     fn leave_recovery(&mut self, matched: LogIndex, leader_commit: LogIndex) {
-        let Some(promise) = self.recovering else { return };
-        let has_all = self.term >= promise.term && matched.min(leader_commit) >= promise.index;
-        let is_void = self.term > promise.term && self.log.matches(self.log.commit(), self.term);
-        if has_all || is_void {
+        let Some(target) = self.recovering else { return };
+        let has_all = self.term >= target.term && matched.min(leader_commit) >= target.index;
+        let is_superseded = self.term > target.term && self.log.matches(self.log.commit(), self.term);
+        if has_all || is_superseded {
             self.recovering = None;
             if self.vote.is_none() {
                 self.set_hard_state(self.term, self.leader);
@@ -281,7 +281,7 @@ impl Raft {
                     term => self.log.find_conflict_by_term(hint_index.min(last), term).0,
                 };
                 if !counting {
-                    progress.on_lost(hint.min(prev_index.prev()));
+                    progress.on_log_lost(hint.min(prev_index.prev()));
                 }
                 if progress.on_rejected(prev_index, hint) {
                     self.send_append(from, true);
@@ -298,25 +298,25 @@ impl Raft {
         let progress = self.peers.get_mut(&from).expect("the caller checked that the peer exists");
         // A lower index comes from a late reply, or from the reply to a message of an older term, for which
         // the follower did not compare logs.
-        let answers_probe = index >= progress.next.prev();
-        let news = progress.on_matched(index);
+        let is_probe_reply = index >= progress.next.prev();
+        let advanced = progress.on_matched(index);
         match progress.state {
-            ProgressState::Probe if answers_probe => progress.become_replicate(),
+            ProgressState::Probe if is_probe_reply => progress.become_replicate(),
             // Replication can continue from this index, whether the follower reached it through a snapshot or
             // an `Append`.
             ProgressState::Snapshot if index.next() >= first => progress.become_replicate(),
-            _ if !news && !counts_again => return,
+            _ if !advanced && !counts_again => return,
             _ => {}
         }
         if !self.maybe_commit() {
             // The acknowledgement may have freed space in the window, or the follower may now have entries
             // that it does not know are committed.
             while self.send_append(from, false) {}
-            if self.peers.get(&from).is_some_and(|peer| peer.wants_commit(self.log.commit())) {
+            if self.peers.get(&from).is_some_and(|peer| peer.needs_commit_update(self.log.commit())) {
                 self.send_append(from, true);
             }
         }
-        self.finish_transfer(from);
+        self.maybe_send_timeout_now(from);
     }
 
     pub(crate) fn handle_heartbeat_reply(&mut self, from: MemberId, round: ReadRound) {
@@ -329,7 +329,7 @@ impl Raft {
         // or lost, or it is recovering (shown by round zero) and may have lost entries that it acknowledged.
         let lacks_entries = progress.match_index < last || progress.state == ProgressState::Probe;
         let recovering = !progress.counting || round == ReadRound(0);
-        if progress.on_alive() && (lacks_entries || recovering) {
+        if progress.on_heartbeat_reply() && (lacks_entries || recovering) {
             self.send_append(from, true);
         }
         self.confirm_reads();
@@ -340,19 +340,19 @@ impl Raft {
     /// `true`.
     pub(crate) fn maybe_commit(&mut self) -> bool {
         let own = self.config.id;
-        let held = quorum::reached(&self.conf.voters, |id| {
+        let majority_index = quorum::majority_value(&self.conf.voters, |id| {
             if id == own {
                 if seeded::is(Bug::CountUnwritten) { self.log.last_index() } else { self.log.stable() }
             } else {
-                self.peers.get(&id).map_or(LogIndex(0), Progress::counted)
+                self.peers.get(&id).map_or(LogIndex(0), Progress::quorum_match_index)
             }
         });
-        let own_term = self.log.matches(held, self.term) || seeded::is(Bug::CommitOlderTerm);
-        if held <= self.log.commit() || !own_term {
+        let own_term = self.log.matches(majority_index, self.term) || seeded::is(Bug::CommitOlderTerm);
+        if majority_index <= self.log.commit() || !own_term {
             return false;
         }
         let first_of_term = !self.has_committed_in_term();
-        self.commit_to(held);
+        self.commit_to(majority_index);
         if first_of_term {
             self.advance_reads();
         }

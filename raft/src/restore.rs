@@ -28,19 +28,19 @@ pub struct Restored {
     ///
     /// It forms the high bits of read rounds and of the sequence numbers of forwarded proposals, so that a
     /// delayed message from an earlier process run is not mistaken for one from this run.
-    pub starts: u64,
+    pub incarnation: u64,
     /// Set if data that this member may have acknowledged is corrupt. The value is the highest term and index
     /// for which any valid WAL block gives evidence.
     ///
     /// The member then starts in the *recovering* state. It stores entries, but it does not vote, campaign,
     /// serve linearizable reads or count toward a quorum until it has caught up with a leader.
-    pub recovering: Option<Promise>,
+    pub recovering: Option<RecoveryTarget>,
 }
 
 /// The highest term and index that a member may have acknowledged before it lost data. See
 /// [`Restored::recovering`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Promise {
+pub struct RecoveryTarget {
     /// The highest term in which the member may have acknowledged an entry or voted.
     pub term: Term,
     /// The highest index that the member may have acknowledged.
@@ -55,10 +55,10 @@ pub enum RestoreError {
     Config(ConfigError),
     /// A term or an index is greater than 2^62, which only corruption can cause.
     #[error("the stored term or log index is out of range")]
-    Absurd,
+    OutOfRange,
     /// An entry's index is not consecutive, or its term is lower than that of the previous entry.
     #[error("log entry {index} is out of order")]
-    Disorder {
+    EntryOutOfOrder {
         /// The index stored in the offending entry.
         index: LogIndex,
     },
@@ -111,13 +111,13 @@ pub enum RestoreError {
     },
     /// The member list passed to [`Raft::bootstrap`](crate::Raft::bootstrap) does not contain this member.
     #[error("this member is not in the list of initial members")]
-    NotAFounder,
+    NotAnInitialMember,
 }
 
 impl Restored {
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
         if self.boundary_index.0 > NUMBER_MAX || self.hard_state.term.0 > NUMBER_MAX {
-            return Err(RestoreError::Absurd);
+            return Err(RestoreError::OutOfRange);
         }
         let last_term = self.check_entries()?;
         let last = LogIndex(self.boundary_index.0 + self.entries.len() as u64);
@@ -150,7 +150,7 @@ impl Restored {
         let (mut index, mut term) = (self.boundary_index, self.boundary_term);
         for entry in &self.entries {
             if entry.index != index.next() || entry.term < term {
-                return Err(RestoreError::Disorder { index: entry.index });
+                return Err(RestoreError::EntryOutOfOrder { index: entry.index });
             }
             if entry.kind == EntryKind::ConfChange && ConfChange::decode(&entry.data).is_err() {
                 return Err(RestoreError::BadConfChange { index: entry.index });
@@ -163,11 +163,11 @@ impl Restored {
 
 /// Returns the changes that form the first entries of a new cluster, one for each initial member. They are
 /// sorted by ID, so that every member builds the same log.
-pub(crate) fn founding_changes(mut founders: Vec<(MemberId, Bytes)>) -> Vec<ConfChange> {
-    founders.sort_by_key(|(member, _)| *member);
-    founders.dedup_by_key(|(member, _)| *member);
+pub(crate) fn bootstrap_changes(mut initial_members: Vec<(MemberId, Bytes)>) -> Vec<ConfChange> {
+    initial_members.sort_by_key(|(member, _)| *member);
+    initial_members.dedup_by_key(|(member, _)| *member);
     let change = |(member, context)| ConfChange { op: ConfChangeOp::AddVoter, member, context };
-    founders.into_iter().map(change).collect()
+    initial_members.into_iter().map(change).collect()
 }
 
 /// The term of the entries that bootstrap a cluster. The first election is therefore in term 2, which is what
@@ -192,29 +192,32 @@ mod tests {
             boundary_index: LogIndex(5),
             boundary_term: Term(2),
             entries: [(6, 2), (7, 3), (8, 3)].map(entry).to_vec(),
-            starts: 0,
+            incarnation: 0,
             recovering: None,
         }
     }
 
     #[test]
     fn inconsistent_stored_state_is_rejected() {
-        let check = |damage: fn(&mut Restored), expected: Result<(), RestoreError>| {
+        let check = |corrupt: fn(&mut Restored), expected: Result<(), RestoreError>| {
             let mut restored = restored();
-            damage(&mut restored);
+            corrupt(&mut restored);
             assert_eq!(restored.check(), expected);
         };
         check(|_| {}, Ok(()));
         check(|r| *r = Restored::default(), Ok(()));
-        check(|r| r.entries[1].index = LogIndex(9), Err(RestoreError::Disorder { index: LogIndex(9) }));
-        check(|r| r.entries[2].term = Term(2), Err(RestoreError::Disorder { index: LogIndex(8) }));
-        check(|r| r.entries[0].term = Term(1), Err(RestoreError::Disorder { index: LogIndex(6) }));
+        check(
+            |r| r.entries[1].index = LogIndex(9),
+            Err(RestoreError::EntryOutOfOrder { index: LogIndex(9) }),
+        );
+        check(|r| r.entries[2].term = Term(2), Err(RestoreError::EntryOutOfOrder { index: LogIndex(8) }));
+        check(|r| r.entries[0].term = Term(1), Err(RestoreError::EntryOutOfOrder { index: LogIndex(6) }));
         check(
             |r| r.entries[2].term = Term(5),
             Err(RestoreError::TermBeyondHardState { last_term: Term(5), term: Term(4) }),
         );
-        check(|r| r.boundary_index = LogIndex(u64::MAX), Err(RestoreError::Absurd));
-        check(|r| r.hard_state.term = Term(u64::MAX), Err(RestoreError::Absurd));
+        check(|r| r.boundary_index = LogIndex(u64::MAX), Err(RestoreError::OutOfRange));
+        check(|r| r.hard_state.term = Term(u64::MAX), Err(RestoreError::OutOfRange));
         check(|r| r.hard_state.vote = Some(MemberId(0)), Err(RestoreError::BadVote));
         check(
             |r| r.hard_state.commit = LogIndex(9),

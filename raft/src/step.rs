@@ -40,34 +40,37 @@ impl Raft {
         if !is_well_formed(&message) {
             return Err(StepError::Malformed);
         }
-        let leads = matches!(
+        let from_leader = matches!(
             message.payload,
             Payload::Append { .. } | Payload::Heartbeat { .. } | Payload::Snapshot { .. }
         );
-        if leads && message.term == self.term && self.leader.is_some_and(|leader| leader != message.from) {
+        if from_leader
+            && message.term == self.term
+            && self.leader.is_some_and(|leader| leader != message.from)
+        {
             return Err(StepError::SecondLeader);
         }
-        if self.settle_term(&message, leads) {
-            self.dispatch(message, leads);
+        if self.check_term(&message, from_leader) {
+            self.dispatch(message, from_leader);
         }
         Ok(())
     }
 
     /// Compares the message's term with the current term. Returns whether the message should be dispatched.
-    fn settle_term(&mut self, message: &Message, leads: bool) -> bool {
+    fn check_term(&mut self, message: &Message, from_leader: bool) -> bool {
         if message.term > self.term {
-            return self.settle_newer_term(message, leads);
+            return self.handle_newer_term(message, from_leader);
         }
         if message.term < self.term {
-            self.answer_older_term(message, leads);
+            self.handle_older_term(message, from_leader);
             return false;
         }
         true
     }
 
-    fn settle_newer_term(&mut self, message: &Message, leads: bool) -> bool {
+    fn handle_newer_term(&mut self, message: &Message, from_leader: bool) -> bool {
         match message.payload {
-            Payload::Vote { transfer: false, .. } | Payload::PreVote { .. } if self.is_loyal() => {
+            Payload::Vote { transfer: false, .. } | Payload::PreVote { .. } if self.has_active_leader() => {
                 return false;
             }
             Payload::PreVote { .. } if seeded::is(Bug::PreVoteRaisesTerm) => {}
@@ -76,7 +79,7 @@ impl Raft {
             Payload::PreVote { .. } | Payload::PreVoteReply { granted: true, .. } => return true,
             _ => {}
         }
-        self.become_follower(message.term, leads.then_some(message.from));
+        self.become_follower(message.term, from_leader.then_some(message.from));
         true
     }
 
@@ -85,9 +88,9 @@ impl Raft {
     /// A stale leader must learn it, because pre-vote and leader stickiness hide this member's vote requests
     /// from it. A member that had raised its term while isolated could otherwise never rejoin. A stale
     /// pre-candidate receives a rejection. All other stale messages are dropped.
-    fn answer_older_term(&mut self, message: &Message, leads: bool) {
+    fn handle_older_term(&mut self, message: &Message, from_leader: bool) {
         match message.payload {
-            _ if leads && (self.config.check_quorum || self.config.pre_vote) => {
+            _ if from_leader && (self.config.check_quorum || self.config.pre_vote) => {
                 let outcome = AppendOutcome::Matched { index: LogIndex(0) };
                 self.reply_append(message.from, outcome, Default::default());
             }
@@ -98,10 +101,10 @@ impl Raft {
         }
     }
 
-    fn dispatch(&mut self, message: Message, leads: bool) {
+    fn dispatch(&mut self, message: Message, from_leader: bool) {
         let Message { from, term, payload, .. } = message;
-        if leads {
-            self.follow(from);
+        if from_leader {
+            self.accept_leader(from);
         }
         match payload {
             Payload::PreVote { last_index, last_term } => {
@@ -140,13 +143,13 @@ fn is_well_formed(message: &Message) -> bool {
     let fits = |number: u64| number <= NUMBER_MAX;
     let payload_fits = match &message.payload {
         Payload::Append { prev_index, prev_term, entries, .. } => {
-            fits(prev_index.0) && is_log_piece(*prev_index, *prev_term, entries, message.term)
+            fits(prev_index.0) && are_valid_entries(*prev_index, *prev_term, entries, message.term)
         }
         Payload::AppendReply { outcome: AppendOutcome::Matched { index }, .. } => fits(index.0),
         Payload::AppendReply { outcome: AppendOutcome::Rejected { hint_index, .. }, .. } => {
             fits(hint_index.0)
         }
-        Payload::Snapshot { meta } => is_snapshot(meta, message.term) && fits(meta.index.0),
+        Payload::Snapshot { meta } => is_valid_snapshot(meta, message.term) && fits(meta.index.0),
         _ => true,
     };
     fits(message.term.0) && payload_fits
@@ -154,7 +157,7 @@ fn is_well_formed(message: &Message) -> bool {
 
 /// Returns whether `entries` can follow the entry at `prev_index`: indexes are consecutive, terms do not
 /// decrease or exceed `term`, and membership changes can be decoded.
-fn is_log_piece(prev_index: LogIndex, prev_term: Term, entries: &[Entry], term: Term) -> bool {
+fn are_valid_entries(prev_index: LogIndex, prev_term: Term, entries: &[Entry], term: Term) -> bool {
     let (mut index, mut entry_term) = (prev_index, prev_term);
     for entry in entries {
         let readable = entry.kind == EntryKind::Normal || ConfChange::decode(&entry.data).is_ok();
@@ -166,6 +169,6 @@ fn is_log_piece(prev_index: LogIndex, prev_term: Term, entries: &[Entry], term: 
     entry_term <= term
 }
 
-fn is_snapshot(meta: &SnapshotMeta, term: Term) -> bool {
+fn is_valid_snapshot(meta: &SnapshotMeta, term: Term) -> bool {
     meta.term <= term && meta.conf_state.is_well_formed() && !meta.conf_state.voters.is_empty()
 }

@@ -11,7 +11,7 @@ use std::thread;
 
 use engine::mvcc::scan::Budget;
 use engine::replica::Fatal;
-use net::service::Front;
+use net::service::Dispatcher;
 use tokio::sync::Notify;
 
 use crate::runtime::{LocalNotify, Runtime};
@@ -29,7 +29,7 @@ pub(crate) struct LoopState<S> {
     /// thread.
     pub store: S,
     /// The service layer, which turns the bytes of client connections into calls and responses.
-    pub dispatcher: Front,
+    pub dispatcher: Dispatcher,
 }
 
 /// The state machines, logs, metrics and wake-up signals of one thread. `S` is the type of

@@ -17,25 +17,29 @@ use crate::probe::{direct, limits, ring};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// A description of the problem.
-    pub what: String,
+    pub problem: String,
     /// The effect of the problem on the server.
-    pub cost: String,
+    pub impact: String,
     /// The command or change that fixes the problem.
-    pub cure: String,
+    pub remedy: String,
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}\n    impact: {}\n    fix:    {}", self.what, self.cost, self.cure)
+        writeln!(f, "{}\n    impact: {}\n    fix:    {}", self.problem, self.impact, self.remedy)
     }
 }
 
-fn finding(what: impl Into<String>, impact: impl Into<String>, cure: impl Into<String>) -> Option<Finding> {
-    Some(Finding { what: what.into(), cost: impact.into(), cure: cure.into() })
+fn finding(
+    problem: impl Into<String>,
+    impact: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Option<Finding> {
+    Some(Finding { problem: problem.into(), impact: impact.into(), remedy: remedy.into() })
 }
 
 /// A function that returns the contents of a kernel file. Tests substitute fixed contents.
-type Read<'r> = &'r dyn Fn(&str) -> Option<String>;
+type ReadFile<'r> = &'r dyn Fn(&str) -> Option<String>;
 
 /// Runs all checks for a server whose data directory is `dir`, and returns the problems found. It blocks for
 /// about 100 ms.
@@ -44,21 +48,21 @@ pub fn findings(dir: &Path) -> Vec<Finding> {
     let queue = queue_of(dir);
     let read_queue = |name: &str| fs::read_to_string(queue.as_ref()?.join(name)).ok();
     let host = [
-        driver(),
+        io_uring(),
         cpu_quota(&read),
-        late_timers(median_lateness()),
-        clock(&read, cost_of_clock()),
+        late_timers(median_timer_delay()),
+        clock(&read, clock_read_cost()),
         governor(&read),
         huge_pages(&read),
         swap(&read),
     ];
     let disk = [
-        direct::unit(dir).err().and_then(|obstacle| {
+        direct::unit(dir).err().and_then(|error| {
             finding(
                 "the data directory does not support direct I/O",
                 "the portable I/O backend writes the WAL through the page cache, where a failed sync may \
                  go unreported",
-                obstacle.0,
+                error.0,
             )
         }),
         scheduler(&read_queue),
@@ -67,18 +71,18 @@ pub fn findings(dir: &Path) -> Vec<Finding> {
     host.into_iter().chain(disk).flatten().collect()
 }
 
-fn driver() -> Option<Finding> {
-    let obstacle = ring::allowed().and_then(|()| limits::check_memlock(limits::memlock_bytes())).err()?;
+fn io_uring() -> Option<Finding> {
+    let error = ring::allowed().and_then(|()| limits::check_memlock(limits::memlock_bytes())).err()?;
     finding(
         "io_uring cannot be used",
         "the server falls back to the portable I/O backend, which lowers write throughput by up to a third",
-        obstacle.0,
+        error.0,
     )
 }
 
 /// Checks for a cgroup CPU limit. The kernel pauses a process once it has used its quota for the current
 /// period.
-fn cpu_quota(read: Read<'_>) -> Option<Finding> {
+fn cpu_quota(read: ReadFile<'_>) -> Option<Finding> {
     let max = read("/sys/fs/cgroup/cpu.max")?;
     let mut words = max.split_whitespace().map(|word| word.parse::<u64>().ok());
     let (Some(Some(quota)), Some(Some(period))) = (words.next(), words.next()) else { return None };
@@ -95,33 +99,33 @@ fn cpu_quota(read: Read<'_>) -> Option<Finding> {
 
 /// Checks the median delay with which a sleeping thread is woken. A delay of 1 ms or more indicates
 /// contention for the CPUs.
-fn late_timers(late: Duration) -> Option<Finding> {
-    if late < Duration::from_millis(1) {
+fn late_timers(delay: Duration) -> Option<Finding> {
+    if delay < Duration::from_millis(1) {
         return None;
     }
     finding(
-        format!("timers fire {} us late", late.as_micros()),
+        format!("timers fire {} us late", delay.as_micros()),
         "each time a request waits, it is delayed by about that much",
         "run fewer workloads on this host, or give the server dedicated CPUs (a cpuset, or the static CPU \
          manager policy in Kubernetes)",
     )
 }
 
-fn median_lateness() -> Duration {
+fn median_timer_delay() -> Duration {
     const WAIT: Duration = Duration::from_micros(500);
-    let late = |_| {
-        let begun = Instant::now();
+    let delay = |_| {
+        let start = Instant::now();
         std::thread::sleep(WAIT);
-        begun.elapsed() - WAIT
+        start.elapsed() - WAIT
     };
-    let mut times: [Duration; 101] = std::array::from_fn(late);
+    let mut times: [Duration; 101] = std::array::from_fn(delay);
     times.sort_unstable();
     times[times.len() / 2]
 }
 
 /// Checks the cost of reading the clock. Most clock sources can be read in user space, but some need a system
 /// call.
-fn clock(read: Read<'_>, cost: Duration) -> Option<Finding> {
+fn clock(read: ReadFile<'_>, cost: Duration) -> Option<Finding> {
     let source = read("/sys/devices/system/clocksource/clocksource0/current_clocksource")?;
     if cost < Duration::from_nanos(200) {
         return None;
@@ -133,16 +137,16 @@ fn clock(read: Read<'_>, cost: Duration) -> Option<Finding> {
     )
 }
 
-fn cost_of_clock() -> Duration {
-    const LOOKS: u32 = 10_000;
-    let begun = Instant::now();
-    (0..LOOKS).for_each(|_| {
+fn clock_read_cost() -> Duration {
+    const READS: u32 = 10_000;
+    let start = Instant::now();
+    (0..READS).for_each(|_| {
         std::hint::black_box(Instant::now());
     });
-    begun.elapsed() / LOOKS
+    start.elapsed() / READS
 }
 
-fn governor(read: Read<'_>) -> Option<Finding> {
+fn governor(read: ReadFile<'_>) -> Option<Finding> {
     let governor = read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor")?;
     let governor = governor.trim();
     if governor == "performance" {
@@ -155,7 +159,7 @@ fn governor(read: Read<'_>) -> Option<Finding> {
     )
 }
 
-fn huge_pages(read: Read<'_>) -> Option<Finding> {
+fn huge_pages(read: ReadFile<'_>) -> Option<Finding> {
     let enabled = read("/sys/kernel/mm/transparent_hugepage/enabled")?;
     if !enabled.contains("[always]") {
         return None;
@@ -167,7 +171,7 @@ fn huge_pages(read: Read<'_>) -> Option<Finding> {
     )
 }
 
-fn swap(read: Read<'_>) -> Option<Finding> {
+fn swap(read: ReadFile<'_>) -> Option<Finding> {
     let areas = read("/proc/swaps")?.lines().count().saturating_sub(1);
     let swappiness: u32 = read("/proc/sys/vm/swappiness")?.trim().parse().ok()?;
     if areas == 0 || swappiness <= 10 {
@@ -189,7 +193,7 @@ fn queue_of(dir: &Path) -> Option<PathBuf> {
     disk.ancestors().take(2).map(|path| path.join("queue")).find(|queue| queue.is_dir())
 }
 
-fn scheduler(read: Read<'_>) -> Option<Finding> {
+fn scheduler(read: ReadFile<'_>) -> Option<Finding> {
     let schedulers = read("scheduler")?;
     let chosen = schedulers.split_once('[')?.1.split_once(']')?.0.to_owned();
     if ["none", "mq-deadline"].contains(&chosen.as_str()) {
@@ -204,7 +208,7 @@ fn scheduler(read: Read<'_>) -> Option<Finding> {
 
 /// Checks for a write-back cache without forced unit access (FUA). On such a disk, every durable write
 /// flushes the whole cache.
-fn write_cache(read: Read<'_>) -> Option<Finding> {
+fn write_cache(read: ReadFile<'_>) -> Option<Finding> {
     let is_cached = read("write_cache")?.trim() == "write back";
     if !is_cached || read("fua")?.trim() != "0" {
         return None;
@@ -222,7 +226,7 @@ mod tests {
     use super::*;
 
     /// Runs `check` against the given pairs of file name and contents, and returns the text of its finding.
-    fn says(check: impl Fn(Read<'_>) -> Option<Finding>, files: &[(&str, &str)]) -> Option<String> {
+    fn run_check(check: impl Fn(ReadFile<'_>) -> Option<Finding>, files: &[(&str, &str)]) -> Option<String> {
         let read = |path: &str| {
             files.iter().find(|(name, _)| path.ends_with(name)).map(|(_, text)| (*text).to_owned())
         };
@@ -243,30 +247,30 @@ mod tests {
             ("fua", "1\n"),
         ];
         for check in [cpu_quota, governor, huge_pages, swap, scheduler, write_cache] {
-            assert_eq!(says(check, &good), None);
-            assert_eq!(says(check, &[]), None, "an unreadable file must not cause a finding");
+            assert_eq!(run_check(check, &good), None);
+            assert_eq!(run_check(check, &[]), None, "an unreadable file must not cause a finding");
         }
-        assert_eq!(says(|read| clock(read, Duration::from_nanos(30)), &good), None);
+        assert_eq!(run_check(|read| clock(read, Duration::from_nanos(30)), &good), None);
         assert_eq!(late_timers(Duration::from_micros(60)), None);
     }
 
     #[test]
     fn each_finding_describes_its_problem_or_remedy() {
-        let check = |found: Option<String>, cure: &str| {
+        let check = |found: Option<String>, remedy: &str| {
             assert!(
-                found.as_ref().is_some_and(|found| found.contains(cure)),
-                "{found:?} does not contain {cure}"
+                found.as_ref().is_some_and(|found| found.contains(remedy)),
+                "{found:?} does not contain {remedy}"
             );
         };
-        check(says(cpu_quota, &[("cpu.max", "150000 100000\n")]), "may use 1.5 CPUs");
-        check(says(governor, &[("scaling_governor", "powersave\n")]), "frequency-set -g performance");
-        check(says(huge_pages, &[("enabled", "[always] madvise never\n")]), "echo madvise");
+        check(run_check(cpu_quota, &[("cpu.max", "150000 100000\n")]), "may use 1.5 CPUs");
+        check(run_check(governor, &[("scaling_governor", "powersave\n")]), "frequency-set -g performance");
+        check(run_check(huge_pages, &[("enabled", "[always] madvise never\n")]), "echo madvise");
         let swaps = [("swaps", "Filename\n/swapfile file 1 0 -2\n"), ("swappiness", "60\n")];
-        check(says(swap, &swaps), "swapoff -a");
-        check(says(scheduler, &[("scheduler", "none [bfq]\n")]), "scheduler is bfq");
-        check(says(write_cache, &[("write_cache", "write back\n"), ("fua", "0\n")]), "power loss");
+        check(run_check(swap, &swaps), "swapoff -a");
+        check(run_check(scheduler, &[("scheduler", "none [bfq]\n")]), "scheduler is bfq");
+        check(run_check(write_cache, &[("write_cache", "write back\n"), ("fua", "0\n")]), "power loss");
         let hpet = [("current_clocksource", "hpet\n")];
-        check(says(|read| clock(read, Duration::from_micros(1)), &hpet), "1000 ns");
+        check(run_check(|read| clock(read, Duration::from_micros(1)), &hpet), "1000 ns");
         assert!(late_timers(Duration::from_millis(3)).is_some());
     }
 

@@ -15,26 +15,26 @@ use crate::probe::direct::AlignedBuf;
 use crate::probe::flush::{BLOCK_BYTES, BLOCKS, open_both};
 
 /// The number of writer threads in the second half of the benchmark.
-const TOGETHER: usize = 8;
+const CONCURRENT_WRITERS: usize = 8;
 
 /// etcd's recommended maximum for the 99th percentile of write latency. A slower disk can cause leader
 /// elections by itself.
-const FAIR: Duration = Duration::from_millis(10);
+const FAIR_P99_MAX: Duration = Duration::from_millis(10);
 
 /// The highest 99th percentile that is rated as good. Server-grade disks are faster than this.
-const GOOD: Duration = Duration::from_millis(2);
+const GOOD_P99_MAX: Duration = Duration::from_millis(2);
 
 /// The latencies of a series of durable writes, and the duration of the series.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Times {
+pub struct WriteLatencies {
     sorted: Vec<Duration>,
-    took: Duration,
+    elapsed: Duration,
 }
 
-impl Times {
-    fn new(mut times: Vec<Duration>, took: Duration) -> Times {
+impl WriteLatencies {
+    fn new(mut times: Vec<Duration>, elapsed: Duration) -> WriteLatencies {
         times.sort_unstable();
-        Times { sorted: times, took }
+        WriteLatencies { sorted: times, elapsed }
     }
 
     /// Returns the latency percentile given in thousandths: 990 is the 99th percentile, and 1000 is the
@@ -43,15 +43,15 @@ impl Times {
     /// # Panics
     ///
     /// Panics if `rank` is greater than 1000.
-    pub fn per_mille(&self, part: usize) -> Duration {
-        assert!(part <= 1000, "a per-mille rank must be at most 1000, not {part}");
-        let at = (self.sorted.len() * part).div_ceil(1000).saturating_sub(1);
+    pub fn per_mille(&self, rank: usize) -> Duration {
+        assert!(rank <= 1000, "a per-mille rank must be at most 1000, not {rank}");
+        let at = (self.sorted.len() * rank).div_ceil(1000).saturating_sub(1);
         self.sorted.get(at).copied().unwrap_or_default()
     }
 
     /// Returns the throughput in writes per second.
     pub fn rate(&self) -> f64 {
-        self.sorted.len() as f64 / self.took.as_secs_f64().max(f64::MIN_POSITIVE)
+        self.sorted.len() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 }
 
@@ -59,9 +59,9 @@ impl Times {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The latencies with one write at a time, which is what a single client experiences.
-    pub alone: Times,
+    pub sequential: WriteLatencies,
     /// The latencies with eight concurrent writers.
-    pub together: Times,
+    pub concurrent: WriteLatencies,
 }
 
 /// A rating of a disk's write latency.
@@ -78,10 +78,10 @@ pub enum Grade {
 impl Report {
     /// Rates the disk by the 99th percentile of its sequential writes.
     pub fn grade(&self) -> Grade {
-        let p99 = self.alone.per_mille(990);
-        if p99 <= GOOD {
+        let p99 = self.sequential.per_mille(990);
+        if p99 <= GOOD_P99_MAX {
             Grade::Good
-        } else if p99 <= FAIR {
+        } else if p99 <= FAIR_P99_MAX {
             Grade::Fair
         } else {
             Grade::Poor
@@ -96,14 +96,14 @@ impl fmt::Display for Report {
             "{:16} {:>10} {:>9} {:>9} {:>9} {:>9}",
             "durable writes", "per second", "p50", "p99", "p99.9", "max"
         )?;
-        for (name, times) in [("1 writer", &self.alone), ("8 writers", &self.together)] {
+        for (name, times) in [("1 writer", &self.sequential), ("8 writers", &self.concurrent)] {
             write!(f, "{name:16} {:>10.0}", times.rate())?;
-            for part in [500, 990, 999, 1000] {
-                write!(f, " {:>9}", shown(times.per_mille(part)))?;
+            for rank in [500, 990, 999, 1000] {
+                write!(f, " {:>9}", format_duration(times.per_mille(rank)))?;
             }
             writeln!(f)?;
         }
-        let p99 = shown(self.alone.per_mille(990));
+        let p99 = format_duration(self.sequential.per_mille(990));
         match self.grade() {
             Grade::Good => writeln!(f, "good: 99% of writes are durable within {p99}."),
             Grade::Fair => writeln!(
@@ -116,13 +116,13 @@ impl fmt::Display for Report {
                 "poor: 1% of writes take {p99} or longer, and etcd recommends at most {}. Use a dedicated \
                  local SSD or a volume with provisioned IOPS, or increase --heartbeat-interval and \
                  --election-timeout.",
-                shown(FAIR)
+                format_duration(FAIR_P99_MAX)
             ),
         }
     }
 }
 
-fn shown(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_micros() {
         us @ ..1000 => format!("{us} us"),
         us => format!("{:.1} ms", us as f64 / 1000.0),
@@ -137,25 +137,29 @@ fn shown(time: Duration) -> String {
 /// Returns an error if `dir` is not writable or does not support direct I/O, or if a write fails.
 pub fn measure(dir: &Path, budget: Duration) -> io::Result<Report> {
     let (dsync, _) = open_both(dir)?;
-    let alone = write_for(&dsync, budget / 2, 0, 1)?;
-    let begun = Instant::now();
+    let sequential = write_for(&dsync, budget / 2, 0, 1)?;
+    let start = Instant::now();
     let outcomes: Vec<io::Result<Vec<Duration>>> = std::thread::scope(|scope| {
         let dsync = &dsync;
-        let writer = |nth| scope.spawn(move || write_for(dsync, budget / 2, nth, TOGETHER as u64));
-        let writers: Vec<_> = (0..TOGETHER as u64).map(writer).collect();
+        let writer =
+            |first| scope.spawn(move || write_for(dsync, budget / 2, first, CONCURRENT_WRITERS as u64));
+        let writers: Vec<_> = (0..CONCURRENT_WRITERS as u64).map(writer).collect();
         writers.into_iter().map(|writer| writer.join().expect("a writer thread panicked")).collect()
     });
-    let took = begun.elapsed();
-    let together = outcomes.into_iter().collect::<io::Result<Vec<_>>>()?.concat();
-    Ok(Report { alone: Times::new(alone, budget / 2), together: Times::new(together, took) })
+    let elapsed = start.elapsed();
+    let concurrent = outcomes.into_iter().collect::<io::Result<Vec<_>>>()?.concat();
+    Ok(Report {
+        sequential: WriteLatencies::new(sequential, budget / 2),
+        concurrent: WriteLatencies::new(concurrent, elapsed),
+    })
 }
 
 /// Writes every `step`th block of `file`, starting at block `first` and wrapping around, until `budget` has
 /// passed. Returns the latency of each write, and always performs at least one.
-fn write_for(file: &File, budget: Duration, nth: u64, step: u64) -> io::Result<Vec<Duration>> {
+fn write_for(file: &File, budget: Duration, first: u64, step: u64) -> io::Result<Vec<Duration>> {
     let buf = AlignedBuf::new(BLOCK_BYTES, BLOCK_BYTES);
-    let (begun, mut times, mut block) = (Instant::now(), Vec::new(), nth);
-    while times.is_empty() || begun.elapsed() < budget {
+    let (start, mut times, mut block) = (Instant::now(), Vec::new(), first);
+    while times.is_empty() || start.elapsed() < budget {
         let write = Instant::now();
         file.write_all_at(buf.as_slice(), block * BLOCK_BYTES as u64)?;
         times.push(write.elapsed());
@@ -169,28 +173,32 @@ mod tests {
     use super::*;
 
     fn report(p99: Duration) -> Report {
-        let times = Times::new([vec![Duration::from_micros(100); 98], vec![p99; 2]].concat(), FAIR);
-        Report { alone: times.clone(), together: times }
+        let times =
+            WriteLatencies::new([vec![Duration::from_micros(100); 98], vec![p99; 2]].concat(), FAIR_P99_MAX);
+        Report { sequential: times.clone(), concurrent: times }
     }
 
     #[test]
     fn percentiles_and_rate_are_computed_from_the_samples() {
-        let times = Times::new((1..=1000).rev().map(Duration::from_micros).collect(), Duration::from_secs(2));
-        for part in [1, 500, 990, 999, 1000] {
-            assert_eq!(times.per_mille(part), Duration::from_micros(part as u64));
+        let times = WriteLatencies::new(
+            (1..=1000).rev().map(Duration::from_micros).collect(),
+            Duration::from_secs(2),
+        );
+        for rank in [1, 500, 990, 999, 1000] {
+            assert_eq!(times.per_mille(rank), Duration::from_micros(rank as u64));
         }
         assert_eq!(times.rate(), 500.0);
-        assert_eq!(Times::default().per_mille(990), Duration::ZERO);
+        assert_eq!(WriteLatencies::default().per_mille(990), Duration::ZERO);
     }
 
     #[test]
     fn report_is_graded_by_p99_and_includes_advice() {
-        for (p99, grade, says) in
+        for (p99, grade, expected) in
             [(1, Grade::Good, "good"), (9, Grade::Fair, "fair"), (80, Grade::Poor, "local SSD")]
         {
             let report = report(Duration::from_millis(p99));
             assert_eq!(report.grade(), grade);
-            assert!(report.to_string().contains(says), "{report}");
+            assert!(report.to_string().contains(expected), "{report}");
         }
     }
 
@@ -199,7 +207,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         // The measurement fails if the temporary directory does not support direct I/O.
         if let Ok(report) = measure(dir.path(), Duration::from_millis(4)) {
-            assert!(report.alone.rate() > 0.0 && report.together.rate() > 0.0, "{report}");
+            assert!(report.sequential.rate() > 0.0 && report.concurrent.rate() > 0.0, "{report}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }

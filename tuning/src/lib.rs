@@ -46,4 +46,4 @@ pub mod shape;
 /// The text is a message for an operator that names the problem and its remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Obstacle(pub String);
+pub struct ProbeError(pub String);

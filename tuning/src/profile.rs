@@ -11,11 +11,11 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::Obstacle;
+use crate::ProbeError;
 use crate::probe::cpus::{self, DiskInterrupt};
 use crate::probe::flush::{self, FlushTimes};
 use crate::probe::{direct, limits, ring};
-use crate::shape::{LogShape, log_shape};
+use crate::shape::{WalSizes, wal_sizes};
 
 /// With io_uring, `O_DSYNC` is preferred even if one write is slower by up to this factor, because several
 /// can be in flight at once.
@@ -23,7 +23,7 @@ const DSYNC_SLOWER_MAX: f64 = 1.5;
 
 /// The minimum number of CPUs for using frontend threads. With fewer, one executor does all the work: waking
 /// an idle thread takes 80 to 230 us, whereas a put takes only a few microseconds.
-const CPUS_FOR_FRONTS: usize = 4;
+const FRONTEND_CPUS_MIN: usize = 4;
 
 /// The maximum number of executors. The replica thread is saturated before any more frontend threads would be
 /// useful.
@@ -47,14 +47,14 @@ const FLUSH_BUDGET: Duration = Duration::from_millis(8);
 #[derive(Clone, Debug)]
 pub struct Host {
     /// Whether this process can use io_uring, or the reason why it cannot.
-    pub ring: Result<(), Obstacle>,
+    pub io_uring: Result<(), ProbeError>,
     /// The limit on locked memory in bytes, or `None` if there is no limit.
     pub memlock_bytes: Option<u64>,
     /// The limit on open files, or `None` if there is no limit.
     pub open_files: Option<u64>,
     /// The alignment in bytes that direct I/O needs in the WAL directory, or the reason why direct I/O is
     /// unavailable there.
-    pub direct_unit: Result<usize, Obstacle>,
+    pub direct_unit: Result<usize, ProbeError>,
     /// The CPUs on which this process may run.
     pub cpus: Vec<usize>,
     /// The number of CPUs that the process can use at once. A container's CPU quota can make this smaller
@@ -74,7 +74,7 @@ impl Host {
     pub fn probe(log_dir: &Path) -> Host {
         let direct_unit = direct::unit(log_dir);
         Host {
-            ring: ring::allowed(),
+            io_uring: ring::allowed(),
             memlock_bytes: limits::memlock_bytes(),
             open_files: limits::open_files(),
             cpus: cpus::allowed(),
@@ -83,37 +83,37 @@ impl Host {
             flush: direct_unit.is_ok().then(|| flush::measure(log_dir, FLUSH_BUDGET).ok()).flatten(),
             disk_bytes: rustix::fs::statvfs(log_dir)
                 .ok()
-                .map(|found| found.f_blocks.saturating_mul(found.f_frsize)),
+                .map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize)),
             direct_unit,
         }
     }
 
     /// Returns the problems with io_uring, direct I/O and resource limits. The list is empty if there are
     /// none.
-    pub fn obstacles(&self) -> Vec<Obstacle> {
-        let answers = [
-            self.ring.clone(),
+    pub fn errors(&self) -> Vec<ProbeError> {
+        let results = [
+            self.io_uring.clone(),
             limits::check_memlock(self.memlock_bytes),
             limits::check_open_files(self.open_files),
             self.direct_unit.clone().map(drop),
         ];
-        answers.into_iter().filter_map(Result::err).collect()
+        results.into_iter().filter_map(Result::err).collect()
     }
 }
 
 /// The value of a setting, and the reason why it was chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Choice<T> {
+pub struct Setting<T> {
     /// The chosen value.
     pub value: T,
     /// A short explanation that is suitable for a log message.
     pub reason: String,
 }
 
-impl<T> Choice<T> {
+impl<T> Setting<T> {
     /// Creates a setting from its value and the reason for it.
-    pub fn new(value: T, reason: impl Into<String>) -> Choice<T> {
-        Choice { value, reason: reason.into() }
+    pub fn new(value: T, reason: impl Into<String>) -> Setting<T> {
+        Setting { value, reason: reason.into() }
     }
 }
 
@@ -139,18 +139,18 @@ impl fmt::Display for LogMode {
 /// The I/O backend that the server uses for files and sockets. Its `Display` output is the value for
 /// `--kontiki-driver`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Driver {
+pub enum IoBackendKind {
     /// io_uring with direct I/O.
-    Ring,
+    IoUring,
     /// epoll with a separate WAL writer thread, for hosts without io_uring or direct I/O.
     Portable,
 }
 
-impl fmt::Display for Driver {
+impl fmt::Display for IoBackendKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Driver::Ring => "io_uring",
-            Driver::Portable => "portable",
+            IoBackendKind::IoUring => "io_uring",
+            IoBackendKind::Portable => "portable",
         })
     }
 }
@@ -159,21 +159,21 @@ impl fmt::Display for Driver {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
     /// The I/O backend.
-    pub driver: Choice<Driver>,
+    pub io_backend: Setting<IoBackendKind>,
     /// The number of event-loop threads, including the replica thread.
-    pub executors: Choice<usize>,
+    pub executors: Setting<usize>,
     /// The CPU to which the replica thread is pinned, or `None` to leave it unpinned.
-    pub state_cpu: Choice<Option<usize>>,
+    pub replica_cpu: Setting<Option<usize>>,
     /// The method for making WAL blocks durable.
-    pub log_mode: Choice<LogMode>,
+    pub log_mode: Setting<LogMode>,
     /// The write depth, block size and segment size of the WAL.
-    pub log_shape: Choice<LogShape>,
+    pub wal_sizes: Setting<WalSizes>,
     /// Whether WAL writes bypass the page cache.
-    pub direct_io: Choice<bool>,
+    pub direct_io: Setting<bool>,
     /// The number of entries in each executor's io_uring queue.
-    pub ring_depth: Choice<usize>,
+    pub ring_depth: Setting<usize>,
     /// The size of each executor's I/O buffers, in bytes.
-    pub io_memory_bytes: Choice<usize>,
+    pub io_memory_bytes: Setting<usize>,
 }
 
 /// Chooses the settings for `host`.
@@ -185,62 +185,68 @@ pub struct Profile {
 ///
 /// Returns a [`ProbeError`] if io_uring was requested but the host does not allow it, limits locked memory
 /// too much, or does not support direct I/O in the WAL directory.
-pub fn decide(host: &Host, wish: Option<Driver>) -> Result<Profile, Obstacle> {
-    let driver = driver(host, wish)?;
+pub fn decide(host: &Host, requested: Option<IoBackendKind>) -> Result<Profile, ProbeError> {
+    let backend = io_backend(host, requested)?;
     let executors = executors(host.cpus.len().min(host.parallelism));
     Ok(Profile {
-        state_cpu: state_cpu(&host.cpus, host.disk_interrupt),
-        log_mode: log_mode(driver.value, host.flush),
-        log_shape: log_shape(host.flush, host.disk_bytes),
+        replica_cpu: replica_cpu(&host.cpus, host.disk_interrupt),
+        log_mode: log_mode(backend.value, host.flush),
+        wal_sizes: wal_sizes(host.flush, host.disk_bytes),
         direct_io: match &host.direct_unit {
-            Ok(unit) => Choice::new(true, format!("direct I/O works with an alignment of {unit} bytes")),
-            Err(obstacle) => Choice::new(false, obstacle.0.clone()),
+            Ok(unit) => Setting::new(true, format!("direct I/O works with an alignment of {unit} bytes")),
+            Err(error) => Setting::new(false, error.0.clone()),
         },
-        ring_depth: Choice::new(RING_DEPTH, "deeper queues were not faster in measurements"),
+        ring_depth: Setting::new(RING_DEPTH, "deeper queues were not faster in measurements"),
         io_memory_bytes: io_memory(host.memlock_bytes, executors.value),
         executors,
-        driver,
+        io_backend: backend,
     })
 }
 
-fn driver(host: &Host, wish: Option<Driver>) -> Result<Choice<Driver>, Obstacle> {
-    let answers =
-        [host.ring.clone(), limits::check_memlock(host.memlock_bytes), host.direct_unit.clone().map(drop)];
-    match (wish, answers.into_iter().find_map(Result::err)) {
-        (Some(Driver::Portable), _) => Ok(Choice::new(Driver::Portable, "selected in the configuration")),
-        (Some(Driver::Ring), Some(obstacle)) => Err(obstacle),
-        (None, Some(obstacle)) => Ok(Choice::new(Driver::Portable, obstacle.0)),
-        (_, None) => Ok(Choice::new(Driver::Ring, "io_uring and direct I/O are available")),
+fn io_backend(host: &Host, requested: Option<IoBackendKind>) -> Result<Setting<IoBackendKind>, ProbeError> {
+    let results = [
+        host.io_uring.clone(),
+        limits::check_memlock(host.memlock_bytes),
+        host.direct_unit.clone().map(drop),
+    ];
+    match (requested, results.into_iter().find_map(Result::err)) {
+        (Some(IoBackendKind::Portable), _) => {
+            Ok(Setting::new(IoBackendKind::Portable, "selected in the configuration"))
+        }
+        (Some(IoBackendKind::IoUring), Some(error)) => Err(error),
+        (None, Some(error)) => Ok(Setting::new(IoBackendKind::Portable, error.0)),
+        (_, None) => Ok(Setting::new(IoBackendKind::IoUring, "io_uring and direct I/O are available")),
     }
 }
 
-fn executors(cpus: usize) -> Choice<usize> {
+fn executors(cpus: usize) -> Setting<usize> {
     match cpus {
-        count if count < CPUS_FOR_FRONTS => Choice::new(
+        count if count < FRONTEND_CPUS_MIN => Setting::new(
             1,
             format!("{count} CPUs: passing a request between threads would cost more than serving it"),
         ),
         // Leave one CPU for interrupts, the kernel workers that write the WAL, and background threads.
-        count => {
-            Choice::new((count - 1).min(EXECUTORS_MAX), format!("{count} CPUs, with one left for the system"))
-        }
+        count => Setting::new(
+            (count - 1).min(EXECUTORS_MAX),
+            format!("{count} CPUs, with one left for the system"),
+        ),
     }
 }
 
 /// Pins the replica thread to the CPU that handles the disk's interrupts, if there is a single such CPU and
 /// the process may use it.
-fn state_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Choice<Option<usize>> {
+fn replica_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Setting<Option<usize>> {
     match interrupt {
-        None => Choice::new(None, "the CPU that handles disk interrupts is unknown"),
-        Some(disk) if disk.queues >= cpus.len() && cpus.len() > 1 => Choice::new(
+        None => Setting::new(None, "the CPU that handles disk interrupts is unknown"),
+        Some(disk) if disk.queues >= cpus.len() && cpus.len() > 1 => Setting::new(
             None,
             format!("the disk has {} queues, so each CPU handles its own interrupts", disk.queues),
         ),
-        Some(disk) if !cpus.contains(&disk.cpu) => Choice::new(
+        Some(disk) if !cpus.contains(&disk.cpu) => Setting::new(
             None,
             format!("CPU {} handles disk interrupts, but this process may not run on it", disk.cpu),
         ),
-        Some(disk) => Choice::new(Some(disk.cpu), format!("CPU {} handles disk interrupts", disk.cpu)),
+        Some(disk) => Setting::new(Some(disk.cpu), format!("CPU {} handles disk interrupts", disk.cpu)),
     }
 }
 
@@ -248,28 +254,31 @@ fn state_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Choice<Option<
 ///
 /// With io_uring it must be more than 1.5 times slower, because several writes can be in flight. The portable
 /// backend performs one write at a time, so it uses whichever method is faster.
-pub fn log_mode(driver: Driver, times: Option<FlushTimes>) -> Choice<LogMode> {
+pub fn log_mode(backend: IoBackendKind, times: Option<FlushTimes>) -> Setting<LogMode> {
     let Some(FlushTimes { dsync, fdatasync, samples }) = times else {
-        return Choice::new(LogMode::Dsync, "the disk was not measured");
+        return Setting::new(LogMode::Dsync, "the disk was not measured");
     };
-    let slower_max = if driver == Driver::Ring { DSYNC_SLOWER_MAX } else { 1.0 };
+    let slower_max = if backend == IoBackendKind::IoUring { DSYNC_SLOWER_MAX } else { 1.0 };
     let is_slower = dsync.as_secs_f64() > slower_max * fdatasync.as_secs_f64();
     let mode = if is_slower { LogMode::Fdatasync } else { LogMode::Dsync };
-    Choice::new(mode, format!("O_DSYNC {dsync:.0?}, write and fdatasync {fdatasync:.0?} (best of {samples})"))
+    Setting::new(
+        mode,
+        format!("O_DSYNC {dsync:.0?}, write and fdatasync {fdatasync:.0?} (best of {samples})"),
+    )
 }
 
-fn io_memory(memlock_bytes: Option<u64>, executors: usize) -> Choice<usize> {
-    let wanted = LOCKED_PER_IO_MEMORY * IO_MEMORY_BYTES * executors as u64;
+fn io_memory(memlock_bytes: Option<u64>, executors: usize) -> Setting<usize> {
+    let needed = LOCKED_PER_IO_MEMORY * IO_MEMORY_BYTES * executors as u64;
     match memlock_bytes {
-        Some(limit) if limit < wanted => Choice::new(
+        Some(limit) if limit < needed => Setting::new(
             IO_MEMORY_BYTES_MIN as usize,
             format!(
                 "the locked memory limit is {} KiB, but the default buffers need {} KiB",
                 limit / 1024,
-                wanted / 1024
+                needed / 1024
             ),
         ),
-        _ => Choice::new(IO_MEMORY_BYTES as usize, "the locked memory limit allows the default size"),
+        _ => Setting::new(IO_MEMORY_BYTES as usize, "the locked memory limit allows the default size"),
     }
 }
 
@@ -279,7 +288,7 @@ mod tests {
 
     fn host() -> Host {
         Host {
-            ring: Ok(()),
+            io_uring: Ok(()),
             memlock_bytes: Some(8 << 20),
             open_files: Some(1024),
             direct_unit: Ok(512),
@@ -294,12 +303,12 @@ mod tests {
     #[test]
     fn two_cpu_host_uses_io_uring_and_one_pinned_executor() {
         let profile = decide(&host(), None).unwrap();
-        assert_eq!(profile.driver.value, Driver::Ring);
+        assert_eq!(profile.io_backend.value, IoBackendKind::IoUring);
         assert_eq!(profile.executors.value, 1);
-        assert_eq!(profile.state_cpu.value, Some(1));
+        assert_eq!(profile.replica_cpu.value, Some(1));
         assert_eq!(profile.log_mode.value, LogMode::Dsync);
         assert_eq!(profile.io_memory_bytes.value, 1 << 20);
-        assert_eq!(host().obstacles(), []);
+        assert_eq!(host().errors(), []);
     }
 
     #[test]
@@ -326,21 +335,21 @@ mod tests {
             (vec![0, 1], interrupt(5, 1), None),
             (vec![3], interrupt(3, 1), Some(3)),
         ] {
-            assert_eq!(state_cpu(&cpus, disk).value, cpu, "{cpus:?} {disk:?}");
+            assert_eq!(replica_cpu(&cpus, disk).value, cpu, "{cpus:?} {disk:?}");
         }
     }
 
     #[test]
     fn dsync_is_chosen_unless_it_is_too_slow_for_the_backend() {
-        for (driver, dsync, fdatasync, mode) in [
-            (Driver::Ring, 100, 100, LogMode::Dsync),
-            (Driver::Ring, 150, 100, LogMode::Dsync),
-            (Driver::Ring, 151, 100, LogMode::Fdatasync),
-            (Driver::Portable, 100, 100, LogMode::Dsync),
-            (Driver::Portable, 101, 100, LogMode::Fdatasync),
+        for (backend, dsync, fdatasync, mode) in [
+            (IoBackendKind::IoUring, 100, 100, LogMode::Dsync),
+            (IoBackendKind::IoUring, 150, 100, LogMode::Dsync),
+            (IoBackendKind::IoUring, 151, 100, LogMode::Fdatasync),
+            (IoBackendKind::Portable, 100, 100, LogMode::Dsync),
+            (IoBackendKind::Portable, 101, 100, LogMode::Fdatasync),
         ] {
             let [dsync, fdatasync] = [dsync, fdatasync].map(Duration::from_micros);
-            let choice = log_mode(driver, Some(FlushTimes { dsync, fdatasync, samples: 9 }));
+            let choice = log_mode(backend, Some(FlushTimes { dsync, fdatasync, samples: 9 }));
             assert_eq!(choice.value, mode);
             assert!(choice.reason.contains("best of 9"), "{}", choice.reason);
         }
@@ -348,21 +357,24 @@ mod tests {
 
     #[test]
     fn probe_errors_select_the_portable_backend() {
-        let blocked = || Err(Obstacle("blocked".to_owned()));
+        let blocked = || Err(ProbeError("blocked".to_owned()));
         for host in [
-            Host { ring: blocked(), ..host() },
+            Host { io_uring: blocked(), ..host() },
             Host { memlock_bytes: Some(64 << 10), ..host() },
-            Host { direct_unit: Err(Obstacle("tmpfs".to_owned())), ..host() },
+            Host { direct_unit: Err(ProbeError("tmpfs".to_owned())), ..host() },
         ] {
             let profile = decide(&host, None).unwrap();
-            assert_eq!(profile.driver.value, Driver::Portable);
-            assert_eq!(profile.driver.reason, host.obstacles()[0].0);
+            assert_eq!(profile.io_backend.value, IoBackendKind::Portable);
+            assert_eq!(profile.io_backend.reason, host.errors()[0].0);
             assert_eq!(profile.direct_io.value, host.direct_unit.is_ok());
-            assert_eq!(decide(&host, Some(Driver::Ring)), Err(host.obstacles()[0].clone()));
+            assert_eq!(decide(&host, Some(IoBackendKind::IoUring)), Err(host.errors()[0].clone()));
         }
-        assert_eq!(decide(&host(), Some(Driver::Portable)).unwrap().driver.value, Driver::Portable);
+        assert_eq!(
+            decide(&host(), Some(IoBackendKind::Portable)).unwrap().io_backend.value,
+            IoBackendKind::Portable
+        );
         // A low limit on open files is a problem for either backend.
-        assert_eq!(Host { open_files: Some(100), ..host() }.obstacles().len(), 1);
+        assert_eq!(Host { open_files: Some(100), ..host() }.errors().len(), 1);
     }
 
     #[test]

@@ -19,11 +19,11 @@
 use std::time::Duration;
 
 use crate::probe::flush::FlushTimes;
-use crate::profile::Choice;
+use crate::profile::Setting;
 
 /// The size parameters of the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogShape {
+pub struct WalSizes {
     /// The maximum number of `O_DSYNC` writes in flight.
     pub depth: usize,
     /// The maximum size of one write in bytes, unless a single entry is larger.
@@ -36,23 +36,23 @@ pub struct LogShape {
 ///
 /// If `times` is `None`, the disk is treated as bare NVMe. Segments are 16 MiB on a file system smaller than
 /// 4 GiB, and 64 MiB otherwise.
-pub fn log_shape(times: Option<FlushTimes>, disk_bytes: Option<u64>) -> Choice<LogShape> {
+pub fn wal_sizes(times: Option<FlushTimes>, disk_bytes: Option<u64>) -> Setting<WalSizes> {
     let (profile, depth, block_bytes) = match times.map(|times| times.dsync.min(times.fdatasync)) {
-        Some(time) if time > VOLUME_MAX => ("laptop", 4, 1 << 20),
-        Some(time) if time > NVME_MAX => ("cloud volume", 8, 256 << 10),
+        Some(time) if time > VOLUME_LATENCY_MAX => ("laptop", 4, 1 << 20),
+        Some(time) if time > NVME_LATENCY_MAX => ("cloud volume", 8, 256 << 10),
         _ => ("bare NVMe", 4, 256 << 10),
     };
     // The WAL keeps three or four spare segments, so a small file system needs smaller ones.
     let (segment_bytes, size) = match disk_bytes {
-        Some(bytes) if bytes < SMALL_BYTES => (16 << 20, ", small"),
+        Some(bytes) if bytes < SMALL_DISK_BYTES => (16 << 20, ", small"),
         _ => (64 << 20, ""),
     };
-    Choice::new(LogShape { depth, block_bytes, segment_bytes }, format!("{profile}{size}"))
+    Setting::new(WalSizes { depth, block_bytes, segment_bytes }, format!("{profile}{size}"))
 }
 
-const NVME_MAX: Duration = Duration::from_micros(600);
-const VOLUME_MAX: Duration = Duration::from_millis(3);
-const SMALL_BYTES: u64 = 4 << 30;
+const NVME_LATENCY_MAX: Duration = Duration::from_micros(600);
+const VOLUME_LATENCY_MAX: Duration = Duration::from_millis(3);
+const SMALL_DISK_BYTES: u64 = 4 << 30;
 
 #[cfg(test)]
 mod tests {
@@ -67,9 +67,9 @@ mod tests {
         ] {
             let time = Duration::from_micros(micros);
             let times = FlushTimes { dsync: time, fdatasync: 2 * time, samples: 9 };
-            let Choice { value, reason } = log_shape(Some(times), Some(gib << 30));
+            let Setting { value, reason } = wal_sizes(Some(times), Some(gib << 30));
             assert_eq!((&*reason, (value.depth, value.block_bytes, value.segment_bytes)), (profile, sizes));
         }
-        assert_eq!(log_shape(None, None).reason, "bare NVMe");
+        assert_eq!(wal_sizes(None, None).reason, "bare NVMe");
     }
 }

@@ -4,20 +4,20 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Instant;
 
-use super::http2::{Frame, Link, Trailers, kind};
+use super::http2::{Frame, Http2Connection, TrailerChecker, kind};
 use super::socket::{Socket, Target};
 use super::workload::{KEY_LEN, Template, Workload, key_bytes};
 
 /// A client connection on which several requests can be in flight.
 ///
 /// The run loop uses this trait to queue requests and to collect responses. No method blocks.
-pub trait Caller {
+pub trait Connection {
     /// Returns the underlying socket, which the run loop flushes and polls.
     fn socket(&mut self) -> &mut Socket;
     /// Returns the number of requests that have no response yet.
-    fn under_way(&self) -> usize;
+    fn in_flight(&self) -> usize;
     /// Returns whether flow control allows another request to be sent.
-    fn has_room(&self) -> bool;
+    fn can_send(&self) -> bool;
     /// Queues a request for key number `key` (see [`key_bytes`]). Its latency is measured from `due`.
     fn request(&mut self, key: u64, due: Instant);
     /// Reads the available input and calls `done` with the due time of each request that has completed,
@@ -33,53 +33,53 @@ pub trait Caller {
 
 /// An HTTP/2 connection that sends the unary gRPC calls of one [`Workload`].
 #[derive(Debug)]
-pub struct Unary {
-    link: Link,
+pub struct UnaryConnection {
+    http2: Http2Connection,
     /// The template for the first request, which adds the headers to the server's HPACK table.
-    first: Template,
+    first_template: Template,
     /// The template for all later requests, which refer to the headers by index.
-    later: Template,
+    later_template: Template,
     next_stream: u32,
     /// The due time of each stream, in order of stream ID, or `None` once the stream has completed. Streams
     /// complete nearly in order, so the queue stays short.
     due: VecDeque<Option<Instant>>,
     /// The stream ID that `due[0]` belongs to.
-    oldest: u32,
-    under_way: usize,
-    trailers: Trailers,
+    oldest_stream: u32,
+    in_flight: usize,
+    trailers: TrailerChecker,
     failures: u64,
-    failure: Option<String>,
+    first_failure: Option<String>,
 }
 
-impl Unary {
+impl UnaryConnection {
     /// Connects to `target` and prepares the request templates for `workload`.
     ///
     /// # Errors
     ///
     /// Returns an error if the connection cannot be established.
-    pub fn open(target: &Target, workload: &Workload) -> io::Result<Unary> {
-        Ok(Unary {
-            link: Link::open(target)?,
-            first: Template::new(workload, true),
-            later: Template::new(workload, false),
+    pub fn open(target: &Target, workload: &Workload) -> io::Result<UnaryConnection> {
+        Ok(UnaryConnection {
+            http2: Http2Connection::open(target)?,
+            first_template: Template::new(workload, true),
+            later_template: Template::new(workload, false),
             next_stream: 1,
             due: VecDeque::new(),
-            oldest: 1,
-            under_way: 0,
-            trailers: Trailers::default(),
+            oldest_stream: 1,
+            in_flight: 0,
+            trailers: TrailerChecker::default(),
             failures: 0,
-            failure: None,
+            first_failure: None,
         })
     }
 
     /// Queues a request for `key`, to which the workload's prefix is prepended. The caller must check
     /// [`Connection::can_send`] first.
     pub fn request_key(&mut self, key: &[u8; KEY_LEN], due: Instant) {
-        let template = if self.next_stream == 1 { &self.first } else { &self.later };
-        template.write(&mut self.link.socket.output, self.next_stream, key);
-        self.link.window -= template.data_len() as i64;
+        let template = if self.next_stream == 1 { &self.first_template } else { &self.later_template };
+        template.write(&mut self.http2.socket.output, self.next_stream, key);
+        self.http2.window -= template.data_len() as i64;
         self.next_stream += 2;
-        self.under_way += 1;
+        self.in_flight += 1;
         self.due.push_back(Some(due));
     }
 
@@ -87,14 +87,17 @@ impl Unary {
         match frame.kind {
             kind::HEADERS if frame.flags & kind::END_STREAM != 0 => {
                 if let Err(failure) = self.trailers.check(frame.payload) {
-                    self.fail(failure.to_string());
+                    self.record_failure(failure.to_string());
                 }
                 self.finish(frame.stream, done);
             }
             // After a complete response, RST_STREAM only means that the server needs no more of the request
             // (RFC 9113 §8.1). It is a failure only if the stream was still in flight.
             kind::RST_STREAM if self.finish(frame.stream, done) => {
-                self.fail(format!("the server reset the stream with error code {:?}", frame.payload));
+                self.record_failure(format!(
+                    "the server reset the stream with error code {:?}",
+                    frame.payload
+                ));
             }
             _ => {}
         }
@@ -102,34 +105,34 @@ impl Unary {
 
     /// Marks `stream` as complete and calls `done`. Returns false if the stream was already complete.
     fn finish(&mut self, stream: u32, done: &mut dyn FnMut(Instant)) -> bool {
-        let slot = (stream.wrapping_sub(self.oldest) / 2) as usize;
+        let slot = (stream.wrapping_sub(self.oldest_stream) / 2) as usize;
         let Some(due) = self.due.get_mut(slot).and_then(Option::take) else { return false };
-        self.under_way -= 1;
+        self.in_flight -= 1;
         done(due);
         while let Some(None) = self.due.front() {
             self.due.pop_front();
-            self.oldest += 2;
+            self.oldest_stream += 2;
         }
         true
     }
 
-    fn fail(&mut self, failure: String) {
+    fn record_failure(&mut self, failure: String) {
         self.failures += 1;
-        self.failure.get_or_insert(failure);
+        self.first_failure.get_or_insert(failure);
     }
 }
 
-impl Caller for Unary {
+impl Connection for UnaryConnection {
     fn socket(&mut self) -> &mut Socket {
-        &mut self.link.socket
+        &mut self.http2.socket
     }
 
-    fn under_way(&self) -> usize {
-        self.under_way
+    fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
-    fn has_room(&self) -> bool {
-        self.link.window >= self.first.data_len() as i64
+    fn can_send(&self) -> bool {
+        self.http2.window >= self.first_template.data_len() as i64
     }
 
     fn request(&mut self, key: u64, due: Instant) {
@@ -137,16 +140,16 @@ impl Caller for Unary {
     }
 
     fn receive(&mut self, done: &mut dyn FnMut(Instant)) -> io::Result<()> {
-        let Some(mut input) = self.link.read()? else { return Ok(()) };
+        let Some(mut input) = self.http2.read()? else { return Ok(()) };
         while let Some(frame) = input.next_frame() {
-            self.link.on_frame(&frame)?;
+            self.http2.on_frame(&frame)?;
             self.on_frame(&frame, done);
         }
-        self.link.keep(input);
+        self.http2.restore_buffer(input);
         Ok(())
     }
 
     fn failures(&self) -> (u64, Option<&str>) {
-        (self.failures, self.failure.as_deref())
+        (self.failures, self.first_failure.as_deref())
     }
 }

@@ -16,9 +16,9 @@ const SETTINGS_ACK: &[u8] = &[0, 0, 0, 4, 1, 0, 0, 0, 0];
 /// The size in bytes of an HTTP/2 flow-control window until the peer changes it.
 pub const WINDOW_DEFAULT: i64 = 65_535;
 /// The client sends WINDOW_UPDATE after it has received this many bytes on a stream or a connection.
-pub const REFILL_AT: u32 = 1 << 30;
+pub const WINDOW_UPDATE_THRESHOLD: u32 = 1 << 30;
 pub(crate) const FRAME_HEADER_LEN: usize = 9;
-const READ_LEN: usize = 256 << 10;
+const READ_BUFFER_LEN: usize = 256 << 10;
 /// The size limit for decoded trailers. They usually take a few dozen bytes, but an error message can be
 /// longer.
 const TRAILERS_MAX: usize = 64 << 10;
@@ -65,7 +65,7 @@ impl Frame<'_> {
     }
 
     /// Returns the increment of a WINDOW_UPDATE frame, in bytes.
-    pub fn credit(&self) -> i64 {
+    pub fn window_increment(&self) -> i64 {
         self.payload.first_chunk().map_or(0, |bytes| i64::from(u32::from_be_bytes(*bytes)))
     }
 
@@ -81,7 +81,7 @@ impl Frame<'_> {
 /// [`Http2Connection::read`] moves the buffer out of the connection, so that the caller can modify the
 /// connection while it holds frames that borrow from the buffer.
 #[derive(Debug, Default)]
-pub struct Input {
+pub struct ReadBuffer {
     /// The buffer, which is at least twice as long as the longest frame. `bytes[taken..filled]` has been
     /// received but not yet parsed.
     bytes: Vec<u8>,
@@ -89,7 +89,7 @@ pub struct Input {
     taken: usize,
 }
 
-impl Input {
+impl ReadBuffer {
     /// Returns the next frame, or `None` if no complete frame is left.
     pub fn next_frame(&mut self) -> Option<Frame<'_>> {
         let rest = &self.bytes[self.taken..self.filled];
@@ -101,29 +101,29 @@ impl Input {
 
 /// The client side of an HTTP/2 connection.
 #[derive(Debug)]
-pub struct Link {
+pub struct Http2Connection {
     /// The underlying socket. Callers append their frames to its output buffer.
     pub socket: Socket,
     /// The connection-level send window in bytes. Callers subtract the DATA payloads that they send.
     pub window: i64,
     /// DATA bytes received since the last connection-level WINDOW_UPDATE.
     received: u32,
-    input: Input,
+    input: ReadBuffer,
 }
 
-impl Link {
+impl Http2Connection {
     /// Connects to `target`, and queues the connection preface and the client's settings.
     ///
     /// # Errors
     ///
     /// Returns an error if the connection cannot be established.
-    pub fn open(target: &Target) -> io::Result<Link> {
+    pub fn open(target: &Target) -> io::Result<Http2Connection> {
         let mut socket = Socket::open(target)?;
         socket.output.extend([PREFACE, SETTINGS].concat());
-        let input = Input { bytes: vec![0; READ_LEN], filled: 0, taken: 0 };
-        let mut link = Link { socket, window: WINDOW_DEFAULT, received: 0, input };
-        link.refill(0, 0x7fff_ffff - WINDOW_DEFAULT as u32);
-        Ok(link)
+        let input = ReadBuffer { bytes: vec![0; READ_BUFFER_LEN], filled: 0, taken: 0 };
+        let mut http2 = Http2Connection { socket, window: WINDOW_DEFAULT, received: 0, input };
+        http2.send_window_update(0, 0x7fff_ffff - WINDOW_DEFAULT as u32);
+        Ok(http2)
     }
 
     /// Reads the available input and returns the receive buffer, or `None` if nothing has arrived.
@@ -137,14 +137,14 @@ impl Link {
     /// # Panics
     ///
     /// Panics if the buffer from the previous call was not handed back.
-    pub fn read(&mut self) -> io::Result<Option<Input>> {
+    pub fn read(&mut self) -> io::Result<Option<ReadBuffer>> {
         let len = self.socket.read(&mut self.input.bytes[self.input.filled..])?;
         self.input.filled += len;
         Ok((len > 0).then(|| std::mem::take(&mut self.input)))
     }
 
     /// Takes back the buffer that [`Http2Connection::read`] returned, and keeps any incomplete frame in it.
-    pub fn keep(&mut self, mut input: Input) {
+    pub fn restore_buffer(&mut self, mut input: ReadBuffer) {
         input.bytes.copy_within(input.taken..input.filled, 0);
         (input.filled, input.taken) = (input.filled - input.taken, 0);
         self.input = input;
@@ -160,9 +160,9 @@ impl Link {
         match frame.kind {
             kind::DATA => {
                 self.received += frame.payload.len() as u32;
-                if self.received >= REFILL_AT {
+                if self.received >= WINDOW_UPDATE_THRESHOLD {
                     let received = std::mem::take(&mut self.received);
-                    self.refill(0, received);
+                    self.send_window_update(0, received);
                 }
             }
             kind::SETTINGS if frame.flags & kind::ACK == 0 => {
@@ -178,7 +178,7 @@ impl Link {
                     frame.payload.escape_ascii()
                 )));
             }
-            kind::WINDOW_UPDATE if frame.stream == 0 => self.window += frame.credit(),
+            kind::WINDOW_UPDATE if frame.stream == 0 => self.window += frame.window_increment(),
             _ => {}
         }
         Ok(())
@@ -186,9 +186,9 @@ impl Link {
 
     /// Queues a WINDOW_UPDATE that allows the server to send `increment` more bytes on `stream`, or on the
     /// connection if `stream` is 0.
-    pub fn refill(&mut self, stream: u32, credit: u32) {
+    pub fn send_window_update(&mut self, stream: u32, increment: u32) {
         self.socket.output.extend_from_slice(&frame_header(4, kind::WINDOW_UPDATE, 0, stream));
-        self.socket.output.extend_from_slice(&credit.to_be_bytes());
+        self.socket.output.extend_from_slice(&increment.to_be_bytes());
     }
 }
 
@@ -220,20 +220,20 @@ pub enum CallError {
 
 /// Checks the gRPC status in response trailers.
 #[derive(Debug, Default)]
-pub struct Trailers {
+pub struct TrailerChecker {
     /// The last header block that had the status OK. The next one usually has the same bytes and then need
     /// not be decoded.
-    good: Vec<u8>,
+    last_ok: Vec<u8>,
 }
 
-impl Trailers {
+impl TrailerChecker {
     /// Checks that the HPACK-encoded trailers in `block` carry the gRPC status OK.
     ///
     /// # Errors
     ///
     /// Returns a [`CallError`] if the status is not OK or is missing, or if the block cannot be decoded.
     pub fn check(&mut self, block: &[u8]) -> Result<(), CallError> {
-        if block == self.good {
+        if block == self.last_ok {
             return Ok(());
         }
         let mut fields = FieldList::new(TRAILERS_MAX);
@@ -242,10 +242,10 @@ impl Trailers {
             .decode(block, &mut fields)
             .map_err(|error| CallError::MalformedTrailers(format!("{error:?}")))?;
         let text =
-            |wanted: &[u8]| fields.iter_text().find(|(name, _)| *name == wanted).map(|(_, value)| value);
+            |header: &[u8]| fields.iter_text().find(|(name, _)| *name == header).map(|(_, value)| value);
         match text(b"grpc-status") {
             Some(b"0") => {
-                self.good = block.to_vec();
+                self.last_ok = block.to_vec();
                 Ok(())
             }
             Some(code) => {
@@ -270,7 +270,7 @@ mod tests {
         for len in 0..frame.len() {
             assert!(Frame::split(&frame[..len]).is_none(), "{len}");
         }
-        let mut input = Input { bytes: [&frame[..], &frame[..5]].concat(), filled: 17, taken: 0 };
+        let mut input = ReadBuffer { bytes: [&frame[..], &frame[..5]].concat(), filled: 17, taken: 0 };
         let first = input.next_frame().unwrap();
         assert_eq!((first.kind, first.flags, first.stream, first.payload), (0, 1, 7, &b"abc"[..]));
         assert!(input.next_frame().is_none());
@@ -283,6 +283,6 @@ mod tests {
         let frame = |payload| Frame { kind: kind::SETTINGS, flags: 0, stream: 0, payload };
         assert_eq!(frame(&payload[..]).initial_window(), Some(65_536));
         assert_eq!(frame(&payload[..6]).initial_window(), None);
-        assert_eq!(frame(&[0, 0, 1, 0][..]).credit(), 256);
+        assert_eq!(frame(&[0, 0, 1, 0][..]).window_increment(), 256);
     }
 }

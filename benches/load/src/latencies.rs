@@ -5,7 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 /// Latencies above this limit are recorded as the limit.
-const LONGEST: Duration = Duration::from_secs(3600);
+const LATENCY_MAX: Duration = Duration::from_secs(3600);
 
 /// A histogram of request latencies with a precision of three significant digits.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub struct Latencies {
 impl Default for Latencies {
     fn default() -> Latencies {
         Latencies {
-            nanos: Histogram::new_with_max(LONGEST.as_nanos() as u64, 3)
+            nanos: Histogram::new_with_max(LATENCY_MAX.as_nanos() as u64, 3)
                 .expect("the histogram bounds are valid"),
         }
     }
@@ -25,7 +25,7 @@ impl Default for Latencies {
 impl Latencies {
     /// Records one latency. A latency of more than an hour is recorded as one hour.
     pub fn add(&mut self, latency: Duration) {
-        self.nanos.saturating_record(latency.min(LONGEST).as_nanos() as u64);
+        self.nanos.saturating_record(latency.min(LATENCY_MAX).as_nanos() as u64);
     }
 
     /// Returns the number of recorded latencies.

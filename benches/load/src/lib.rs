@@ -51,12 +51,18 @@ mod single_call;
 mod socket;
 mod workload;
 
-pub use connection::{Caller, Unary};
-pub use http2::{CallError, Frame, Input, Link, REFILL_AT, Trailers, WINDOW_DEFAULT, frame_header, kind};
+pub use connection::{Connection, UnaryConnection};
+pub use http2::{
+    CallError, Frame, Http2Connection, ReadBuffer, TrailerChecker, WINDOW_DEFAULT, WINDOW_UPDATE_THRESHOLD,
+    frame_header, kind,
+};
 pub use latencies::Latencies;
-pub use run::{DRAIN_MAX, Pace, Plan, Progress, Summary, run, run_watched, run_with};
-pub use single_call::call;
-pub use socket::{Socket, Target, wait};
+pub use run::{
+    DRAIN_TIMEOUT, LoadMode, Plan, ProgressCallback, Summary, run, run_on_connections, run_with_callback,
+};
+pub use single_call::call_once;
+pub use socket::{Socket, Target, flush_and_wait};
 pub use workload::{
-    INDEXED_BLOCK, KEY_LEN, Method, VALUE_LEN_MAX, Workload, block_of, first_block, key_bytes, scatter,
+    INDEXED_HEADER_BLOCK, KEY_LEN, Method, VALUE_LEN_MAX, Workload, first_header_block,
+    header_block_for_path, key_bytes, splitmix64,
 };

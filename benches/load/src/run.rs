@@ -5,29 +5,29 @@ use std::io;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use super::connection::{Caller, Unary};
+use super::connection::{Connection, UnaryConnection};
 use super::latencies::Latencies;
-use super::poller::{COARSE_WAIT, Crowd};
+use super::poller::{EPOLL_TIMEOUT_MIN, Poller};
 use super::socket::Target;
-use super::workload::{Keys, Workload, scatter};
+use super::workload::{KeyGenerator, Workload, splitmix64};
 
 /// How long a run waits after its end for the requests that are still in flight.
-pub const DRAIN_MAX: Duration = Duration::from_secs(10);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// An open loop stops when it falls this far behind its schedule. The server is then overloaded, and the
 /// latencies would only measure the length of the queue.
-const BEHIND_MAX: Duration = Duration::from_millis(500);
+const LAG_MAX: Duration = Duration::from_millis(500);
 
 /// Determines when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Pace {
+pub enum LoadMode {
     /// Each connection keeps a fixed number of requests in flight, and sends a new one as soon as one
     /// completes.
-    Closed {
+    ClosedLoop {
         /// The number of requests in flight on each connection.
         streams: usize,
     },
     /// Requests are sent at a fixed rate, regardless of how fast the server responds.
-    Open {
+    OpenLoop {
         /// Requests per second, summed over all connections. Must be positive.
         rate: f64,
     },
@@ -41,7 +41,7 @@ pub struct Plan {
     /// The number of connections, at least 1.
     pub connections: usize,
     /// Whether the run is a closed or an open loop.
-    pub pace: Pace,
+    pub mode: LoadMode,
     /// The maximum duration of the run.
     pub duration: Duration,
     /// The maximum number of requests, if any.
@@ -57,11 +57,11 @@ pub struct Plan {
 #[derive(Clone, Debug)]
 pub struct Summary {
     /// The number of operations that completed within `elapsed`, including failed ones.
-    pub answered: u64,
+    pub completed: u64,
     /// The number of operations that failed or never received a response.
     pub failures: u64,
     /// A description of the first error response, if there was one.
-    pub failure: Option<String>,
+    pub first_failure: Option<String>,
     /// The time from the first request to the end of the run.
     pub elapsed: Duration,
     /// The number of completed operations, including those that completed after the end of the run. Divide
@@ -76,7 +76,7 @@ pub struct Summary {
 impl Summary {
     /// Returns the throughput in operations per second.
     pub fn rate(&self) -> f64 {
-        self.answered as f64 / self.elapsed.as_secs_f64()
+        self.completed as f64 / self.elapsed.as_secs_f64()
     }
 }
 
@@ -87,35 +87,39 @@ impl Summary {
 /// Returns an error if a connection cannot be established or breaks. Error responses do not end the run; they
 /// are counted in [`Summary::failures`].
 pub fn run(target: &Target, plan: &Plan) -> io::Result<Summary> {
-    run_watched(target, plan, &mut |_| ControlFlow::Continue(()))
+    run_with_callback(target, plan, &mut |_| ControlFlow::Continue(()))
 }
 
 /// A callback that receives the number of completed requests after each iteration of the run loop. It can end
 /// the run by returning [`ControlFlow::Break`].
-pub type Progress<'a> = &'a mut dyn FnMut(usize) -> ControlFlow<()>;
+pub type ProgressCallback<'a> = &'a mut dyn FnMut(usize) -> ControlFlow<()>;
 
 /// Runs `plan` against the server at `target`, and reports to `progress`, which can end the run early.
 ///
 /// # Errors
 ///
 /// Returns an error if a connection cannot be established or breaks.
-pub fn run_watched(target: &Target, plan: &Plan, progress: Progress<'_>) -> io::Result<Summary> {
-    let open = |_| Unary::open(target, &plan.workload);
+pub fn run_with_callback(
+    target: &Target,
+    plan: &Plan,
+    progress: ProgressCallback<'_>,
+) -> io::Result<Summary> {
+    let open = |_| UnaryConnection::open(target, &plan.workload);
     let mut connections = (0..plan.connections).map(open).collect::<io::Result<Vec<_>>>()?;
-    greet(&mut connections)?;
-    run_with(connections, plan, progress)
+    wait_for_handshakes(&mut connections)?;
+    run_on_connections(connections, plan, progress)
 }
 
 /// Waits until the server has sent something on every connection. With ten thousand connections the
 /// handshakes take a second, which must not count towards the measured rate.
-fn greet(connections: &mut [Unary]) -> io::Result<()> {
-    let (mut crowd, end) = (Crowd::new()?, Instant::now() + DRAIN_MAX);
-    let mut is_greeted = vec![false; connections.len()];
-    while is_greeted.contains(&false) && Instant::now() < end {
-        crowd.flush(connections.iter_mut().map(Caller::socket))?;
-        for at in crowd.wait(COARSE_WAIT)? {
-            connections[at].receive(&mut |_| ())?;
-            is_greeted[at] = true;
+fn wait_for_handshakes(connections: &mut [UnaryConnection]) -> io::Result<()> {
+    let (mut poller, end) = (Poller::new()?, Instant::now() + DRAIN_TIMEOUT);
+    let mut is_established = vec![false; connections.len()];
+    while is_established.contains(&false) && Instant::now() < end {
+        poller.flush(connections.iter_mut().map(Connection::socket))?;
+        for index in poller.wait(EPOLL_TIMEOUT_MIN)? {
+            connections[index].receive(&mut |_| ())?;
+            is_established[index] = true;
         }
     }
     Ok(())
@@ -126,32 +130,36 @@ fn greet(connections: &mut [Unary]) -> io::Result<()> {
 /// # Errors
 ///
 /// Returns an error if a connection breaks or cannot be polled.
-pub fn run_with<C: Caller>(connections: Vec<C>, plan: &Plan, progress: Progress<'_>) -> io::Result<Summary> {
+pub fn run_on_connections<C: Connection>(
+    connections: Vec<C>,
+    plan: &Plan,
+    progress: ProgressCallback<'_>,
+) -> io::Result<Summary> {
     let keys = match plan.requests {
-        Some(requests) if requests >= plan.workload.keys => Keys::InOrder(0),
-        _ => Keys::Uniform { turn: scatter(plan.seed), keys: plan.workload.keys },
+        Some(requests) if requests >= plan.workload.keys => KeyGenerator::InOrder(0),
+        _ => KeyGenerator::Uniform { counter: splitmix64(plan.seed), keys: plan.workload.keys },
     };
-    let (crowd, latencies) = (Crowd::new()?, Latencies::default());
-    Run { plan, connections, crowd, keys, sent: 0, latencies, start: Instant::now() }.finish(progress)
+    let (poller, latencies) = (Poller::new()?, Latencies::default());
+    Run { plan, connections, poller, keys, sent: 0, latencies, start: Instant::now() }.run_to_end(progress)
 }
 
 /// The state of a run in progress.
 struct Run<'a, C> {
     plan: &'a Plan,
     connections: Vec<C>,
-    crowd: Crowd,
-    keys: Keys,
+    poller: Poller,
+    keys: KeyGenerator,
     sent: u64,
     latencies: Latencies,
     start: Instant,
 }
 
-impl<C: Caller> Run<'_, C> {
-    fn finish(mut self, progress: Progress<'_>) -> io::Result<Summary> {
+impl<C: Connection> Run<'_, C> {
+    fn run_to_end(mut self, progress: ProgressCallback<'_>) -> io::Result<Summary> {
         let end = self.start + self.plan.duration;
-        while Instant::now() < end && !self.spent() && self.keeps_up() {
+        while Instant::now() < end && !self.has_sent_all() && self.keeps_up() {
             self.send_due();
-            self.turn(end)?;
+            self.poll_once(end)?;
             if progress(self.latencies.len()).is_break() {
                 break;
             }
@@ -160,23 +168,23 @@ impl<C: Caller> Run<'_, C> {
         // The rate counts only the requests that have completed by now, unless the plan has a request count.
         // The remaining requests are awaited so that their latencies and failures are recorded.
         let mut elapsed = self.start.elapsed();
-        let answered = self.latencies.len();
-        let drained = Instant::now() + DRAIN_MAX;
-        while self.under_way() > 0 && Instant::now() < drained {
-            self.turn(drained)?;
+        let completed = self.latencies.len();
+        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
+        while self.in_flight() > 0 && Instant::now() < drain_deadline {
+            self.poll_once(drain_deadline)?;
         }
-        let answered = if self.plan.requests.is_some() {
+        let completed = if self.plan.requests.is_some() {
             elapsed = self.start.elapsed();
             self.latencies.len()
         } else {
-            answered
+            completed
         };
         let failures = self.connections.iter().map(|connection| connection.failures().0).sum::<u64>();
-        let failure = self.connections.iter().find_map(|connection| connection.failures().1);
+        let first_failure = self.connections.iter().find_map(|connection| connection.failures().1);
         Ok(Summary {
-            answered: answered as u64,
-            failures: failures + self.under_way() as u64,
-            failure: failure.map(str::to_owned),
+            completed: completed as u64,
+            failures: failures + self.in_flight() as u64,
+            first_failure: first_failure.map(str::to_owned),
             elapsed,
             operations: self.latencies.len() as u64,
             latencies: self.latencies,
@@ -184,32 +192,32 @@ impl<C: Caller> Run<'_, C> {
         })
     }
 
-    fn spent(&self) -> bool {
+    fn has_sent_all(&self) -> bool {
         self.plan.requests.is_some_and(|requests| self.sent >= requests)
     }
 
-    fn under_way(&self) -> usize {
-        self.connections.iter().map(Caller::under_way).sum()
+    fn in_flight(&self) -> usize {
+        self.connections.iter().map(Connection::in_flight).sum()
     }
 
     fn send_due(&mut self) {
         let now = Instant::now();
-        match self.plan.pace {
-            Pace::Closed { streams } => {
+        match self.plan.mode {
+            LoadMode::ClosedLoop { streams } => {
                 for index in 0..self.connections.len() {
-                    while self.connections[index].under_way() < streams
-                        && self.connections[index].has_room()
-                        && !self.spent()
+                    while self.connections[index].in_flight() < streams
+                        && self.connections[index].can_send()
+                        && !self.has_sent_all()
                     {
                         self.send(index, now);
                     }
                 }
             }
-            Pace::Open { rate } => {
+            LoadMode::OpenLoop { rate } => {
                 let count = self.connections.len() as u64;
-                while self.due_at(rate) <= now && !self.spent() {
+                while self.due_at(rate) <= now && !self.has_sent_all() {
                     let index = (self.sent % count) as usize;
-                    if !self.connections[index].has_room() {
+                    if !self.connections[index].can_send() {
                         return;
                     }
                     self.send(index, self.due_at(rate));
@@ -231,35 +239,35 @@ impl<C: Caller> Run<'_, C> {
 
     /// Returns whether an open loop is less than [`LAG_MAX`] behind its schedule.
     fn keeps_up(&self) -> bool {
-        match self.plan.pace {
-            Pace::Closed { .. } => true,
-            Pace::Open { rate } => {
+        match self.plan.mode {
+            LoadMode::ClosedLoop { .. } => true,
+            LoadMode::OpenLoop { rate } => {
                 // The lag has two parts: requests that are overdue but not yet sent, and requests that are
                 // still in flight. The newest request in flight does not count.
-                let waiting = self.under_way().saturating_sub(1) as f64 / rate;
-                self.due_at(rate).elapsed().as_secs_f64() + waiting < BEHIND_MAX.as_secs_f64()
+                let waiting = self.in_flight().saturating_sub(1) as f64 / rate;
+                self.due_at(rate).elapsed().as_secs_f64() + waiting < LAG_MAX.as_secs_f64()
             }
         }
     }
 
     /// Flushes the output, waits until a response arrives or the next request is due, and processes the
     /// responses.
-    fn turn(&mut self, end: Instant) -> io::Result<()> {
-        let limit = self.next_wait(end);
+    fn poll_once(&mut self, end: Instant) -> io::Result<()> {
+        let limit = self.next_timeout(end);
         let latencies = &mut self.latencies;
-        self.crowd.flush(self.connections.iter_mut().map(Caller::socket))?;
-        for at in self.crowd.wait(limit)? {
+        self.poller.flush(self.connections.iter_mut().map(Connection::socket))?;
+        for index in self.poller.wait(limit)? {
             let now = Instant::now();
-            self.connections[at].receive(&mut |due| latencies.add(now.saturating_duration_since(due)))?;
+            self.connections[index].receive(&mut |due| latencies.add(now.saturating_duration_since(due)))?;
         }
         Ok(())
     }
 
-    fn next_wait(&self, end: Instant) -> Duration {
-        let next = match self.plan.pace {
-            Pace::Open { rate } => self.due_at(rate).min(end),
-            Pace::Closed { .. } => end,
+    fn next_timeout(&self, end: Instant) -> Duration {
+        let next = match self.plan.mode {
+            LoadMode::OpenLoop { rate } => self.due_at(rate).min(end),
+            LoadMode::ClosedLoop { .. } => end,
         };
-        next.saturating_duration_since(Instant::now()).min(COARSE_WAIT)
+        next.saturating_duration_since(Instant::now()).min(EPOLL_TIMEOUT_MIN)
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use net::tls::client::{Client, Trust};
 use net::tls::identity;
-use net::tls::protocol::{Protocol, Wishes};
-use net::tls::verifier::Allowed;
+use net::tls::protocol::{Protocol, TlsOptions};
+use net::tls::verifier::AllowedNames;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 
@@ -31,18 +31,19 @@ impl Target {
     ///
     /// Returns an error if a certificate or the key cannot be parsed, or if the TLS client cannot be
     /// configured with them.
-    pub fn secure(
+    pub fn with_tls(
         self,
         host: &str,
-        authorities: &[u8],
-        shown: Option<(Vec<u8>, Vec<u8>)>,
+        ca_pem: &[u8],
+        client_cert: Option<(Vec<u8>, Vec<u8>)>,
     ) -> Result<Target, String> {
-        let (protocol, _) = Protocol::new(&Wishes::default())?;
-        let trust = identity::authorities(authorities)
+        let (protocol, _) = Protocol::new(&TlsOptions::default())?;
+        let trust = identity::read_ca_bundle(ca_pem)
             .map_err(|error| format!("cannot read the CA certificates: {error}"))?;
-        let shown =
-            shown.map(|(certificate, key)| identity::read(&certificate, &key, &protocol)).transpose()?;
-        let client = Client::new(&protocol, shown, Trust::Authorities(trust), Allowed::Anyone)?;
+        let client_cert = client_cert
+            .map(|(certificate, key)| identity::read(&certificate, &key, &protocol))
+            .transpose()?;
+        let client = Client::new(&protocol, client_cert, Trust::Roots(trust), AllowedNames::Any)?;
         Ok(Target { tls: Some((client, host.to_owned())), ..self })
     }
 }
@@ -54,7 +55,7 @@ impl From<SocketAddr> for Target {
 }
 
 /// An upper bound on the plaintext, in bytes, that rustls buffers before it is read.
-const PLAIN_MAX: usize = 64 << 10;
+const PLAINTEXT_BUFFER_MAX: usize = 64 << 10;
 
 /// A non-blocking connection with an output buffer.
 pub struct Socket {
@@ -80,13 +81,13 @@ impl Socket {
         let stream = TcpStream::connect(target.address)?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
-        let greet = |(client, host): &(Client, String)| {
+        let start_tls = |(client, host): &(Client, String)| {
             let mut connection = client.connect_http2(host).map_err(io::Error::other)?;
             // rustls needs no limit of its own, because callers limit what they append to `output`.
             connection.set_buffer_limit(None);
             Ok::<_, io::Error>(Box::new(connection))
         };
-        let tls = target.tls.as_ref().map(greet).transpose()?;
+        let tls = target.tls.as_ref().map(start_tls).transpose()?;
         Ok(Socket { stream, tls, output: Vec::new() })
     }
 
@@ -116,7 +117,7 @@ impl Socket {
     }
 
     /// Returns whether output is left that the kernel has not accepted yet.
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn has_pending_output(&self) -> bool {
         !self.output.is_empty() || self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
@@ -131,10 +132,10 @@ impl Socket {
     ///
     /// Panics if `bytes` is shorter than 64 KiB.
     pub fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        assert!(bytes.len() >= PLAIN_MAX, "the read buffer has only {} free bytes", bytes.len());
+        assert!(bytes.len() >= PLAINTEXT_BUFFER_MAX, "the read buffer has only {} free bytes", bytes.len());
         let Some(tls) = &mut self.tls else { return read_some(&mut self.stream, bytes) };
         let mut len = 0;
-        while bytes.len() - len >= PLAIN_MAX {
+        while bytes.len() - len >= PLAINTEXT_BUFFER_MAX {
             match tls.read_tls(&mut self.stream) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(_) => {}
@@ -176,10 +177,13 @@ fn read_some(from: &mut impl Read, bytes: &mut [u8]) -> io::Result<usize> {
 /// # Errors
 ///
 /// Returns an error if a flush or the `poll` call fails.
-pub fn wait<'a>(sockets: impl Iterator<Item = &'a mut Socket>, limit: Duration) -> io::Result<Vec<bool>> {
+pub fn flush_and_wait<'a>(
+    sockets: impl Iterator<Item = &'a mut Socket>,
+    limit: Duration,
+) -> io::Result<Vec<bool>> {
     let sockets = sockets.map(|socket| socket.flush().map(|()| &*socket)).collect::<io::Result<Vec<_>>>()?;
     let poll_fd = |socket: &&'a Socket| {
-        let write = if socket.is_full() { PollFlags::OUT } else { PollFlags::empty() };
+        let write = if socket.has_pending_output() { PollFlags::OUT } else { PollFlags::empty() };
         PollFd::new(&socket.stream, PollFlags::IN | write)
     };
     let mut fds = sockets.iter().map(poll_fd).collect::<Vec<_>>();

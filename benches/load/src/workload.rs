@@ -29,7 +29,7 @@ pub enum Method {
     /// A transaction that puts a value if its key exists.
     Txn,
     /// The standard gRPC health check. It does not access the store, so it measures the overhead of a call.
-    Empty,
+    HealthCheck,
 }
 
 /// The type of request to send and the keys to use.
@@ -52,7 +52,7 @@ impl Workload {
             Method::Put => "/etcdserverpb.KV/Put",
             Method::Get | Method::SerializableGet => "/etcdserverpb.KV/Range",
             Method::Txn => "/etcdserverpb.KV/Txn",
-            Method::Empty => "/grpc.health.v1.Health/Check",
+            Method::HealthCheck => "/grpc.health.v1.Health/Check",
         }
     }
 
@@ -69,7 +69,7 @@ impl Workload {
                 let compare = [vec![0x08, 1], field(3, &key), vec![0x20, 0]].concat();
                 [field(1, &compare), field(2, &field(2, &put()))].concat()
             }
-            Method::Empty => Vec::new(),
+            Method::HealthCheck => Vec::new(),
         }
     }
 }
@@ -87,7 +87,7 @@ fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
 ///
 /// The block adds `:path`, `:authority`, `content-type` and `te` to the server's dynamic table. No later
 /// block adds anything, so these entries keep their indexes.
-pub fn first_block(path: &str) -> Vec<u8> {
+pub fn first_header_block(path: &str) -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
     for (name, value) in [
         (&[0x44][..], path),
@@ -104,12 +104,12 @@ pub fn first_block(path: &str) -> Vec<u8> {
 
 /// The HPACK header block for later requests to the same method. It consists only of indexes, of which the
 /// last four refer to the entries that [`first_header_block`] added (RFC 7541 §2.3).
-pub const INDEXED_BLOCK: [u8; 6] = [0x83, 0x86, 0x80 | 65, 0x80 | 64, 0x80 | 63, 0x80 | 62];
+pub const INDEXED_HEADER_BLOCK: [u8; 6] = [0x83, 0x86, 0x80 | 65, 0x80 | 64, 0x80 | 63, 0x80 | 62];
 
 /// Returns the HPACK header block for a later request to a different method. `path` is sent as a literal
 /// without indexing and must be shorter than 127 bytes.
-pub fn block_of(path: &str) -> Vec<u8> {
-    let [method, scheme, _, authority, content_type, te] = INDEXED_BLOCK;
+pub fn header_block_for_path(path: &str) -> Vec<u8> {
+    let [method, scheme, _, authority, content_type, te] = INDEXED_HEADER_BLOCK;
     let mut block = vec![method, scheme, 0x04, path.len() as u8];
     block.extend_from_slice(path.as_bytes());
     block.extend([authority, content_type, te]);
@@ -120,8 +120,8 @@ pub fn block_of(path: &str) -> Vec<u8> {
 #[derive(Clone, Debug)]
 pub(super) struct Template {
     bytes: Vec<u8>,
-    frames_at: Vec<usize>,
-    keys_at: Vec<usize>,
+    frame_offsets: Vec<usize>,
+    key_offsets: Vec<usize>,
     data_len: usize,
 }
 
@@ -129,23 +129,24 @@ impl Template {
     /// Builds the template for the first request on a connection if `first` is set, and otherwise for later
     /// requests.
     pub fn new(workload: &Workload, first: bool) -> Template {
-        let block = if first { first_block(workload.path()) } else { INDEXED_BLOCK.to_vec() };
+        let block = if first { first_header_block(workload.path()) } else { INDEXED_HEADER_BLOCK.to_vec() };
         // The placeholder is not valid text, so it occurs only at the positions of the key.
-        let blank = [0xff; KEY_LEN];
-        let message = workload.message(&blank);
+        let placeholder = [0xff; KEY_LEN];
+        let message = workload.message(&placeholder);
         let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let mut bytes = frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, 0).to_vec();
         bytes.extend_from_slice(&block);
-        let mut frames_at = vec![0];
-        let mut parts = data.chunks(FRAME_LEN_MAX).peekable();
-        while let Some(part) = parts.next() {
-            frames_at.push(bytes.len());
-            let flags = if parts.peek().is_none() { kind::END_STREAM } else { 0 };
-            bytes.extend_from_slice(&frame_header(part.len(), kind::DATA, flags, 0));
-            bytes.extend_from_slice(part);
+        let mut frame_offsets = vec![0];
+        let mut chunks = data.chunks(FRAME_LEN_MAX).peekable();
+        while let Some(chunk) = chunks.next() {
+            frame_offsets.push(bytes.len());
+            let flags = if chunks.peek().is_none() { kind::END_STREAM } else { 0 };
+            bytes.extend_from_slice(&frame_header(chunk.len(), kind::DATA, flags, 0));
+            bytes.extend_from_slice(chunk);
         }
-        let keys_at = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&blank)).collect();
-        Template { bytes, frames_at, keys_at, data_len: PREFIX_LEN + message.len() }
+        let key_offsets =
+            (0..bytes.len()).filter(|offset| bytes[*offset..].starts_with(&placeholder)).collect();
+        Template { bytes, frame_offsets, key_offsets, data_len: PREFIX_LEN + message.len() }
     }
 
     /// Returns the number of bytes that a request takes from the server's flow-control window.
@@ -154,15 +155,15 @@ impl Template {
     }
 
     /// Appends the request for `key` on `stream` to `out`.
-    pub fn write(&self, to: &mut Vec<u8>, stream: u32, key: &[u8; KEY_LEN]) {
-        let start = to.len();
-        to.extend_from_slice(&self.bytes);
-        let bytes = &mut to[start..];
-        for &at in &self.frames_at {
-            bytes[at + 5..at + FRAME_HEADER_LEN].copy_from_slice(&stream.to_be_bytes());
+    pub fn write(&self, out: &mut Vec<u8>, stream: u32, key: &[u8; KEY_LEN]) {
+        let start = out.len();
+        out.extend_from_slice(&self.bytes);
+        let bytes = &mut out[start..];
+        for &offset in &self.frame_offsets {
+            bytes[offset + 5..offset + FRAME_HEADER_LEN].copy_from_slice(&stream.to_be_bytes());
         }
-        for &at in &self.keys_at {
-            bytes[at..at + KEY_LEN].copy_from_slice(key);
+        for &offset in &self.key_offsets {
+            bytes[offset..offset + KEY_LEN].copy_from_slice(key);
         }
     }
 }
@@ -172,12 +173,12 @@ impl Template {
 /// Different numbers give different keys. Consecutive numbers give keys that are spread over the whole key
 /// space, so filling a store in order of key number inserts keys in random order.
 pub fn key_bytes(number: u64) -> [u8; KEY_LEN] {
-    hex(scatter(number))
+    hex(splitmix64(number))
 }
 
 /// Maps `number` to a pseudo-random value with the output function of SplitMix64 (Steele, Lea and Flood
 /// 2014). The mapping is a bijection.
-pub fn scatter(number: u64) -> u64 {
+pub fn splitmix64(number: u64) -> u64 {
     let word = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -194,21 +195,21 @@ fn hex(bits: u64) -> [u8; KEY_LEN] {
 
 /// Generates the key numbers of a run.
 #[derive(Debug)]
-pub(super) enum Keys {
+pub(super) enum KeyGenerator {
     /// Uniformly random numbers in `0..keys`. `counter` starts at a value derived from the seed.
-    Uniform { turn: u64, keys: u64 },
+    Uniform { counter: u64, keys: u64 },
     /// Consecutive numbers, for filling a store.
     InOrder(u64),
 }
 
-impl Keys {
+impl KeyGenerator {
     pub fn next(&mut self) -> u64 {
         match self {
-            Keys::Uniform { turn, keys } => {
-                *turn += 1;
-                ((u128::from(scatter(*turn)) * u128::from(*keys)) >> 64) as u64
+            KeyGenerator::Uniform { counter, keys } => {
+                *counter += 1;
+                ((u128::from(splitmix64(*counter)) * u128::from(*keys)) >> 64) as u64
             }
-            Keys::InOrder(next) => {
+            KeyGenerator::InOrder(next) => {
                 *next += 1;
                 *next - 1
             }
@@ -217,12 +218,12 @@ impl Keys {
 }
 
 /// Appends `number` as a protobuf varint.
-pub(super) fn push_varint(to: &mut Vec<u8>, mut number: usize) {
+pub(super) fn push_varint(out: &mut Vec<u8>, mut number: usize) {
     while number >= 0x80 {
-        to.push(number as u8 | 0x80);
+        out.push(number as u8 | 0x80);
         number >>= 7;
     }
-    to.push(number as u8);
+    out.push(number as u8);
 }
 
 #[cfg(test)]
@@ -237,9 +238,9 @@ mod tests {
     fn all_header_blocks_decode_to_the_same_headers() {
         let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 256 };
         let mut decoder = Decoder::new();
-        let first = decoder.decode(&first_block(workload.path())).unwrap();
-        assert_eq!(decoder.decode(&INDEXED_BLOCK).unwrap(), first);
-        assert_eq!(decoder.decode(&block_of(workload.path())).unwrap(), first);
+        let first = decoder.decode(&first_header_block(workload.path())).unwrap();
+        assert_eq!(decoder.decode(&INDEXED_HEADER_BLOCK).unwrap(), first);
+        assert_eq!(decoder.decode(&header_block_for_path(workload.path())).unwrap(), first);
         let field = |name: &str, value: &str| (name.as_bytes().to_vec(), value.as_bytes().to_vec());
         assert_eq!(
             first,
@@ -278,8 +279,8 @@ mod tests {
     fn large_txn_spans_several_frames_and_contains_its_key_twice() {
         let workload = Workload { method: Method::Txn, prefix: "", keys: 1, value_len: 40_000 };
         let template = Template::new(&workload, false);
-        let flags = template.frames_at[1..].iter().map(|at| template.bytes[at + 4]);
+        let flags = template.frame_offsets[1..].iter().map(|offset| template.bytes[offset + 4]);
         assert_eq!(flags.collect::<Vec<_>>(), [0, 0, kind::END_STREAM]);
-        assert_eq!(template.keys_at.len(), 2);
+        assert_eq!(template.key_offsets.len(), 2);
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn measure(
     let method = match method {
         Method::Put => "put",
         Method::Get | Method::SerializableGet => "get",
-        Method::Txn | Method::Empty => unreachable!("the Go load program supports only puts and gets"),
+        Method::Txn | Method::HealthCheck => unreachable!("the Go load program supports only puts and gets"),
     };
     let mut command = Command::new(program);
     command.args(["-endpoint", &server.client().to_string(), "-method", method]);

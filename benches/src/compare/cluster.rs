@@ -11,7 +11,7 @@ use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::StartError;
-use load::{Method, Pace, Plan, Workload, run};
+use load::{LoadMode, Method, Plan, Workload, run};
 
 use super::contender::{Contender, ETCD_FLAGS};
 use super::results::Results;
@@ -31,14 +31,14 @@ enum Endpoint {
 }
 
 /// A scenario's name, number of connections, load mode, request type and endpoint.
-type Scenario = (&'static str, usize, Pace, Method, Endpoint);
+type Scenario = (&'static str, usize, LoadMode, Method, Endpoint);
 
 /// Puts per second in the constant-rate scenarios. A busy Kubernetes cluster writes at about this rate.
 const RATE: f64 = 2_000.0;
-const CONSTANT_RATE: Pace = Pace::Open { rate: RATE };
+const CONSTANT_RATE: LoadMode = LoadMode::OpenLoop { rate: RATE };
 
-const fn closed(streams: usize) -> Pace {
-    Pace::Closed { streams }
+const fn closed(streams: usize) -> LoadMode {
+    LoadMode::ClosedLoop { streams }
 }
 
 /// The names of the constant-rate scenarios: with all members up, with one follower down, and while that
@@ -97,7 +97,7 @@ pub fn run_cluster(
     results.add(&format!("3 members: {INITIAL_LOAD}"), load?);
 
     let mut is_follower_down = false;
-    for (name, connections, pace, method, endpoint) in SCENARIOS {
+    for (name, connections, mode, method, endpoint) in SCENARIOS {
         if !options.is_selected(name) {
             continue;
         }
@@ -109,7 +109,7 @@ pub fn run_cluster(
         let plan = Plan {
             workload: options.workload(method),
             connections,
-            pace,
+            mode,
             duration: options.duration,
             requests: None,
             seed: round as u64,
@@ -124,7 +124,7 @@ pub fn run_cluster(
     let keys = options.catch_up_mb * 1_000_000 / MISSED_VALUE_LEN as u64;
     let workload = Workload { method: Method::Put, prefix: "missed/", keys, value_len: MISSED_VALUE_LEN };
     measure_usage(&[], CATCH_UP, || {
-        run(&target, &Plan { workload, pace: closed(10), ..options.put_plan(keys) })
+        run(&target, &Plan { workload, mode: closed(10), ..options.put_plan(keys) })
     })??;
     let leader_revision = revision(&cluster, leader)?;
     thread::sleep(SETTLE_TIME);

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::harness::certificates::Authority;
+use kontiki_tests::harness::certificates::CertificateAuthority;
 use kontiki_tests::harness::scratch::free_ports;
 use kontiki_tests::harness::server::{Binary, Server, Site, StartError};
-use load::{Caller, Plan, Summary, Target, Unary, Workload, run_with};
+use load::{Connection, Plan, Summary, Target, UnaryConnection, Workload, run_on_connections};
 
 use super::pipeline::Pipeline;
 use super::redis::{self, Resp};
@@ -140,7 +140,7 @@ impl Contender {
             Protocol::Redis | Protocol::ZooKeeper => {
                 let site = Site::new(&self.binary.name)?;
                 let args = self.args(&site)?;
-                let server = Server::launch_alone(&self.binary, site, &args)?;
+                let server = Server::launch_with_args(&self.binary, site, &args)?;
                 wait_ready(&server, self.protocol)?;
                 server
             }
@@ -159,7 +159,7 @@ impl Contender {
             return Ok(self.start()?);
         }
         let mut site = Site::new(&self.binary.name)?;
-        let authority = Authority::new("benches");
+        let authority = CertificateAuthority::new("benches");
         let files =
             authority.issue("server", &["localhost", "127.0.0.1"]).write(site.scratch().path(), "server")?;
         let [port] = free_ports()?;
@@ -171,7 +171,7 @@ impl Contender {
         ];
         let flags = tls.iter().map(String::as_str).chain(ETCD_FLAGS).collect::<Vec<_>>();
         let server = Server::start_at(&self.binary, site, &flags).map_err(|(error, _)| error)?;
-        let tls_target = Target::from(address).secure("localhost", authority.pem().as_bytes(), None)?;
+        let tls_target = Target::from(address).with_tls("localhost", authority.pem().as_bytes(), None)?;
         Ok(RunningServer { server, protocol: self.protocol, tls_target: Some(tls_target) })
     }
 
@@ -208,7 +208,7 @@ fn wait_ready(server: &Server, protocol: Protocol) -> Result<(), StartError> {
     };
     while !is_ready() {
         if started.elapsed() > START_TIMEOUT {
-            return Err(StartError::Late { limit: START_TIMEOUT, log: server.log() });
+            return Err(StartError::Timeout { limit: START_TIMEOUT, log: server.log() });
         }
         thread::sleep(Duration::from_millis(20));
     }
@@ -241,7 +241,7 @@ impl RunningServer {
             .tls_target
             .as_ref()
             .ok_or_else(|| io::Error::other("the server was started without a TLS port"))?;
-        prepare_run(plan, || Unary::open(target, &plan.workload))
+        prepare_run(plan, || UnaryConnection::open(target, &plan.workload))
     }
 
     /// Opens the connections for `plan` in the server's own protocol, and returns a closure that runs the
@@ -253,7 +253,7 @@ impl RunningServer {
     pub fn prepare(&self, plan: Plan) -> io::Result<PreparedRun<'static>> {
         let (target, workload) = (self.target(), &plan.workload);
         match self.protocol {
-            Protocol::Etcd => prepare_run(plan, || Unary::open(&target, workload)),
+            Protocol::Etcd => prepare_run(plan, || UnaryConnection::open(&target, workload)),
             Protocol::Redis => prepare_run(plan, || Pipeline::open(&target, Resp::new(workload))),
             Protocol::ZooKeeper => {
                 prepare_run(plan, || Pipeline::open(&target, Jute::new(workload, is_initial_load(&plan))))
@@ -271,10 +271,10 @@ fn is_initial_load(plan: &Plan) -> bool {
     plan.requests.is_some_and(|requests| requests >= keys)
 }
 
-fn prepare_run<C: Caller + 'static>(
+fn prepare_run<C: Connection + 'static>(
     plan: Plan,
     open: impl Fn() -> io::Result<C>,
 ) -> io::Result<PreparedRun<'static>> {
     let connections = (0..plan.connections).map(|_| open()).collect::<io::Result<Vec<_>>>()?;
-    Ok(Box::new(move || run_with(connections, &plan, &mut |_| ControlFlow::Continue(()))))
+    Ok(Box::new(move || run_on_connections(connections, &plan, &mut |_| ControlFlow::Continue(()))))
 }

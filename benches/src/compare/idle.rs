@@ -51,7 +51,7 @@ pub fn run_idle(
     let workload = Workload { prefix: PREFIX, value_len: VALUE_LEN, ..plan.workload };
     let summary = running.prepare(Plan { workload, ..plan })?()?;
     if summary.failures > 0 {
-        return Err(format!("puts failed while loading the small keys: {:?}", summary.failure).into());
+        return Err(format!("puts failed while loading the small keys: {:?}", summary.first_failure).into());
     }
     thread::sleep(PAUSE_AFTER_LOAD);
     results.add_value(LOADED_MEMORY, "MB", resident_mb(id)?);

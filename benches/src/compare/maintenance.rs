@@ -13,7 +13,7 @@ use kontiki_tests::differential::build::del_range;
 use kontiki_tests::differential::http1;
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::remote_clients::{Away, work_elsewhere};
+use kontiki_tests::harness::remote_clients::{AffinityGuard, use_idle_priority};
 use kontiki_tests::harness::wire::{Conn, Request};
 
 use super::contender::Contender;
@@ -53,7 +53,7 @@ pub fn run_maintenance(
     fill(&running, options)?;
     let (address, target, processes) = (running.server.client(), running.target(), [running.server.id()]);
     let plan = options.constant_rate_plan(RATE, round as u64);
-    let _affinity = Away::from(running.server.id())?;
+    let _affinity = AffinityGuard::avoid_process(running.server.id())?;
     thread::sleep(SETTLE_TIME);
     wait_for_checkpoint(address)?;
     results.add_outcome(NO_MAINTENANCE, measure_usage(&processes, NO_MAINTENANCE, running.prepare(plan)?)?);
@@ -99,9 +99,9 @@ fn wait_for_checkpoint(address: SocketAddr) -> io::Result<()> {
 
 /// Downloads a snapshot and discards it, because in production the file would be written on another machine.
 fn download_snapshot(address: SocketAddr) -> io::Result<()> {
-    work_elsewhere();
+    use_idle_priority();
     let mut conn = Conn::open(address)?;
-    conn.set_patience(MAINTENANCE_TIMEOUT)?;
+    conn.set_read_timeout(MAINTENANCE_TIMEOUT)?;
     let stream = conn.start(&Request::grpc("/etcdserverpb.Maintenance/Snapshot", &[]))?;
     while conn.take_body(stream)?.is_some() {}
     match conn.finish(stream)?.status() {
@@ -126,7 +126,7 @@ fn delete_most_keys(address: SocketAddr) -> Result<i64, Box<dyn Error>> {
 /// Compacts at `revision` and defragments. Returns when the disk space has been reclaimed.
 fn compact_and_defragment(address: SocketAddr, revision: i64) -> io::Result<()> {
     let mut client = Client::open(address)?;
-    client.conn().set_patience(MAINTENANCE_TIMEOUT)?;
+    client.conn().set_read_timeout(MAINTENANCE_TIMEOUT)?;
     let failed = |status| io::Error::other(format!("compaction or defragmentation failed: {status:?}"));
     client.compact(revision, true)?.map_err(failed)?;
     let defragment = "/etcdserverpb.Maintenance/Defragment";

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
-use load::{Caller, KEY_LEN, Socket, Target, key_bytes, wait};
+use load::{Connection, KEY_LEN, Socket, Target, flush_and_wait, key_bytes};
 
 const READ_BUFFER_LEN: usize = 256 << 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,30 +48,30 @@ impl<C: Codec> Pipeline<C> {
         let mut pipeline =
             Pipeline { socket, codec, input, filled: 0, due, failures: 0, first_failure: None };
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        while pipeline.under_way() > 0 {
+        while pipeline.in_flight() > 0 {
             if Instant::now() > deadline {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     "the server did not respond to the handshake in time",
                 ));
             }
-            wait(std::iter::once(&mut pipeline.socket), Duration::from_millis(100))?;
+            flush_and_wait(std::iter::once(&mut pipeline.socket), Duration::from_millis(100))?;
             pipeline.receive(&mut |_| {})?;
         }
         Ok(pipeline)
     }
 }
 
-impl<C: Codec> Caller for Pipeline<C> {
+impl<C: Codec> Connection for Pipeline<C> {
     fn socket(&mut self) -> &mut Socket {
         &mut self.socket
     }
 
-    fn under_way(&self) -> usize {
+    fn in_flight(&self) -> usize {
         self.due.len()
     }
 
-    fn has_room(&self) -> bool {
+    fn can_send(&self) -> bool {
         true
     }
 

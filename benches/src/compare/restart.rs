@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use kontiki_tests::harness::server::{Binary, Server, Site};
 use kontiki_tests::harness::wire::{Conn, Request};
-use load::{Method, Pace, Plan, key_bytes};
+use load::{LoadMode, Method, Plan, key_bytes};
 
 use super::contender::{Contender, ETCD_FLAGS};
 use super::results::Results;
@@ -68,7 +68,7 @@ fn restart_twice(
 
     let summary = load::run(&server.client().into(), &options.put_plan(options.puts_before_kill))?;
     if summary.failures > 0 {
-        return Err(format!("puts failed before the server was killed: {:?}", summary.failure).into());
+        return Err(format!("puts failed before the server was killed: {:?}", summary.first_failure).into());
     }
     let site = server.kill()?;
     is_cold &= drop_caches();
@@ -111,14 +111,14 @@ fn read_random_keys(server: &Server, options: &Options) -> io::Result<()> {
     let plan = Plan {
         workload: options.workload(Method::Get),
         connections: 10,
-        pace: Pace::Closed { streams: 100 },
+        mode: LoadMode::ClosedLoop { streams: 100 },
         duration: READ_DURATION,
         requests: None,
         seed: 1,
     };
     let summary = load::run(&server.client().into(), &plan)?;
     if summary.failures > 0 {
-        return Err(io::Error::other(format!("gets failed after the restart: {:?}", summary.failure)));
+        return Err(io::Error::other(format!("gets failed after the restart: {:?}", summary.first_failure)));
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use kontiki_tests::harness::scratch::{Scratch, scratch_root};
 use kontiki_tests::harness::server::Server;
 use kontiki_tests::harness::wire::{Conn, Request, frame_message};
-use load::{Method, Pace, Plan, Summary, Target, Workload, key_bytes, run_watched};
+use load::{LoadMode, Method, Plan, Summary, Target, Workload, key_bytes, run_with_callback};
 
 use crate::streams::{
     Mix, MixPlan, ReadKind, ReadPlan, RenewalPlan, Renewals, WatchPlan, WatchScope, Watchers, run_reads,
@@ -62,7 +62,7 @@ enum Generator {
 }
 
 use Generator::{Benchmark, Closed, Go, H2load, Open, Read, Renew, Tls, Watch};
-use Method::{Empty, Get, Put, SerializableGet, Txn};
+use Method::{Get, HealthCheck, Put, SerializableGet, Txn};
 
 const fn scenario(name: &'static str, connections: usize, generator: Generator) -> Scenario {
     Scenario { name, connections, generator, is_basic: false }
@@ -77,7 +77,7 @@ const fn basic(name: &'static str, connections: usize, generator: Generator) -> 
 /// In a name, `10x100` means 10 connections with 100 requests in flight on each. An operation is one request,
 /// except in the watch scenarios, where it is one delivered event.
 pub const SCENARIOS: &[Scenario] = &[
-    scenario(HEALTH_CHECK, 1, Closed(Empty, 1)),
+    scenario(HEALTH_CHECK, 1, Closed(HealthCheck, 1)),
     basic("put 1x1", 1, Closed(Put, 1)),
     scenario("put 10x10", 10, Closed(Put, 10)),
     scenario("put 70x4", 70, Closed(Put, 4)),
@@ -172,7 +172,13 @@ impl Options {
 
     /// Returns a plan that sends `rate` puts per second for the duration of a scenario.
     pub(super) fn constant_rate_plan(&self, rate: f64, seed: u64) -> Plan {
-        Plan { pace: Pace::Open { rate }, duration: self.duration, requests: None, seed, ..self.fill_plan() }
+        Plan {
+            mode: LoadMode::OpenLoop { rate },
+            duration: self.duration,
+            requests: None,
+            seed,
+            ..self.fill_plan()
+        }
     }
 
     /// Returns a plan that sends `requests` puts as fast as possible. If that equals the number of keys, each
@@ -181,7 +187,7 @@ impl Options {
         Plan {
             workload: self.workload(Put),
             connections: 10,
-            pace: Pace::Closed { streams: 100 },
+            mode: LoadMode::ClosedLoop { streams: 100 },
             duration: UNLIMITED,
             requests: Some(requests),
             seed: 0,
@@ -211,7 +217,7 @@ pub fn run_scenarios(
     let running = contender.start_with_tls()?;
     if contender.is_kontiki() {
         let disk = tuning::disk::measure(&scratch_root(), options.duration)?;
-        results.add_value(RAW_DISK_WRITE, "us", disk.alone.per_mille(500).as_secs_f64() * 1e6);
+        results.add_value(RAW_DISK_WRITE, "us", disk.sequential.per_mille(500).as_secs_f64() * 1e6);
     }
     results.add(INITIAL_LOAD, fill(&running, options)?);
     // Each scenario has its own seed. Otherwise gets would read exactly the keys that were just put, and
@@ -249,11 +255,11 @@ pub(super) fn measure_during<T: Send>(
         let task = scope.spawn(task);
         let mut until_done =
             |_| if task.is_finished() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-        let outcome = measure_usage(processes, name, || run_watched(target, &plan, &mut until_done))?;
+        let outcome = measure_usage(processes, name, || run_with_callback(target, &plan, &mut until_done))?;
         // If the server could not sustain the rate, the measurement has ended early. The load continues, so
         // that the task does not get an idle server and finish sooner.
         while !task.is_finished() {
-            run_watched(target, &plan, &mut until_done)?;
+            run_with_callback(target, &plan, &mut until_done)?;
         }
         Ok((outcome, task.join().expect("the background task does not panic")))
     })
@@ -266,13 +272,13 @@ const UNLIMITED: Duration = Duration::from_secs(3600);
 pub(super) fn fill(running: &RunningServer, options: &Options) -> io::Result<Sample> {
     let plan = options.fill_plan();
     let processes = [running.server.id()];
-    let mut answered = 0;
+    let mut completed = 0;
     let run = running.prepare(plan)?;
-    let load = || run().inspect(|summary| answered = summary.answered);
+    let load = || run().inspect(|summary| completed = summary.completed);
     let sample = measure_usage(&processes, INITIAL_LOAD, load)?.map_err(io::Error::other)?;
-    if answered != options.keys {
+    if completed != options.keys {
         return Err(io::Error::other(format!(
-            "only {answered} of {} puts completed during the initial load",
+            "only {completed} of {} puts completed during the initial load",
             options.keys
         )));
     }
@@ -295,15 +301,17 @@ fn measure(
     let Options { keys, value_len, duration, .. } = *options;
     let Scenario { name, connections, generator, .. } = *scenario;
     let (server, target) = (&running.server, &running.target());
-    let plan_for = |method, pace| {
+    let plan_for = |method, mode| {
         let workload = options.workload(method);
-        Plan { workload, connections, pace, duration, requests: None, seed }
+        Plan { workload, connections, mode, duration, requests: None, seed }
     };
     // Connecting and other setup happen here, before the counters are read.
     let run: PreparedRun<'_> = match generator {
-        Closed(method, streams) => running.prepare(plan_for(method, Pace::Closed { streams }))?,
-        Tls(method, streams) => running.prepare_tls(plan_for(method, Pace::Closed { streams }))?,
-        Open(method, rate) => running.prepare(plan_for(method, Pace::Open { rate: f64::from(rate) }))?,
+        Closed(method, streams) => running.prepare(plan_for(method, LoadMode::ClosedLoop { streams }))?,
+        Tls(method, streams) => running.prepare_tls(plan_for(method, LoadMode::ClosedLoop { streams }))?,
+        Open(method, rate) => {
+            running.prepare(plan_for(method, LoadMode::OpenLoop { rate: f64::from(rate) }))?
+        }
         Benchmark(method, callers) => {
             return etcd_benchmark::measure(server, method, connections, callers, options);
         }
@@ -318,11 +326,11 @@ fn measure(
             Box::new(move || run_reads(target, &plan))
         }
         Generator::Mix(clients, rate) => {
-            let pace = match rate {
-                Some(rate) => Pace::Open { rate: f64::from(rate) },
-                None => Pace::Closed { streams: clients },
+            let mode = match rate {
+                Some(rate) => LoadMode::OpenLoop { rate: f64::from(rate) },
+                None => LoadMode::ClosedLoop { streams: clients },
             };
-            let mix = Mix::open(target, &MixPlan { connections, clients, pace, duration, seed })?;
+            let mix = Mix::open(target, &MixPlan { connections, clients, mode, duration, seed })?;
             Box::new(move || mix.run())
         }
         Watch(watchers, scope, puts) => {
@@ -351,13 +359,13 @@ pub(super) fn measure_usage(
     let usage = Counters::read(processes)?.since(&before);
     // An overloaded server may reject requests instead of falling behind.
     let is_overload_error = |failure: &String| failure.contains("too many requests");
-    if !summary.kept_up || summary.failure.as_ref().is_some_and(is_overload_error) {
+    if !summary.kept_up || summary.first_failure.as_ref().is_some_and(is_overload_error) {
         return Ok(Err(OVERLOADED));
     }
     if summary.failures > 0 {
         return Err(io::Error::other(format!(
             "{name}: {} operations failed; the first error was {:?}",
-            summary.failures, summary.failure
+            summary.failures, summary.first_failure
         )));
     }
     Ok(Ok(usage.per_operation(summary.operations).with_timing(&summary)))

@@ -44,7 +44,7 @@ impl Jute {
             Method::Put if creates_keys => CREATE,
             Method::Put => SET_DATA,
             Method::Get | Method::SerializableGet => GET_DATA,
-            Method::Txn | Method::Empty => {
+            Method::Txn | Method::HealthCheck => {
                 unreachable!("this request type is sent only to servers that implement the etcd API")
             }
         };

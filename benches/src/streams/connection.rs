@@ -7,8 +7,8 @@ use std::io;
 use std::time::Duration;
 
 use load::{
-    Frame, INDEXED_BLOCK, Link, REFILL_AT, Target, Trailers, WINDOW_DEFAULT, block_of, first_block,
-    frame_header, kind, wait,
+    Frame, Http2Connection, INDEXED_HEADER_BLOCK, Target, TrailerChecker, WINDOW_DEFAULT,
+    WINDOW_UPDATE_THRESHOLD, first_header_block, flush_and_wait, frame_header, header_block_for_path, kind,
 };
 
 /// The length of the prefix of a gRPC message: a compression flag and a four-byte length.
@@ -16,7 +16,7 @@ const PREFIX_LEN: usize = 5;
 
 /// A connection that carries many concurrent gRPC calls.
 pub(super) struct GrpcConnection {
-    link: Link,
+    http2: Http2Connection,
     /// The method of the first call. Its path is in the server's HPACK table, so calls of this method have
     /// the shortest headers.
     path: &'static str,
@@ -24,7 +24,7 @@ pub(super) struct GrpcConnection {
     open: HashMap<u32, Call>,
     /// The send window of a new stream, in bytes.
     initial_window: i64,
-    trailers: Trailers,
+    trailers: TrailerChecker,
     /// A description of the first call that failed.
     pub first_failure: Option<String>,
 }
@@ -43,18 +43,18 @@ impl GrpcConnection {
     /// Connects to `target`. The first call must use the method at `path`.
     pub fn open(target: &Target, path: &'static str) -> io::Result<GrpcConnection> {
         Ok(GrpcConnection {
-            link: Link::open(target)?,
+            http2: Http2Connection::open(target)?,
             path,
             next_stream: 1,
             open: HashMap::new(),
             initial_window: WINDOW_DEFAULT,
-            trailers: Trailers::default(),
+            trailers: TrailerChecker::default(),
             first_failure: None,
         })
     }
 
     /// Returns the number of calls in flight.
-    pub fn under_way(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.open.len()
     }
 
@@ -67,11 +67,11 @@ impl GrpcConnection {
         let stream = self.next_stream;
         self.next_stream += 2;
         let block = match stream {
-            1 => first_block(self.path),
-            _ if path == self.path => INDEXED_BLOCK.to_vec(),
-            _ => block_of(path),
+            1 => first_header_block(self.path),
+            _ if path == self.path => INDEXED_HEADER_BLOCK.to_vec(),
+            _ => header_block_for_path(path),
         };
-        let output = &mut self.link.socket.output;
+        let output = &mut self.http2.socket.output;
         output.extend_from_slice(&frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, stream));
         output.extend_from_slice(&block);
         let call = Call { window: self.initial_window, received: 0, partial: Vec::new() };
@@ -110,15 +110,15 @@ impl GrpcConnection {
                 self.path
             ))
         })?;
-        if self.link.window.min(call.window) < len as i64 {
+        if self.http2.window.min(call.window) < len as i64 {
             return Err(io::Error::other(format!(
                 "cannot send a {} request: the server's flow-control window is exhausted",
                 self.path
             )));
         }
-        self.link.window -= len as i64;
+        self.http2.window -= len as i64;
         call.window -= len as i64;
-        let output = &mut self.link.socket.output;
+        let output = &mut self.http2.socket.output;
         output.extend_from_slice(&frame_header(len, kind::DATA, flags, stream));
         output.push(0);
         output.extend_from_slice(&(message.len() as u32).to_be_bytes());
@@ -131,12 +131,12 @@ impl GrpcConnection {
         &mut self,
         on_message: &mut impl FnMut(&mut GrpcConnection, u32, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let Some(mut input) = self.link.read()? else { return Ok(()) };
+        let Some(mut input) = self.http2.read()? else { return Ok(()) };
         while let Some(frame) = input.next_frame() {
-            self.link.on_frame(&frame)?;
+            self.http2.on_frame(&frame)?;
             self.on_frame(&frame, on_message)?;
         }
-        self.link.keep(input);
+        self.http2.restore_buffer(input);
         Ok(())
     }
 
@@ -168,7 +168,7 @@ impl GrpcConnection {
             }
             kind::WINDOW_UPDATE => {
                 if let Some(call) = self.open.get_mut(&frame.stream) {
-                    call.window += frame.credit();
+                    call.window += frame.window_increment();
                 }
             }
             _ => {}
@@ -183,8 +183,8 @@ impl GrpcConnection {
     ) -> io::Result<()> {
         let Some(call) = self.open.get_mut(&frame.stream) else { return Ok(()) };
         call.received += frame.payload.len() as u32;
-        if call.received >= REFILL_AT {
-            self.link.refill(frame.stream, std::mem::take(&mut call.received));
+        if call.received >= WINDOW_UPDATE_THRESHOLD {
+            self.http2.send_window_update(frame.stream, std::mem::take(&mut call.received));
         }
         // Most messages arrive in one frame and are not copied. A message that spans frames is collected in
         // `partial`, which copies each byte once.
@@ -232,7 +232,7 @@ pub(super) fn poll_connections(
     limit: Duration,
     mut on_message: impl FnMut(usize, &mut GrpcConnection, u32, &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
-    let readable = wait(connections.iter_mut().map(|conn| &mut conn.link.socket), limit)?;
+    let readable = flush_and_wait(connections.iter_mut().map(|conn| &mut conn.http2.socket), limit)?;
     for (index, _) in readable.into_iter().enumerate().filter(|(_, readable)| *readable) {
         connections[index].receive(&mut |conn, stream, message| on_message(index, conn, stream, message))?;
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kontiki_tests::differential::build::{compare, del, del_range, get, op, put, range, txn};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::random::Random;
-use load::{DRAIN_MAX, Latencies, Pace, Summary, Target, call};
+use load::{DRAIN_TIMEOUT, Latencies, LoadMode, Summary, Target, call_once};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use prost::Message;
 
@@ -51,7 +51,7 @@ pub struct MixPlan {
     /// The number of clients on each connection. Each has at most one request in flight.
     pub clients: usize,
     /// Whether all clients are always busy, or requests are sent at a fixed rate.
-    pub pace: Pace,
+    pub mode: LoadMode,
     /// The duration of the run.
     pub duration: Duration,
     /// The seed for the random choice of operations, objects and sizes.
@@ -81,7 +81,7 @@ impl Mix {
     ///
     /// Returns an error if a connection or a request fails.
     pub fn open(target: &Target, plan: &MixPlan) -> io::Result<Mix> {
-        call(target, DELETE, &del_range(PODS, PODS_END).encode_to_vec())?;
+        call_once(target, DELETE, &del_range(PODS, PODS_END).encode_to_vec())?;
         let connections = (0..plan.connections)
             .map(|_| GrpcConnection::open(target, TXN))
             .collect::<io::Result<Vec<_>>>()?;
@@ -94,7 +94,7 @@ impl Mix {
                 let conn = &mut mix.connections[client / plan.clients];
                 mix.clients[client].send(conn, Operation::DeleteOrCreate, object, Instant::now())?;
             }
-            let end = Instant::now() + DRAIN_MAX;
+            let end = Instant::now() + DRAIN_TIMEOUT;
             while mix.idle.len() < count && Instant::now() < end {
                 mix.poll_once(end, &mut unused)?;
             }
@@ -115,9 +115,9 @@ impl Mix {
         let mut sent = 0u64;
         while Instant::now() < end {
             let now = Instant::now();
-            let due = |sent: u64| match self.plan.pace {
-                Pace::Closed { .. } => now,
-                Pace::Open { rate } => start + Duration::from_secs_f64(sent as f64 / rate),
+            let due = |sent: u64| match self.plan.mode {
+                LoadMode::ClosedLoop { .. } => now,
+                LoadMode::OpenLoop { rate } => start + Duration::from_secs_f64(sent as f64 / rate),
             };
             // If no client is idle, a due request has to wait, and the wait counts towards its latency.
             while due(sent) <= now
@@ -130,18 +130,18 @@ impl Mix {
             let next = if self.idle.is_empty() { end } else { due(sent).min(end) };
             self.poll_once(next, &mut latencies)?;
         }
-        let (elapsed, answered) = (start.elapsed(), latencies.len() as u64);
-        let drain_deadline = Instant::now() + DRAIN_MAX;
+        let (elapsed, completed) = (start.elapsed(), latencies.len() as u64);
+        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
         while self.idle.len() < self.clients.len() && Instant::now() < drain_deadline {
             self.poll_once(drain_deadline, &mut latencies)?;
         }
         let failures = (self.clients.len() - self.idle.len()) as u64;
         let operations = latencies.len() as u64;
-        let kept_up = match self.plan.pace {
-            Pace::Closed { .. } => true,
-            Pace::Open { rate } => answered as f64 > 0.95 * rate * elapsed.as_secs_f64(),
+        let kept_up = match self.plan.mode {
+            LoadMode::ClosedLoop { .. } => true,
+            LoadMode::OpenLoop { rate } => completed as f64 > 0.95 * rate * elapsed.as_secs_f64(),
         };
-        Ok(Summary { answered, failures, failure: None, elapsed, operations, latencies, kept_up })
+        Ok(Summary { completed, failures, first_failure: None, elapsed, operations, latencies, kept_up })
     }
 
     fn poll_once(&mut self, end: Instant, latencies: &mut Latencies) -> io::Result<()> {
@@ -168,7 +168,7 @@ struct Client {
     objects: Vec<i64>,
     stream: u32,
     /// The operation and the object index of the latest request.
-    under_way: (Operation, usize),
+    in_flight: (Operation, usize),
     due: Instant,
 }
 
@@ -179,7 +179,7 @@ impl Client {
             random: Random::new(seed << 32 | number),
             objects: vec![0; OBJECTS],
             stream: 0,
-            under_way: (Operation::Get, 0),
+            in_flight: (Operation::Get, 0),
             due: Instant::now(),
         }
     }
@@ -203,7 +203,7 @@ impl Client {
         object: usize,
         due: Instant,
     ) -> io::Result<()> {
-        (self.under_way, self.due) = ((operation, object), due);
+        (self.in_flight, self.due) = ((operation, object), due);
         let (key, revision) = (format!("{PODS}{:05}/{object:02}", self.number), self.objects[object]);
         let is_unchanged =
             compare(&*key, CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision));
@@ -230,7 +230,7 @@ impl Client {
 
     /// Checks a response, updates the object's revision, and returns the latency since the request was due.
     fn on_response(&mut self, message: &[u8]) -> io::Result<Duration> {
-        let (operation, object) = self.under_way;
+        let (operation, object) = self.in_flight;
         let revision = self.objects[object];
         let store_revision = bytes(message, 1).and_then(|header| number(header, 3)).unwrap_or(0) as i64;
         let is_expected = match operation {

@@ -78,12 +78,12 @@ pub fn run_reads(target: &Target, plan: &ReadPlan) -> io::Result<Summary> {
             reader.on_response(message)?;
             if repeat { reader.send_next(conn) } else { Ok(()) }
         })?;
-        Ok::<usize, io::Error>(connections.iter().map(GrpcConnection::under_way).sum())
+        Ok::<usize, io::Error>(connections.iter().map(GrpcConnection::in_flight).sum())
     };
     while Instant::now() < end {
         poll_once(end, true, &mut latencies)?;
     }
-    let (elapsed, answered) = (start.elapsed(), latencies.len() as u64);
+    let (elapsed, completed) = (start.elapsed(), latencies.len() as u64);
     let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut failures = usize::MAX;
     while failures > 0 && Instant::now() < drain_deadline {
@@ -91,9 +91,9 @@ pub fn run_reads(target: &Target, plan: &ReadPlan) -> io::Result<Summary> {
     }
     let operations = latencies.len() as u64;
     Ok(Summary {
-        answered,
+        completed,
         failures: failures as u64,
-        failure: None,
+        first_failure: None,
         elapsed,
         operations,
         latencies,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use load::{DRAIN_MAX, Latencies, Summary, Target};
+use load::{DRAIN_TIMEOUT, Latencies, Summary, Target};
 use prost::Message;
 
 use super::connection::{GrpcConnection, poll_connections};
@@ -54,7 +54,7 @@ struct Stream {
     leases: Vec<i64>,
     /// The lease index and the send time of each renewal in flight, oldest first. Responses arrive in this
     /// order.
-    under_way: VecDeque<(usize, Instant)>,
+    in_flight: VecDeque<(usize, Instant)>,
 }
 
 impl Renewals {
@@ -76,7 +76,7 @@ impl Renewals {
             .collect::<io::Result<Vec<_>>>()?;
         let mut open = |conn: &mut GrpcConnection| {
             let leases = leases.next().expect("there is a chunk of leases for every stream").to_vec();
-            Stream { id: conn.start_stream(), leases, under_way: VecDeque::new() }
+            Stream { id: conn.start_stream(), leases, in_flight: VecDeque::new() }
         };
         let streams =
             connections.iter_mut().map(|conn| (0..plan.streams).map(|_| open(conn)).collect()).collect();
@@ -101,17 +101,25 @@ impl Renewals {
         while Instant::now() < end {
             self.poll_once(end, true, &mut latencies)?;
         }
-        let (elapsed, answered) = (start.elapsed(), latencies.len() as u64);
-        let drain_deadline = Instant::now() + DRAIN_MAX;
-        while self.under_way() > 0 && Instant::now() < drain_deadline {
+        let (elapsed, completed) = (start.elapsed(), latencies.len() as u64);
+        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
+        while self.in_flight() > 0 && Instant::now() < drain_deadline {
             self.poll_once(drain_deadline, false, &mut latencies)?;
         }
-        let (failures, operations) = (self.under_way() as u64, latencies.len() as u64);
-        Ok(Summary { answered, failures, failure: None, elapsed, operations, latencies, kept_up: true })
+        let (failures, operations) = (self.in_flight() as u64, latencies.len() as u64);
+        Ok(Summary {
+            completed,
+            failures,
+            first_failure: None,
+            elapsed,
+            operations,
+            latencies,
+            kept_up: true,
+        })
     }
 
-    fn under_way(&self) -> usize {
-        self.streams.iter().flatten().map(|stream| stream.under_way.len()).sum()
+    fn in_flight(&self) -> usize {
+        self.streams.iter().flatten().map(|stream| stream.in_flight.len()).sum()
     }
 
     /// Processes the available responses. If `repeat` is set, each renewed lease is renewed again.
@@ -131,7 +139,7 @@ impl Renewals {
 impl Stream {
     fn renew(&mut self, conn: &mut GrpcConnection, lease: usize) -> io::Result<()> {
         let request = pb::LeaseKeepAliveRequest { id: self.leases[lease] };
-        self.under_way.push_back((lease, Instant::now()));
+        self.in_flight.push_back((lease, Instant::now()));
         conn.send_message(self.id, &request.encode_to_vec())
     }
 
@@ -139,7 +147,7 @@ impl Stream {
     /// is for another lease or reports that the lease does not exist.
     fn on_response(&mut self, message: &[u8]) -> io::Result<(usize, Instant)> {
         let renewed = number(message, 3).is_some_and(|ttl| ttl > 0);
-        let oldest = self.under_way.pop_front().filter(|(lease, _)| {
+        let oldest = self.in_flight.pop_front().filter(|(lease, _)| {
             renewed && number(message, 2).is_some_and(|id| id == self.leases[*lease] as u64)
         });
         oldest.ok_or_else(|| {
@@ -177,10 +185,10 @@ mod tests {
 
     #[test]
     fn response_must_match_the_oldest_renewal() {
-        let mut stream = Stream { id: 1, leases: vec![7, -8], under_way: VecDeque::new() };
+        let mut stream = Stream { id: 1, leases: vec![7, -8], in_flight: VecDeque::new() };
         let response = |id, ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec();
         let now = Instant::now();
-        stream.under_way.extend([(1, now), (0, now), (1, now)]);
+        stream.in_flight.extend([(1, now), (0, now), (1, now)]);
         assert_eq!(stream.on_response(&response(-8, 5)).unwrap().0, 1);
         assert!(
             stream.on_response(&response(-8, 5)).is_err(),

@@ -9,7 +9,10 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use load::{Caller, DRAIN_MAX, KEY_LEN, Latencies, Method, Summary, Target, Unary, Workload, wait};
+use load::{
+    Connection, DRAIN_TIMEOUT, KEY_LEN, Latencies, Method, Summary, Target, UnaryConnection, Workload,
+    flush_and_wait,
+};
 use prost::Message;
 
 use super::connection::{GrpcConnection, poll_connections};
@@ -55,7 +58,7 @@ pub struct WatchPlan {
 pub struct Watchers {
     plan: WatchPlan,
     streams: Vec<GrpcConnection>,
-    puts: Unary,
+    puts: UnaryConnection,
     deliveries: Deliveries,
     sent: u64,
 }
@@ -101,7 +104,7 @@ impl Watchers {
             }
         }
         let workload = Workload { method: Method::Put, prefix: "", keys: 0, value_len: plan.value_len };
-        let puts = Unary::open(target, &workload)?;
+        let puts = UnaryConnection::open(target, &workload)?;
         Ok(Watchers { plan: *plan, streams, puts, deliveries: Deliveries::new(plan), sent: 0 })
     }
 
@@ -116,21 +119,21 @@ impl Watchers {
         let start = Instant::now();
         let end = start + self.plan.duration;
         while Instant::now() < end {
-            while self.deliveries.waiting.len() < self.plan.puts && self.puts.has_room() {
+            while self.deliveries.waiting.len() < self.plan.puts && self.puts.can_send() {
                 self.put();
             }
             self.poll_once(end)?;
         }
-        let (elapsed, answered) = (start.elapsed(), self.deliveries.events);
-        let drain_deadline = Instant::now() + DRAIN_MAX;
+        let (elapsed, completed) = (start.elapsed(), self.deliveries.events);
+        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
         while !self.deliveries.waiting.is_empty() && Instant::now() < drain_deadline {
             self.poll_once(drain_deadline)?;
         }
         let (failures, failure) = self.puts.failures();
         Ok(Summary {
-            answered,
+            completed,
             failures: failures + self.deliveries.waiting.len() as u64,
-            failure: failure.map(str::to_owned),
+            first_failure: failure.map(str::to_owned),
             elapsed,
             operations: self.deliveries.events,
             latencies: self.deliveries.latencies,
@@ -153,7 +156,7 @@ impl Watchers {
     fn poll_once(&mut self, end: Instant) -> io::Result<()> {
         let timeout = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
         // Only events complete a put, so the put connection is polled without waiting.
-        wait(std::iter::once(self.puts.socket()), Duration::ZERO)?;
+        flush_and_wait(std::iter::once(self.puts.socket()), Duration::ZERO)?;
         self.puts.receive(&mut |_| {})?;
         let (deliveries, connections) = (&mut self.deliveries, self.plan.connections);
         poll_connections(&mut self.streams, timeout, |connection, _, _, message| {

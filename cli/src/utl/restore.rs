@@ -12,10 +12,10 @@ use clap::{ArgAction, Args, value_parser};
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
 use engine::snapshot::bbolt::read::{self, Database};
-use engine::snapshot::bbolt::restore::{self, Founding};
+use engine::snapshot::bbolt::restore::{self, RestoreTarget};
 use engine::wal;
 use server::bootstrap;
-use server::config::flags::{Failure, Invocation};
+use server::config::flags::{Invocation, StartupError};
 use server::config::{self, Config, HostInfo, Loaded};
 use server::datadir::{DataDir, DataDirError};
 
@@ -86,7 +86,7 @@ pub(crate) enum RestoreError {
     #[error("{0}")]
     InvalidFlag(String),
     #[error("{}", .0.error())]
-    InvalidConfig(Failure),
+    InvalidConfig(StartupError),
     #[error("cannot read {0}: {1}")]
     ReadFile(PathBuf, io::Error),
     #[error(transparent)]
@@ -114,13 +114,13 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RestoreError> {
     let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
     let database = Database::open(&read_at, len, args.skip_hash_check)?;
 
-    let target = Founding {
+    let target = RestoreTarget {
         identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
-        founders: identity.founders.clone(),
+        initial_members: identity.initial_members.clone(),
         bump: args.bump_revision,
     };
     let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
-    let mut disk = FileDisk::with_log(dir.path(), dir.log_dir())?;
+    let mut disk = FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?;
     let nonce = u64::from_le_bytes(server::lifecycle::random());
     let state = restore::restore(&database, &target, &mut disk, nonce)
         .map_err(|error| RestoreError::Incomplete { data_dir: dir.path().to_owned(), error })?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
-use engine::replica::maintenance::checkpoint_meta::Payload;
+use engine::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use engine::replica::open::{self, find_voters};
 use engine::wal::recover::RecoverError;
 use engine::wal::{EntryId, Identity, inspect};
@@ -64,7 +64,7 @@ pub(crate) enum WalToolError {
     #[error("cannot create the backup of the WAL: {0}")]
     CreateBackup(DiskError),
     #[error("cannot read the index: {0}")]
-    Index(#[from] pager::MapError),
+    Index(#[from] pager::PagerError),
     #[error("cannot read the last checkpoint: {0}")]
     Checkpoint(String),
     #[error("cannot read the cluster membership: {0}")]
@@ -98,10 +98,12 @@ struct OfflineMember {
 /// Locks the data directory at `path` and reads its latest checkpoint, without modifying any file.
 fn open_member(path: &Path, wal_dir: Option<&Path>) -> Result<OfflineMember, WalToolError> {
     let dir = DataDir::open(path, wal_dir, LOCK_WAIT)?;
-    let mut disk = FileDisk::existing(path, dir.log_dir());
-    let applied = match pager::peek(&mut disk)? {
+    let mut disk = FileDisk::existing(path, dir.wal_dir());
+    let applied = match pager::read_checkpoint_payload(&mut disk)? {
         Some(bytes) => {
-            Payload::decode(&bytes).map_err(|error| WalToolError::Checkpoint(error.to_string()))?.applied
+            CheckpointMeta::decode(&bytes)
+                .map_err(|error| WalToolError::Checkpoint(error.to_string()))?
+                .applied
         }
         None => EntryId::default(),
     };
@@ -120,14 +122,14 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     if backup.exists() {
         return Err(WalToolError::BackupExists(backup));
     }
-    let &datadir::Identity { cluster_id, member_id, ref founders } = dir.identity();
+    let &datadir::Identity { cluster_id, member_id, ref initial_members } = dir.identity();
     let nonce = u64::from_le_bytes(server::lifecycle::random());
     let mut config = replica::Config::new(cluster_id, member_id, nonce);
-    config.founders = founders.clone();
+    config.initial_members = initial_members.clone();
     // A single member has to accept the loss. A member of a larger cluster recovers from its peers instead.
     let voters = find_voters(&config, &mut disk)?;
     let report = inspect::check(&mut disk, applied.index)?;
-    let mut copy = FileDisk::with_log(&backup, backup.join("log")).map_err(WalToolError::CreateBackup)?;
+    let mut copy = FileDisk::with_wal_dir(&backup, backup.join("log")).map_err(WalToolError::CreateBackup)?;
     let identity = Identity { cluster: cluster_id, member: member_id };
     inspect::cut(&mut disk, &mut copy, identity, applied, voters, config.wal, nonce)?;
     Ok(format!(
@@ -142,18 +144,18 @@ mod tests {
     use std::path::PathBuf;
     use std::time::Instant;
 
-    use engine::replica::force_new_cluster::make_alone;
+    use engine::replica::force_new_cluster::force_new_cluster;
 
     use super::*;
 
     /// Creates the data directory of a member with a separate WAL directory, and returns both paths.
     fn create_member(parent: &Path) -> (PathBuf, PathBuf) {
         let (path, wal_dir) = (parent.join("data"), parent.join("wal"));
-        let identity = datadir::Identity { cluster_id: 1, member_id: 2, founders: Vec::new() };
+        let identity = datadir::Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
         let mut dir = DataDir::create(&path, Some(&wal_dir), identity).unwrap();
         let mut config = replica::Config::new(1, 2, 3);
         config.reserve_bytes = 0;
-        make_alone(config, &mut FileDisk::existing(&path, &wal_dir), 1 << 40, Instant::now()).unwrap();
+        force_new_cluster(config, &mut FileDisk::existing(&path, &wal_dir), 1 << 40, Instant::now()).unwrap();
         dir.commit(None).unwrap();
         (path, wal_dir)
     }

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use super::Answer;
+use super::ApplyResult;
 use crate::error::ApiError;
 use crate::lease::record::{Lease, TTL_MAX};
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
@@ -20,7 +20,7 @@ use crate::types::LeaseId;
 const REVOKE_BATCH: usize = 256;
 
 /// Creates a lease, unless its ID is zero or in use or its TTL is too large.
-pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<Answer, Cold> {
+pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<ApplyResult, CacheMiss> {
     let LeaseGrant { id, ttl } = grant;
     if id == LeaseId::NONE {
         return Ok(Err(ApiError::LeaseNotFound));
@@ -39,7 +39,7 @@ pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<A
 pub fn checkpoint<W: WritePages>(
     store: &mut Store<W>,
     checkpoints: Vec<LeaseCheckpoint>,
-) -> Result<Answer, Cold> {
+) -> Result<ApplyResult, CacheMiss> {
     for &LeaseCheckpoint { id, remaining } in &checkpoints {
         if let Some(lease) = store.building().lease(id)? {
             store.put_lease(id, Lease { remaining, ..lease })?;
@@ -51,27 +51,27 @@ pub fn checkpoint<W: WritePages>(
 /// The resumable state of a lease revocation. It deletes the lease's keys in ascending order, in one
 /// revision.
 #[derive(Debug, Default)]
-pub struct Revoking {
+pub struct RevokeTask {
     /// Keys that have been collected but not yet deleted.
     batch: VecDeque<Vec<u8>>,
     /// Whether the scan has reached the end of the lease's key list.
     exhausted: bool,
 }
 
-impl Revoking {
+impl RevokeTask {
     /// Continues the revocation. Returns true once all keys and the lease itself have been deleted.
     pub fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,
         id: LeaseId,
-    ) -> Result<bool, Cold> {
+    ) -> Result<bool, CacheMiss> {
         loop {
             while let Some(key) = self.batch.front() {
                 if !budget.spend() {
                     return Ok(false);
                 }
-                let entry = attached(store, id, key)?;
+                let entry = attached_entry(store, id, key)?;
                 store.delete(key, &entry)?;
                 self.batch.pop_front();
                 if seeded::is(Bug::SplitRevoke) {
@@ -97,11 +97,11 @@ impl Revoking {
 
 /// Returns the index entry of `key`, which is in the key list of lease `id`. Reports corruption if the entry
 /// is not live or names another lease.
-fn attached<W: WritePages>(store: &Store<W>, id: LeaseId, key: &[u8]) -> Result<KeyEntry, Cold> {
+fn attached_entry<W: WritePages>(store: &Store<W>, id: LeaseId, key: &[u8]) -> Result<KeyEntry, CacheMiss> {
     let entry = store.building().index.get(key)?.filter(|entry| entry.is_live() && entry.lease == id);
     entry.ok_or_else(|| {
         let key = key.escape_ascii();
-        Cold::Damaged(format!(
+        CacheMiss::Corrupt(format!(
             "the index lists key {key} under lease {}, but the key is not attached to it",
             id.0
         ))

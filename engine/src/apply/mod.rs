@@ -22,27 +22,27 @@ pub mod txn;
 
 use bytes::Bytes;
 
-use crate::auth::{AuthRequest, By};
+use crate::auth::{AuthRequest, Principal};
 use crate::command::{self, Command, RequestId, Undecodable};
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
 use crate::pager::page::WritePages;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
-use crate::response::{OpAnswer, Response};
+use crate::response::{OpResponse, Response};
 use crate::types::{LeaseId, Revision};
-use lease::Revoking;
-use op::Step;
-use txn::{Choice, Compares};
+use lease::RevokeTask;
+use op::OpTask;
+use txn::{BranchChoice, CompareTask};
 
 /// The outcome of a write: its response, or the error to return to the client.
-pub type Answer = Result<Response, ApiError>;
+pub type ApplyResult = Result<Response, ApiError>;
 
 /// The resumable state of one command that is being applied.
 #[derive(Debug)]
-pub struct Applying {
+pub struct ApplyTask {
     /// The encoded command.
     entry: Bytes,
     id: RequestId,
@@ -50,36 +50,36 @@ pub struct Applying {
     /// permissions cannot change before this command completes.
     is_allowed: bool,
     /// The transaction's compares that have been evaluated so far.
-    compares: Compares,
+    compares: CompareTask,
     /// The branches that the transaction takes, known once all compares have been evaluated.
-    choice: Option<Choice>,
+    choice: Option<BranchChoice>,
     /// The operation in progress, if one has started.
-    step: Option<Step>,
+    op_task: Option<OpTask>,
     /// The responses of the transaction's completed operations, in execution order.
-    answers: Vec<OpAnswer>,
+    responses: Vec<OpResponse>,
     /// The lease revocation in progress, if one has started.
-    revoking: Option<Revoking>,
+    revoke_task: Option<RevokeTask>,
 }
 
-impl Applying {
+impl ApplyTask {
     /// Creates a task for the payload of a committed entry.
     ///
     /// # Errors
     ///
     /// Returns [`Undecodable`] if the entry is too short to be a command. The entry is committed, so this is
     /// corruption and the process must stop.
-    pub fn new(entry: Bytes) -> Result<Applying, Undecodable> {
+    pub fn new(entry: Bytes) -> Result<ApplyTask, Undecodable> {
         let id = command::request_id(&entry)?;
-        let (compares, answers) = (Compares::default(), Vec::new());
-        Ok(Applying {
+        let (compares, responses) = (CompareTask::default(), Vec::new());
+        Ok(ApplyTask {
             entry,
             id,
             is_allowed: false,
             compares,
             choice: None,
-            step: None,
-            answers,
-            revoking: None,
+            op_task: None,
+            responses,
+            revoke_task: None,
         })
     }
 
@@ -99,16 +99,18 @@ impl Applying {
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,
-    ) -> Result<Progress<Answer>, Cold> {
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
         // The decoded command borrows from `entry` and cannot be stored next to it, so each slice decodes it
         // again. Almost all commands finish in one slice.
         let entry = self.entry.clone();
-        let Command { by, write, .. } = command::decode(&entry).map_err(|Undecodable| self.undecodable())?;
+        let Command { principal, write, .. } =
+            command::decode(&entry).map_err(|Undecodable| self.decode_error())?;
         if !self.is_allowed {
-            if let Some(error) = gate(store, &write) {
+            if let Some(error) = check_alarms(store, &write) {
                 return Ok(Progress::Done(Err(error)));
             }
-            if let Err(error) = authorize::check(store.auth(), &store.building(), by, &write, budget)? {
+            if let Err(error) = authorize::check(store.auth(), &store.building(), principal, &write, budget)?
+            {
                 return Ok(Progress::Done(Err(error)));
             }
             self.is_allowed = true;
@@ -119,15 +121,15 @@ impl Applying {
             Write::LeaseGrant(grant) => lease::grant(store, grant).map(Progress::Done),
             Write::LeaseRevoke(id) => self.advance_revoke(store, budget, id),
             Write::LeaseCheckpoint(checkpoints) => lease::checkpoint(store, checkpoints).map(Progress::Done),
-            Write::Auth(request) => apply_auth(store, by, &request).map(Progress::Done),
+            Write::Auth(request) => apply_auth(store, principal, &request).map(Progress::Done),
             Write::Put(put) => self.advance_single(store, budget, Op::Put(put)),
             Write::DeleteRange(delete) => self.advance_single(store, budget, Op::DeleteRange(delete)),
             Write::Txn(txn) => self.advance_txn(store, budget, &txn),
         }
     }
 
-    fn undecodable(&self) -> Cold {
-        Cold::Damaged(format!(
+    fn decode_error(&self) -> CacheMiss {
+        CacheMiss::Corrupt(format!(
             "cannot decode committed command {}: it is corrupt, or a newer version of kontiki wrote it",
             self.id.0
         ))
@@ -138,12 +140,12 @@ impl Applying {
         store: &mut Store<W>,
         budget: &mut Budget,
         id: LeaseId,
-    ) -> Result<Progress<Answer>, Cold> {
-        if self.revoking.is_none() && store.building().lease(id)?.is_none() {
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
+        if self.revoke_task.is_none() && store.building().lease(id)?.is_none() {
             return Ok(Progress::Done(Err(ApiError::LeaseNotFound)));
         }
-        let revoking = self.revoking.get_or_insert_default();
-        if !revoking.advance(store, budget, id)? {
+        let revoke_task = self.revoke_task.get_or_insert_default();
+        if !revoke_task.advance(store, budget, id)? {
             return Ok(Progress::More);
         }
         store.end_transaction();
@@ -156,19 +158,21 @@ impl Applying {
         store: &mut Store<W>,
         budget: &mut Budget,
         op: Op<'_>,
-    ) -> Result<Progress<Answer>, Cold> {
-        if self.step.is_none() {
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
+        if self.op_task.is_none() {
             if let Err(error) = txn::check_single(&store.building(), &op)? {
                 return Ok(Progress::Done(Err(error)));
             }
-            self.step = Some(Step::new(store, &op)?);
+            self.op_task = Some(OpTask::new(store, &op)?);
         }
-        let step = self.step.as_mut().expect("the operation was started above");
-        let Progress::Done(answer) = step.advance(store, budget, &op)? else { return Ok(Progress::More) };
+        let op_task = self.op_task.as_mut().expect("the operation was started above");
+        let Progress::Done(response) = op_task.advance(store, budget, &op)? else {
+            return Ok(Progress::More);
+        };
         store.end_transaction();
-        Ok(Progress::Done(Ok(match answer {
-            OpAnswer::Put(put) => Response::Put(put),
-            OpAnswer::DeleteRange(delete) => Response::DeleteRange(delete),
+        Ok(Progress::Done(Ok(match response {
+            OpResponse::Put(put) => Response::Put(put),
+            OpResponse::DeleteRange(delete) => Response::DeleteRange(delete),
             other => unreachable!("a put or delete returned {other:?}"),
         })))
     }
@@ -179,31 +183,33 @@ impl Applying {
         store: &mut Store<W>,
         budget: &mut Budget,
         txn: &Txn<'_>,
-    ) -> Result<Progress<Answer>, Cold> {
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
         if self.choice.is_none() {
             let view = store.building();
-            let decided = self.compares.advance(&view, view.now()?, txn, budget)?;
-            let Progress::Done(choice) = decided else { return Ok(Progress::More) };
+            let progress = self.compares.advance(&view, view.now()?, txn, budget)?;
+            let Progress::Done(choice) = progress else { return Ok(Progress::More) };
             if let Err(error) = txn::check(&view, txn, &choice)? {
                 return Ok(Progress::Done(Err(error)));
             }
             self.choice = Some(choice);
         }
         let choice = self.choice.as_ref().expect("the branch was chosen above");
-        let ops = txn::chosen(txn, choice);
-        while let Some(op) = ops.get(self.answers.len()) {
-            if self.step.is_none() {
-                self.step = Some(Step::new(store, op)?);
+        let ops = txn::chosen_ops(txn, choice);
+        while let Some(op) = ops.get(self.responses.len()) {
+            if self.op_task.is_none() {
+                self.op_task = Some(OpTask::new(store, op)?);
             }
-            let step = self.step.as_mut().expect("the operation was started above");
-            let Progress::Done(answer) = step.advance(store, budget, op)? else { return Ok(Progress::More) };
-            self.step = None;
-            self.answers.push(answer);
+            let op_task = self.op_task.as_mut().expect("the operation was started above");
+            let Progress::Done(response) = op_task.advance(store, budget, op)? else {
+                return Ok(Progress::More);
+            };
+            self.op_task = None;
+            self.responses.push(response);
         }
-        let revision = store.seen_revision();
+        let revision = store.visible_revision();
         store.end_transaction();
-        let answers = std::mem::take(&mut self.answers);
-        Ok(Progress::Done(Ok(Response::Txn(txn::assemble(txn, choice, answers, revision)))))
+        let responses = std::mem::take(&mut self.responses);
+        Ok(Progress::Done(Ok(Response::Txn(txn::assemble(txn, choice, responses, revision)))))
     }
 }
 
@@ -211,7 +217,7 @@ impl Applying {
 ///
 /// CORRUPT rejects changes to keys, lease grants and revocations, and compactions. NOSPACE rejects only the
 /// writes that can grow the store.
-fn gate<W: WritePages>(store: &Store<W>, write: &Write<'_>) -> Option<ApiError> {
+fn check_alarms<W: WritePages>(store: &Store<W>, write: &Write<'_>) -> Option<ApiError> {
     let (writes, grows) = match write {
         Write::Put(_) => (true, true),
         Write::DeleteRange(_) | Write::Compact(_) => (true, false),
@@ -227,7 +233,7 @@ fn gate<W: WritePages>(store: &Store<W>, write: &Write<'_>) -> Option<ApiError> 
     (grows && store.has_alarm(AlarmKind::NoSpace)).then_some(ApiError::NoSpace)
 }
 
-fn apply_compact<W: WritePages>(store: &mut Store<W>, compact: Compact) -> Answer {
+fn apply_compact<W: WritePages>(store: &mut Store<W>, compact: Compact) -> ApplyResult {
     let revision = Revision(compact.revision);
     if revision <= store.compacted() {
         return Err(ApiError::Compacted);
@@ -242,20 +248,20 @@ fn apply_compact<W: WritePages>(store: &mut Store<W>, compact: Compact) -> Answe
 /// Applies a request of the Auth service. After a cache miss it is safe to repeat from the beginning.
 fn apply_auth<W: WritePages>(
     store: &mut Store<W>,
-    by: By<'_>,
+    principal: Principal<'_>,
     request: &AuthRequest<'_>,
-) -> Result<Answer, Cold> {
-    let (answer, after, forgotten) = match store.auth().answer(by, request) {
-        Ok(answered) => answered,
+) -> Result<ApplyResult, CacheMiss> {
+    let (response, new_auth, invalidated) = match store.auth().execute(principal, request) {
+        Ok(outcome) => outcome,
         Err(error) => return Ok(Err(error)),
     };
-    if let Some(after) = after {
-        store.change_auth(after)?;
+    if let Some(new_auth) = new_auth {
+        store.change_auth(new_auth)?;
     }
-    Ok(Ok(Response::Auth { revision: store.revision(), answer, forgotten }))
+    Ok(Ok(Response::Auth { revision: store.revision(), response, invalidated }))
 }
 
-fn apply_alarm<W: WritePages>(store: &mut Store<W>, alarm: Alarm) -> Result<Answer, Cold> {
+fn apply_alarm<W: WritePages>(store: &mut Store<W>, alarm: Alarm) -> Result<ApplyResult, CacheMiss> {
     let Alarm { action, member, kind } = alarm;
     let alarms = match (action, kind) {
         (AlarmAction::Get, AlarmKind::None) => store.alarms().collect(),

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::{self, Progress, RangeTask};
 use crate::mvcc::scan::Budget;
@@ -10,7 +10,7 @@ use crate::mvcc::store::Store;
 use crate::mvcc::wire;
 use crate::pager::page::WritePages;
 use crate::request::{DeleteRange, Op, RangeEnd};
-use crate::response::{DeleteAnswer, KvList, OpAnswer, PutAnswer};
+use crate::response::{DeleteResponse, KvList, OpResponse, PutResponse};
 use crate::types::Seq;
 
 /// Maximum number of keys that a range delete collects before deleting them. It works in batches because the
@@ -19,29 +19,29 @@ const DELETE_BATCH: usize = 256;
 
 /// The resumable state of one operation.
 #[derive(Debug)]
-pub enum Step {
+pub enum OpTask {
     /// A read of a key range.
     Range(Box<RangeTask>),
     /// An operation on a single key, which completes in one step and needs no state.
-    AtOnce,
+    SingleKey,
     /// A delete of a key range.
-    Delete(Box<Deleting>),
+    Delete(Box<DeleteTask>),
 }
 
 /// The resumable state of a delete of a key range.
 #[derive(Debug, Default)]
-pub struct Deleting {
+pub struct DeleteTask {
     /// Keys that have been collected but not yet deleted.
     batch: VecDeque<(Vec<u8>, KeyEntry)>,
     /// The last key that the scan visited.
-    after: Option<Vec<u8>>,
+    last_key: Option<Vec<u8>>,
     /// Whether the scan has reached the end of the range.
     exhausted: bool,
     deleted: i64,
     prev: KvList,
 }
 
-impl Step {
+impl OpTask {
     /// Starts an operation that has passed the checks in [`txn`](super::txn).
     ///
     /// # Errors
@@ -51,14 +51,14 @@ impl Step {
     /// # Panics
     ///
     /// Panics if `op` reads a compacted or future revision.
-    pub fn new<W: WritePages>(store: &Store<W>, op: &Op<'_>) -> Result<Step, Cold> {
+    pub fn new<W: WritePages>(store: &Store<W>, op: &Op<'_>) -> Result<OpTask, CacheMiss> {
         Ok(match op {
             Op::Range(range) if !range::is_single(range) => {
                 let task = RangeTask::new(&store.building(), range)?;
-                Step::Range(Box::new(task.expect("the revision was validated before execution")))
+                OpTask::Range(Box::new(task.expect("the revision was validated before execution")))
             }
-            Op::DeleteRange(delete) if delete.keys.end != RangeEnd::Single => Step::Delete(Box::default()),
-            _ => Step::AtOnce,
+            Op::DeleteRange(delete) if delete.keys.end != RangeEnd::Single => OpTask::Delete(Box::default()),
+            _ => OpTask::SingleKey,
         })
     }
 
@@ -76,38 +76,43 @@ impl Step {
         store: &mut Store<W>,
         budget: &mut Budget,
         op: &Op<'_>,
-    ) -> Result<Progress<OpAnswer>, Cold> {
+    ) -> Result<Progress<OpResponse>, CacheMiss> {
         Ok(Progress::Done(match (self, op) {
-            (Step::Range(task), _) => {
-                return Ok(task.advance(&store.building(), budget)?.map(OpAnswer::Range));
+            (OpTask::Range(task), _) => {
+                return Ok(task.advance(&store.building(), budget)?.map(OpResponse::Range));
             }
-            (Step::AtOnce, _) if !budget.spend() => return Ok(Progress::More),
-            (Step::AtOnce, Op::Range(range)) => {
-                let answer = range::read_one(&store.building(), range)?;
-                OpAnswer::Range(answer.expect("the revision was validated before execution"))
+            (OpTask::SingleKey, _) if !budget.spend() => return Ok(Progress::More),
+            (OpTask::SingleKey, Op::Range(range)) => {
+                let response = range::read_one(&store.building(), range)?;
+                OpResponse::Range(response.expect("the revision was validated before execution"))
             }
-            (Step::AtOnce, Op::Put(put)) => {
+            (OpTask::SingleKey, Op::Put(put)) => {
                 let prev = store.put(put)?;
-                OpAnswer::Put(PutAnswer {
+                OpResponse::Put(PutResponse {
                     revision: store.next_revision(),
                     prev: prev.filter(|_| put.prev_kv),
                 })
             }
-            (Step::AtOnce, Op::DeleteRange(delete)) => OpAnswer::DeleteRange(delete_one(store, delete)?),
-            (Step::Delete(deleting), Op::DeleteRange(delete)) => {
-                if !deleting.advance(store, budget, delete)? {
+            (OpTask::SingleKey, Op::DeleteRange(delete)) => {
+                OpResponse::DeleteRange(delete_one(store, delete)?)
+            }
+            (OpTask::Delete(task), Op::DeleteRange(delete)) => {
+                if !task.advance(store, budget, delete)? {
                     return Ok(Progress::More);
                 }
-                let (deleted, prev) = (deleting.deleted, std::mem::take(&mut deleting.prev));
-                OpAnswer::DeleteRange(DeleteAnswer { revision: store.seen_revision(), deleted, prev })
+                let (deleted, prev) = (task.deleted, std::mem::take(&mut task.prev));
+                OpResponse::DeleteRange(DeleteResponse { revision: store.visible_revision(), deleted, prev })
             }
-            (step, op) => unreachable!("{step:?} was not created for {op:?}"),
+            (task, op) => unreachable!("{task:?} was not created for {op:?}"),
         }))
     }
 }
 
 /// Deletes one key, if it exists.
-fn delete_one<W: WritePages>(store: &mut Store<W>, delete: &DeleteRange<'_>) -> Result<DeleteAnswer, Cold> {
+fn delete_one<W: WritePages>(
+    store: &mut Store<W>,
+    delete: &DeleteRange<'_>,
+) -> Result<DeleteResponse, CacheMiss> {
     let key = delete.keys.key;
     let newest = store.building().index.get(key)?.filter(KeyEntry::is_live);
     let mut prev = KvList::default();
@@ -117,17 +122,17 @@ fn delete_one<W: WritePages>(store: &mut Store<W>, delete: &DeleteRange<'_>) -> 
             prev.push(entry.seq, entry.wire_len);
         }
     }
-    Ok(DeleteAnswer { revision: store.seen_revision(), deleted: i64::from(newest.is_some()), prev })
+    Ok(DeleteResponse { revision: store.visible_revision(), deleted: i64::from(newest.is_some()), prev })
 }
 
-impl Deleting {
+impl DeleteTask {
     /// Continues the delete. Returns true once all keys in the range have been deleted.
     fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,
         delete: &DeleteRange<'_>,
-    ) -> Result<bool, Cold> {
+    ) -> Result<bool, CacheMiss> {
         loop {
             while let Some((key, entry)) = self.batch.front() {
                 if !budget.spend() {
@@ -146,19 +151,19 @@ impl Deleting {
             if budget.0 == 0 {
                 return Ok(false);
             }
-            self.find(store, budget, delete)?;
+            self.collect_batch(store, budget, delete)?;
         }
     }
 
     /// Collects the next batch of keys to delete. A tombstone costs as much budget as a live key.
-    fn find<W: WritePages>(
+    fn collect_batch<W: WritePages>(
         &mut self,
         store: &Store<W>,
         budget: &mut Budget,
         delete: &DeleteRange<'_>,
-    ) -> Result<(), Cold> {
+    ) -> Result<(), CacheMiss> {
         let index = store.building().index;
-        let mut scan = match &self.after {
+        let mut scan = match &self.last_key {
             None => index.scan(delete.keys),
             Some(last) => index.scan_after(delete.keys, last),
         };
@@ -171,7 +176,7 @@ impl Deleting {
             if entry.is_live() {
                 self.batch.push_back((key.to_vec(), entry));
             }
-            let after = self.after.get_or_insert_default();
+            let after = self.last_key.get_or_insert_default();
             after.clear();
             after.extend_from_slice(key);
         }

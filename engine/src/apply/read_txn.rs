@@ -4,18 +4,18 @@
 //! writes are applied while it runs. It first evaluates its compares and then reads the ranges of the chosen
 //! branch. Both stages are resumable and bounded by a [`Budget`].
 
-use super::txn::{self, Compares};
-use crate::auth::By;
+use super::txn::{self, CompareTask};
+use crate::auth::Principal;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{self, Progress, RangeTask};
 use crate::mvcc::scan::Budget;
-use crate::mvcc::store::State;
+use crate::mvcc::store::StoreState;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{Op, Txn, Write};
-use crate::response::{OpAnswer, TxnAnswer};
+use crate::response::{OpResponse, TxnResponse};
 use crate::types::Revision;
 
 /// Returns whether `txn` can bypass the log, which requires all operations of both branches to be ranges.
@@ -35,7 +35,7 @@ pub fn is_serializable(txn: &Txn<'_>) -> bool {
 #[derive(Debug)]
 pub struct ReadTxn {
     /// The current and compaction revisions at the time the transaction began.
-    seen: State,
+    start_state: StoreState,
     pinned: Revision,
     stage: Stage,
 }
@@ -44,13 +44,13 @@ pub struct ReadTxn {
 enum Stage {
     /// The compares are being evaluated. The transaction is kept as an encoded command, because the buffer
     /// that the request borrowed from does not outlive the first call.
-    Deciding(Vec<u8>, Compares),
+    Comparing(Vec<u8>, CompareTask),
     /// The ranges of the chosen branch are being read.
     Reading {
         succeeded: bool,
         /// The ranges that remain to be read, in reverse order.
         tasks: Vec<RangeTask>,
-        answers: Vec<OpAnswer>,
+        responses: Vec<OpResponse>,
     },
 }
 
@@ -61,15 +61,17 @@ impl ReadTxn {
     ///
     /// Panics if `txn` does not satisfy [`is_read_only`].
     pub fn new<R>(view: &View<'_, R>, txn: &Txn<'_>) -> ReadTxn {
-        let seen = view.state();
+        let start_state = view.state();
         let revisions = txn.success.iter().chain(&txn.failure).filter_map(|op| match op {
-            Op::Range(range) => range::resolve(range.revision, seen.revision, seen.compacted).ok(),
+            Op::Range(range) => {
+                range::resolve(range.revision, start_state.revision, start_state.compacted).ok()
+            }
             _ => unreachable!("{op:?} in a read-only transaction"),
         });
-        let pinned = revisions.fold(seen.revision, Revision::min);
+        let pinned = revisions.fold(start_state.revision, Revision::min);
         let mut command = Vec::new();
-        command::encode(&mut command, RequestId(0), By::Nobody, &Write::Txn(txn.clone()));
-        ReadTxn { seen, pinned, stage: Stage::Deciding(command, Compares::default()) }
+        command::encode(&mut command, RequestId(0), Principal::Anonymous, &Write::Txn(txn.clone()));
+        ReadTxn { start_state, pinned, stage: Stage::Comparing(command, CompareTask::default()) }
     }
 
     /// Returns the oldest revision that the transaction may read. Reclaim must keep it readable until the
@@ -89,54 +91,54 @@ impl ReadTxn {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Progress<Result<TxnAnswer, ApiError>>, Cold> {
-        if let Stage::Deciding(command, compares) = &mut self.stage {
-            match decide(view, self.seen, command, compares, budget)? {
+    ) -> Result<Progress<Result<TxnResponse, ApiError>>, CacheMiss> {
+        if let Stage::Comparing(command, compares) = &mut self.stage {
+            match choose_branch(view, self.start_state, command, compares, budget)? {
                 Progress::Done(Ok(reading)) => self.stage = reading,
                 Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
                 Progress::More => return Ok(Progress::More),
             }
         }
-        let Stage::Reading { succeeded, tasks, answers } = &mut self.stage else {
+        let Stage::Reading { succeeded, tasks, responses } = &mut self.stage else {
             unreachable!("the compares have been evaluated");
         };
         while let Some(task) = tasks.last_mut() {
             match task.advance(view, budget)? {
-                Progress::Done(answer) => answers.push(OpAnswer::Range(answer)),
+                Progress::Done(response) => responses.push(OpResponse::Range(response)),
                 Progress::More => return Ok(Progress::More),
             }
             tasks.pop();
         }
-        let (revision, succeeded, ops) = (self.seen.revision, *succeeded, std::mem::take(answers));
-        Ok(Progress::Done(Ok(TxnAnswer { revision, succeeded, ops })))
+        let (revision, succeeded, ops) = (self.start_state.revision, *succeeded, std::mem::take(responses));
+        Ok(Progress::Done(Ok(TxnResponse { revision, succeeded, ops })))
     }
 }
 
 /// Continues evaluating the compares. Once the branch is known, returns the stage that reads its ranges.
-fn decide<R: ReadPages>(
+fn choose_branch<R: ReadPages>(
     view: &View<'_, R>,
-    seen: State,
+    start_state: StoreState,
     command: &[u8],
-    compares: &mut Compares,
+    compares: &mut CompareTask,
     budget: &mut Budget,
-) -> Result<Progress<Result<Stage, ApiError>>, Cold> {
+) -> Result<Progress<Result<Stage, ApiError>>, CacheMiss> {
     let Ok(Write::Txn(txn)) = command::decode(command).map(|command| command.write) else {
         unreachable!("the command was encoded from a transaction");
     };
-    let decided = compares.advance(view, view.at(seen.revision)?, &txn, budget)?;
-    let Progress::Done(choice) = decided else { return Ok(Progress::More) };
+    let progress = compares.advance(view, view.at(start_state.revision)?, &txn, budget)?;
+    let Progress::Done(choice) = progress else { return Ok(Progress::More) };
     // Check the requested revisions against the state at the start of the transaction as well.
-    let then = View { revision: seen.revision, compacted: seen.compacted, ..*view };
-    if let Err(error) = txn::check(&then, &txn, &choice)? {
+    let start_view = View { revision: start_state.revision, compacted: start_state.compacted, ..*view };
+    if let Err(error) = txn::check(&start_view, &txn, &choice)? {
         return Ok(Progress::Done(Err(error)));
     }
     let mut tasks = Vec::new();
-    for op in txn::chosen(&txn, &choice).into_iter().rev() {
+    for op in txn::chosen_ops(&txn, &choice).into_iter().rev() {
         let Op::Range(range) = op else { unreachable!("{op:?} in a read-only transaction") };
-        match RangeTask::seen_at(view, seen, range)? {
+        match RangeTask::with_state(view, start_state, range)? {
             Ok(task) => tasks.push(task),
             Err(error) => return Ok(Progress::Done(Err(error))),
         }
     }
-    Ok(Progress::Done(Ok(Stage::Reading { succeeded: choice.succeeded, tasks, answers: Vec::new() })))
+    Ok(Progress::Done(Ok(Stage::Reading { succeeded: choice.succeeded, tasks, responses: Vec::new() })))
 }

@@ -6,25 +6,25 @@
 //! passes, execution cannot fail, so a transaction never has to be rolled back.
 
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::{Budget, Walk};
-use crate::mvcc::view::{At, Found, View};
+use crate::mvcc::scan::{Budget, KeyScan};
+use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Compare, CompareResult, CompareTarget, Filter, KeyRange, Op, Put, RangeEnd, Txn};
-use crate::response::{OpAnswer, TxnAnswer};
+use crate::response::{OpResponse, TxnResponse};
 use crate::types::{LeaseId, Revision};
 
 /// The branch taken by a transaction and by each transaction nested in that branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Choice {
+pub struct BranchChoice {
     /// Whether all compares held, which selects the success branch.
     pub succeeded: bool,
     /// The choices of the nested transactions in the chosen branch, in order.
-    nested: Vec<Choice>,
+    nested: Vec<BranchChoice>,
 }
 
-impl Choice {
+impl BranchChoice {
     fn branch<'t, 'a>(&self, txn: &'t Txn<'a>) -> &'t [Op<'a>] {
         if self.succeeded { &txn.success } else { &txn.failure }
     }
@@ -34,24 +34,24 @@ impl Choice {
 ///
 /// The state before the transaction does not change between calls, so earlier results remain valid.
 #[derive(Debug, Default)]
-pub struct Compares {
+pub struct CompareTask {
     /// The results so far, in evaluation order.
     results: Vec<bool>,
     /// The compare over a key range that is in progress, if any.
-    range: Option<ComparingRange>,
+    range: Option<RangeCompare>,
 }
 
 /// The state of a compare over a key range.
 #[derive(Debug)]
-struct ComparingRange {
-    walk: Walk,
+struct RangeCompare {
+    scan: KeyScan,
     /// Whether the scan has found no key yet.
     empty: bool,
     /// Whether all keys found so far satisfy the compare.
     holds: bool,
 }
 
-impl Compares {
+impl CompareTask {
     /// Continues until the path is known or `budget` is exhausted.
     ///
     /// `at` is the point in the history just before the transaction. Every call must pass the same `txn`.
@@ -62,29 +62,29 @@ impl Compares {
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
-        at: At,
+        at: ReadPoint,
         txn: &Txn<'_>,
         budget: &mut Budget,
-    ) -> Result<Progress<Choice>, Cold> {
-        Deciding { view, at, compares: self, nth: 0, budget }.choose(txn)
+    ) -> Result<Progress<BranchChoice>, CacheMiss> {
+        PathTraversal { view, at, compares: self, compare_index: 0, budget }.choose(txn)
     }
 }
 
 /// One traversal of a transaction from its root, which reuses the results of earlier traversals.
-struct Deciding<'d, 'v, R> {
+struct PathTraversal<'d, 'v, R> {
     view: &'d View<'v, R>,
-    at: At,
-    compares: &'d mut Compares,
+    at: ReadPoint,
+    compares: &'d mut CompareTask,
     /// The number of compares that this traversal has visited.
-    nth: usize,
+    compare_index: usize,
     budget: &'d mut Budget,
 }
 
-impl<R: ReadPages> Deciding<'_, '_, R> {
-    fn choose(&mut self, txn: &Txn<'_>) -> Result<Progress<Choice>, Cold> {
-        let mut choice = Choice { succeeded: true, nested: Vec::new() };
+impl<R: ReadPages> PathTraversal<'_, '_, R> {
+    fn choose(&mut self, txn: &Txn<'_>) -> Result<Progress<BranchChoice>, CacheMiss> {
+        let mut choice = BranchChoice { succeeded: true, nested: Vec::new() };
         for compare in &txn.compare {
-            let Progress::Done(holds) = self.next_holds(compare)? else { return Ok(Progress::More) };
+            let Progress::Done(holds) = self.evaluate_next(compare)? else { return Ok(Progress::More) };
             if !holds {
                 choice.succeeded = false;
                 break;
@@ -100,19 +100,19 @@ impl<R: ReadPages> Deciding<'_, '_, R> {
     }
 
     /// Evaluates the next compare on the path, or returns its stored result.
-    fn next_holds(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, Cold> {
-        let nth = self.nth;
-        self.nth += 1;
-        if let Some(&known) = self.compares.results.get(nth) {
+    fn evaluate_next(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, CacheMiss> {
+        let compare_index = self.compare_index;
+        self.compare_index += 1;
+        if let Some(&known) = self.compares.results.get(compare_index) {
             return Ok(Progress::Done(known));
         }
         let progress = match compare.keys.end {
             RangeEnd::Single if !self.budget.spend() => Progress::More,
             RangeEnd::Single => {
                 let found = self.view.get_at(compare.keys.key, self.at)?;
-                Progress::Done(holds_for(self.view, compare, found, self.budget)?)
+                Progress::Done(evaluate_key(self.view, compare, found, self.budget)?)
             }
-            _ => self.range_holds(compare)?,
+            _ => self.evaluate_range(compare)?,
         };
         if let Progress::Done(holds) = progress {
             self.compares.results.push(holds);
@@ -121,36 +121,36 @@ impl<R: ReadPages> Deciding<'_, '_, R> {
     }
 
     /// Evaluates whether all keys in the compare's range satisfy it.
-    fn range_holds(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, Cold> {
+    fn evaluate_range(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, CacheMiss> {
         let at = self.at;
         let range = self.compares.range.get_or_insert_with(|| {
-            let walk = Walk::new(compare.keys, at, Filter::default());
-            ComparingRange { walk, empty: true, holds: true }
+            let scan = KeyScan::new(compare.keys, at, Filter::default());
+            RangeCompare { scan, empty: true, holds: true }
         });
-        let ComparingRange { walk, empty, holds } = range;
-        let over = walk.advance(self.view, self.budget, |found, _, budget| {
-            *holds = holds_for(self.view, compare, Some(found), budget)?;
+        let RangeCompare { scan, empty, holds } = range;
+        let finished = scan.advance(self.view, self.budget, |found, _, budget| {
+            *holds = evaluate_key(self.view, compare, Some(found), budget)?;
             *empty = false;
             Ok(*holds)
         })?;
-        if !over {
+        if !finished {
             return Ok(Progress::More);
         }
         // An empty range behaves like a missing key.
-        let holds = if *empty { holds_for(self.view, compare, None, self.budget)? } else { *holds };
+        let holds = if *empty { evaluate_key(self.view, compare, None, self.budget)? } else { *holds };
         self.compares.range = None;
         Ok(Progress::Done(holds))
     }
 }
 
 /// Evaluates `compare` for one key. For a missing key, numeric fields are zero and a value compare fails.
-fn holds_for<R: ReadPages>(
+fn evaluate_key<R: ReadPages>(
     view: &View<'_, R>,
     compare: &Compare<'_>,
-    found: Option<Found>,
+    found: Option<KeyVersion>,
     budget: &mut Budget,
-) -> Result<bool, Cold> {
-    let number = |of: fn(&Found) -> i64| found.as_ref().map_or(0, of);
+) -> Result<bool, CacheMiss> {
+    let number = |of: fn(&KeyVersion) -> i64| found.as_ref().map_or(0, of);
     let order = match compare.target {
         CompareTarget::Version(given) => number(|f| f.version).cmp(&given),
         CompareTarget::Create(given) => number(|f| f.created.0).cmp(&given),
@@ -186,13 +186,15 @@ fn holds_for<R: ReadPages>(
 pub fn check<R: ReadPages>(
     view: &View<'_, R>,
     txn: &Txn<'_>,
-    choice: &Choice,
-) -> Result<Result<(), ApiError>, Cold> {
+    choice: &BranchChoice,
+) -> Result<Result<(), ApiError>, CacheMiss> {
     let mut deleted: Vec<KeyRange<'_>> = Vec::new();
-    for op in chosen(txn, choice) {
+    for op in chosen_ops(txn, choice) {
         match op {
             Op::DeleteRange(delete) => deleted.push(delete.keys),
-            Op::Put(put) if keeps_something(put) && deleted.iter().any(|keys| keys.contains(put.key)) => {
+            Op::Put(put)
+                if keeps_value_or_lease(put) && deleted.iter().any(|keys| keys.contains(put.key)) =>
+            {
                 return Ok(Err(ApiError::KeyNotFound));
             }
             _ => {}
@@ -205,17 +207,17 @@ pub fn check<R: ReadPages>(
     Ok(Ok(()))
 }
 
-fn keeps_something(put: &Put<'_>) -> bool {
+fn keeps_value_or_lease(put: &Put<'_>) -> bool {
     put.ignore_value || put.ignore_lease
 }
 
 /// Checks one operation against the state before the transaction.
-fn check_op<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Result<(), ApiError>, Cold> {
+fn check_op<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Result<(), ApiError>, CacheMiss> {
     match op {
         Op::Range(range) => Ok(check_revision(view, range.revision)),
         // To match etcd's errors, check the key before the lease. `check_single` uses the opposite order.
         Op::Put(put) => {
-            check_kept(view, put)?.map_or_else(|error| Ok(Err(error)), |()| check_lease(view, put))
+            check_key_exists(view, put)?.map_or_else(|error| Ok(Err(error)), |()| check_lease(view, put))
         }
         Op::DeleteRange(_) => Ok(Ok(())),
         Op::Txn(_) => unreachable!("nested transactions are flattened before they are checked"),
@@ -232,10 +234,13 @@ fn check_op<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Result<(), 
 /// # Panics
 ///
 /// Panics if `op` is a nested transaction.
-pub fn check_single<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Result<(), ApiError>, Cold> {
+pub fn check_single<R: ReadPages>(
+    view: &View<'_, R>,
+    op: &Op<'_>,
+) -> Result<Result<(), ApiError>, CacheMiss> {
     match op {
         Op::Put(put) => {
-            check_lease(view, put)?.map_or_else(|error| Ok(Err(error)), |()| check_kept(view, put))
+            check_lease(view, put)?.map_or_else(|error| Ok(Err(error)), |()| check_key_exists(view, put))
         }
         op => check_op(view, op),
     }
@@ -245,22 +250,29 @@ pub fn check_single<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Res
 ///
 /// Outside a transaction, any negative revision means the current one. Here, as in etcd, a negative revision
 /// fails if it is below the compaction revision.
-fn check_revision<R>(view: &View<'_, R>, asked: i64) -> Result<(), ApiError> {
-    match asked {
-        _ if asked > view.revision.0 => Err(ApiError::FutureRevision),
+fn check_revision<R>(view: &View<'_, R>, requested: i64) -> Result<(), ApiError> {
+    match requested {
+        _ if requested > view.revision.0 => Err(ApiError::FutureRevision),
         0 => Ok(()),
-        _ if asked < view.compacted.0 => Err(ApiError::Compacted),
+        _ if requested < view.compacted.0 => Err(ApiError::Compacted),
         _ => Ok(()),
     }
 }
 
 /// Checks that the key exists if the put keeps its current value or lease.
-fn check_kept<R: ReadPages>(view: &View<'_, R>, put: &Put<'_>) -> Result<Result<(), ApiError>, Cold> {
-    Ok(if keeps_something(put) && view.get(put.key)?.is_none() { Err(ApiError::KeyNotFound) } else { Ok(()) })
+fn check_key_exists<R: ReadPages>(
+    view: &View<'_, R>,
+    put: &Put<'_>,
+) -> Result<Result<(), ApiError>, CacheMiss> {
+    Ok(if keeps_value_or_lease(put) && view.get(put.key)?.is_none() {
+        Err(ApiError::KeyNotFound)
+    } else {
+        Ok(())
+    })
 }
 
 /// Checks that the lease exists if the put names one.
-fn check_lease<R: ReadPages>(view: &View<'_, R>, put: &Put<'_>) -> Result<Result<(), ApiError>, Cold> {
+fn check_lease<R: ReadPages>(view: &View<'_, R>, put: &Put<'_>) -> Result<Result<(), ApiError>, CacheMiss> {
     let exists = put.lease == LeaseId::NONE || view.lease(put.lease)?.is_some();
     Ok(if exists { Ok(()) } else { Err(ApiError::LeaseNotFound) })
 }
@@ -270,11 +282,13 @@ fn check_lease<R: ReadPages>(view: &View<'_, R>, put: &Put<'_>) -> Result<Result
 /// # Panics
 ///
 /// Panics if `choice` was not computed for `txn`.
-pub fn chosen<'t, 'a>(txn: &'t Txn<'a>, choice: &Choice) -> Vec<&'t Op<'a>> {
+pub fn chosen_ops<'t, 'a>(txn: &'t Txn<'a>, choice: &BranchChoice) -> Vec<&'t Op<'a>> {
     let (mut ops, mut nested) = (Vec::new(), choice.nested.iter());
     for op in choice.branch(txn) {
         match op {
-            Op::Txn(txn) => ops.extend(chosen(txn, nested.next().expect("missing choice for a nested txn"))),
+            Op::Txn(txn) => {
+                ops.extend(chosen_ops(txn, nested.next().expect("missing choice for a nested txn")))
+            }
             op => ops.push(op),
         }
     }
@@ -286,28 +300,33 @@ pub fn chosen<'t, 'a>(txn: &'t Txn<'a>, choice: &Choice) -> Vec<&'t Op<'a>> {
 /// # Panics
 ///
 /// Panics if `choice` was not computed for `txn`, or if the numbers of responses and operations differ.
-pub fn assemble(txn: &Txn<'_>, choice: &Choice, answers: Vec<OpAnswer>, revision: Revision) -> TxnAnswer {
-    let mut answers = answers.into_iter();
-    let answer = fill(txn, choice, &mut answers, revision);
-    assert!(answers.next().is_none(), "there are more responses than operations");
-    answer
+pub fn assemble(
+    txn: &Txn<'_>,
+    choice: &BranchChoice,
+    responses: Vec<OpResponse>,
+    revision: Revision,
+) -> TxnResponse {
+    let mut responses = responses.into_iter();
+    let response = assemble_level(txn, choice, &mut responses, revision);
+    assert!(responses.next().is_none(), "there are more responses than operations");
+    response
 }
 
-fn fill(
+fn assemble_level(
     txn: &Txn<'_>,
-    choice: &Choice,
-    answers: &mut impl Iterator<Item = OpAnswer>,
+    choice: &BranchChoice,
+    responses: &mut impl Iterator<Item = OpResponse>,
     revision: Revision,
-) -> TxnAnswer {
+) -> TxnResponse {
     let mut nested = choice.nested.iter();
     let ops = choice.branch(txn).iter().map(|op| match op {
         Op::Txn(txn) => {
             let choice = nested.next().expect("missing choice for a nested txn");
-            OpAnswer::Txn(fill(txn, choice, answers, revision))
+            OpResponse::Txn(assemble_level(txn, choice, responses, revision))
         }
-        _ => answers.next().expect("there are fewer responses than operations"),
+        _ => responses.next().expect("there are fewer responses than operations"),
     });
-    TxnAnswer { revision, succeeded: choice.succeeded, ops: ops.collect() }
+    TxnResponse { revision, succeeded: choice.succeeded, ops: ops.collect() }
 }
 
 /// Returns whether any branch at any nesting level contains a put, and so could grow the store.

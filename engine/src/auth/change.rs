@@ -3,12 +3,12 @@
 //! The checks, their order and their errors follow etcd's `server/auth/store.go`.
 
 use super::permission::{Access, Permission};
-use super::{Auth, AuthRequest, By, ROOT, Role, User};
+use super::{Auth, AuthRequest, Principal, ROOT, Role, User};
 use crate::error::ApiError;
 
 /// The response to an [`AuthRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AuthAnswer {
+pub enum AuthResponse {
     /// The request succeeded and returns no data.
     Done,
     /// Whether authentication is enabled, and the auth revision.
@@ -23,7 +23,7 @@ pub enum AuthAnswer {
 
 /// The tokens that a request invalidates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Forgotten {
+pub enum InvalidatedTokens {
     /// No token is invalidated.
     #[default]
     None,
@@ -48,45 +48,45 @@ impl Auth {
     ///
     /// Returns etcd's error if the principal is not permitted or the request is invalid in the current state,
     /// and [`ApiError::RequestTooLarge`] if a user or role would exceed 16 MiB.
-    pub fn answer(
+    pub fn execute(
         &self,
-        by: By<'_>,
+        principal: Principal<'_>,
         request: &AuthRequest<'_>,
-    ) -> Result<(AuthAnswer, Option<Auth>, Forgotten), ApiError> {
+    ) -> Result<(AuthResponse, Option<Auth>, InvalidatedTokens), ApiError> {
         use AuthRequest::*;
         match request {
             Authenticate(..) => {}
-            UserGet(name) if matches!(by, By::User(own, _) if own == *name) => {}
-            RoleGet(role) if self.holds(by, role) => {}
-            _ => self.check_admin(by)?,
+            UserGet(name) if matches!(principal, Principal::User(caller, _) if caller == *name) => {}
+            RoleGet(role) if self.principal_has_role(principal, role) => {}
+            _ => self.check_admin(principal)?,
         }
-        let read = |answer| Ok((answer, None, Forgotten::None));
+        let read = |response| Ok((response, None, InvalidatedTokens::None));
         match request {
-            Status => return read(AuthAnswer::Status(self.enabled, self.revision)),
-            Authenticate(name, letters, hash) => {
-                if self.password_of(name)? != *hash {
+            Status => return read(AuthResponse::Status(self.enabled, self.revision)),
+            Authenticate(name, token_prefix, hash) => {
+                if self.password_hash(name)? != *hash {
                     return Err(ApiError::AuthFailed);
                 }
-                return read(AuthAnswer::Token((*letters).to_owned(), (*name).to_owned()));
+                return read(AuthResponse::Token((*token_prefix).to_owned(), (*name).to_owned()));
             }
-            UserGet(name) => return read(AuthAnswer::Names(self.user(name)?.roles.clone())),
-            UserList => return read(AuthAnswer::Names(self.users.keys().cloned().collect())),
-            RoleList => return read(AuthAnswer::Names(self.roles.keys().cloned().collect())),
+            UserGet(name) => return read(AuthResponse::Names(self.user(name)?.roles.clone())),
+            UserList => return read(AuthResponse::Names(self.users.keys().cloned().collect())),
+            RoleList => return read(AuthResponse::Names(self.roles.keys().cloned().collect())),
             RoleGet(name) => {
                 let role = self.roles.get(*name).ok_or(ApiError::RoleNotFound)?;
                 let everything = Permission { access: Access::ReadWrite, key: vec![], range_end: vec![0] };
                 let permissions = if *name == ROOT { vec![everything] } else { role.permissions.clone() };
-                return read(AuthAnswer::Permissions(permissions));
+                return read(AuthResponse::Permissions(permissions));
             }
             _ => {}
         }
         let mut after = self.clone();
-        let forgotten = after.change(request)?;
+        let invalidated = after.apply_change(request)?;
         if after.rows().iter().any(|(_, value)| value.len() > ROW_BYTES_MAX) {
             return Err(ApiError::RequestTooLarge);
         }
         let after = (after != *self).then_some(after);
-        Ok((AuthAnswer::Done, after, forgotten))
+        Ok((AuthResponse::Done, after, invalidated))
     }
 
     /// Returns the hash against which the password of user `name` must be verified.
@@ -95,7 +95,7 @@ impl Auth {
     ///
     /// Returns [`ApiError::AuthNotEnabled`] if authentication is disabled, [`ApiError::AuthFailed`] if the
     /// user does not exist, and [`ApiError::NoPasswordUser`] if the user has no password.
-    pub fn password_of(&self, name: &str) -> Result<&[u8], ApiError> {
+    pub fn password_hash(&self, name: &str) -> Result<&[u8], ApiError> {
         if !self.enabled {
             return Err(ApiError::AuthNotEnabled);
         }
@@ -103,9 +103,9 @@ impl Auth {
         if user.no_password { Err(ApiError::NoPasswordUser) } else { Ok(&user.password) }
     }
 
-    fn holds(&self, by: By<'_>, role: &str) -> bool {
-        let By::User(name, _) = by else { return false };
-        self.users.get(name).is_some_and(|user| user.has(role))
+    fn principal_has_role(&self, principal: Principal<'_>, role: &str) -> bool {
+        let Principal::User(name, _) = principal else { return false };
+        self.users.get(name).is_some_and(|user| user.has_role(role))
     }
 
     fn user(&self, name: &str) -> Result<&User, ApiError> {
@@ -113,24 +113,24 @@ impl Auth {
     }
 
     /// Applies a modifying request to `self` and updates the auth revision.
-    fn change(&mut self, request: &AuthRequest<'_>) -> Result<Forgotten, ApiError> {
+    fn apply_change(&mut self, request: &AuthRequest<'_>) -> Result<InvalidatedTokens, ApiError> {
         use AuthRequest::*;
         let before = (self.users.clone(), self.roles.clone());
-        let mut forgotten = Forgotten::None;
+        let mut invalidated = InvalidatedTokens::None;
         match *request {
             Enable => {
                 if !self.enabled {
                     let root = self.users.get(ROOT).ok_or(ApiError::RootUserNotExist)?;
-                    self.enabled = root.has(ROOT).then_some(true).ok_or(ApiError::RootRoleNotExist)?;
+                    self.enabled = root.has_role(ROOT).then_some(true).ok_or(ApiError::RootRoleNotExist)?;
                 }
-                return Ok(forgotten);
+                return Ok(invalidated);
             }
             Disable => {
                 if std::mem::take(&mut self.enabled) {
                     self.revision += 1;
-                    forgotten = Forgotten::All;
+                    invalidated = InvalidatedTokens::All;
                 }
-                return Ok(forgotten);
+                return Ok(invalidated);
             }
             UserAdd("", ..) => return Err(ApiError::UserEmpty),
             UserAdd(name, ..) if self.users.contains_key(name) => return Err(ApiError::UserExists),
@@ -139,27 +139,27 @@ impl Auth {
                 self.users.insert(name.to_owned(), User { password, no_password, roles: Vec::new() });
             }
             UserDelete(name) => {
-                self.protect(name == ROOT)?;
+                self.protect_root(name == ROOT)?;
                 self.users.remove(name).ok_or(ApiError::UserNotFound)?;
-                forgotten = Forgotten::User(name.to_owned());
+                invalidated = InvalidatedTokens::User(name.to_owned());
             }
             UserChangePassword(name, password) => {
                 self.user_mut(name)?.password = password.to_vec();
                 self.revision += 1;
-                return Ok(Forgotten::User(name.to_owned()));
+                return Ok(InvalidatedTokens::User(name.to_owned()));
             }
             UserGrantRole(name, role) => {
-                let knows = role == ROOT || self.roles.contains_key(role);
+                let role_exists = role == ROOT || self.roles.contains_key(role);
                 let user = self.user_mut(name)?;
-                if !knows {
+                if !role_exists {
                     return Err(ApiError::RoleNotFound);
                 }
-                if let Err(place) = user.roles.binary_search_by(|held| held.as_str().cmp(role)) {
-                    user.roles.insert(place, role.to_owned());
+                if let Err(position) = user.roles.binary_search_by(|held| held.as_str().cmp(role)) {
+                    user.roles.insert(position, role.to_owned());
                 }
             }
             UserRevokeRole(name, role) => {
-                self.protect(name == ROOT && role == ROOT)?;
+                self.protect_root(name == ROOT && role == ROOT)?;
                 let user = self.user_mut(name)?;
                 let held = user.roles.iter().position(|held| held == role);
                 user.roles.remove(held.ok_or(ApiError::RoleNotGranted)?);
@@ -168,19 +168,19 @@ impl Auth {
             RoleAdd(name) if self.roles.contains_key(name) => return Err(ApiError::RoleExists),
             RoleAdd(name) => drop(self.roles.insert(name.to_owned(), Role::default())),
             RoleDelete(name) => {
-                self.protect(name == ROOT)?;
+                self.protect_root(name == ROOT)?;
                 self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
                 self.users.values_mut().for_each(|user| user.roles.retain(|held| held != name));
             }
             RoleGrant(_, None) => return Err(ApiError::PermissionNotGiven),
             RoleGrant(name, Some(ref granted)) => {
-                if !granted.is_sound() {
+                if !granted.is_valid() {
                     return Err(ApiError::InvalidAuthManagement);
                 }
                 self.role_mut(name)?.grant(granted);
                 // The auth revision increases even if the role already had this permission.
                 self.revision += 1;
-                return Ok(forgotten);
+                return Ok(invalidated);
             }
             RoleRevoke(name, key, range_end) => {
                 let permissions = &mut self.role_mut(name)?.permissions;
@@ -195,12 +195,12 @@ impl Auth {
             }
         }
         self.revision += u64::from(before != (self.users.clone(), self.roles.clone()));
-        Ok(forgotten)
+        Ok(invalidated)
     }
 
     /// Rejects the removal of the `root` user or role while authentication is enabled, because no user could
     /// administer the cluster afterwards.
-    fn protect(&self, is_root: bool) -> Result<(), ApiError> {
+    fn protect_root(&self, is_root: bool) -> Result<(), ApiError> {
         if self.enabled && is_root { Err(ApiError::InvalidAuthManagement) } else { Ok(()) }
     }
 
@@ -217,14 +217,14 @@ impl Role {
     /// Adds a permission. As in etcd, it replaces an existing permission for the same range only if that is
     /// the first one with this start key.
     fn grant(&mut self, granted: &Permission) {
-        let place = self.permissions.partition_point(|held| held.key < granted.key);
-        match self.permissions.get_mut(place) {
+        let position = self.permissions.partition_point(|held| held.key < granted.key);
+        match self.permissions.get_mut(position) {
             Some(held) if held.key == granted.key && held.range_end == granted.range_end => {
                 held.access = granted.access;
             }
             _ => {
-                let behind = self.permissions.partition_point(|held| held.key <= granted.key);
-                self.permissions.insert(behind, granted.clone());
+                let insert_at = self.permissions.partition_point(|held| held.key <= granted.key);
+                self.permissions.insert(insert_at, granted.clone());
             }
         }
     }

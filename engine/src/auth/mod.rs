@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::request::KeyRange;
 use permission::{Access, Permission};
 
-pub use change::{AuthAnswer, Forgotten};
+pub use change::{AuthResponse, InvalidatedTokens};
 pub use request::AuthRequest;
 
 /// The name of the administrative user and of the role that grants all permissions.
@@ -48,9 +48,9 @@ pub struct Role {
 
 /// The identity on whose behalf a request is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum By<'a> {
+pub enum Principal<'a> {
     /// A caller that presented no credentials.
-    Nobody,
+    Anonymous,
     /// A user name, and the auth revision at which the user was authenticated.
     User(&'a str, u64),
     /// The member itself, for internal requests such as lease expiry. It has all permissions.
@@ -86,15 +86,15 @@ impl Auth {
     /// If authentication is enabled, returns [`ApiError::UserEmpty`] for an anonymous caller,
     /// [`ApiError::UserNotFound`] for an unknown user, and [`ApiError::PermissionDenied`] for a user without
     /// the `root` role.
-    pub fn check_admin(&self, by: By<'_>) -> Result<(), ApiError> {
+    pub fn check_admin(&self, principal: Principal<'_>) -> Result<(), ApiError> {
         if !self.enabled {
             return Ok(());
         }
-        match by {
-            By::Member => Ok(()),
-            By::Nobody => Err(ApiError::UserEmpty),
-            By::User(name, _) => match self.users.get(name) {
-                Some(user) if user.has(ROOT) => Ok(()),
+        match principal {
+            Principal::Member => Ok(()),
+            Principal::Anonymous => Err(ApiError::UserEmpty),
+            Principal::User(name, _) => match self.users.get(name) {
+                Some(user) if user.has_role(ROOT) => Ok(()),
                 Some(_) => Err(ApiError::PermissionDenied),
                 None => Err(ApiError::UserNotFound),
             },
@@ -106,8 +106,8 @@ impl Auth {
     /// # Errors
     ///
     /// Returns [`ApiError::UserEmpty`] if authentication is enabled and `principal` is anonymous.
-    pub fn check_known(&self, by: By<'_>) -> Result<(), ApiError> {
-        if self.enabled && by == By::Nobody { Err(ApiError::UserEmpty) } else { Ok(()) }
+    pub fn check_authenticated(&self, principal: Principal<'_>) -> Result<(), ApiError> {
+        if self.enabled && principal == Principal::Anonymous { Err(ApiError::UserEmpty) } else { Ok(()) }
     }
 
     /// Checks that users and roles have not changed since `principal` was authenticated.
@@ -116,9 +116,9 @@ impl Auth {
     ///
     /// Returns [`ApiError::AuthOldRevision`] if authentication is enabled and the principal's auth revision
     /// is older than the current one.
-    pub fn check_revision(&self, by: By<'_>) -> Result<(), ApiError> {
-        match by {
-            By::User(_, revision) if self.enabled && revision < self.revision => {
+    pub fn check_revision(&self, principal: Principal<'_>) -> Result<(), ApiError> {
+        match principal {
+            Principal::User(_, revision) if self.enabled && revision < self.revision => {
                 Err(ApiError::AuthOldRevision)
             }
             _ => Ok(()),
@@ -132,22 +132,27 @@ impl Auth {
     /// If authentication is enabled, returns [`ApiError::UserEmpty`] for an anonymous caller,
     /// [`ApiError::AuthOldRevision`] for an outdated principal, and [`ApiError::PermissionDenied`] if the
     /// user does not exist or lacks the permission.
-    pub fn check(&self, by: By<'_>, access: Access, keys: KeyRange<'_>) -> Result<(), ApiError> {
-        let name = match by {
+    pub fn check(
+        &self,
+        principal: Principal<'_>,
+        access: Access,
+        keys: KeyRange<'_>,
+    ) -> Result<(), ApiError> {
+        let name = match principal {
             _ if !self.enabled => return Ok(()),
-            By::Member => return Ok(()),
-            By::Nobody => return Err(ApiError::UserEmpty),
-            By::User(name, _) => name,
+            Principal::Member => return Ok(()),
+            Principal::Anonymous => return Err(ApiError::UserEmpty),
+            Principal::User(name, _) => name,
         };
-        self.check_revision(by)?;
+        self.check_revision(principal)?;
         let user = self.users.get(name).ok_or(ApiError::PermissionDenied)?;
-        if user.has(ROOT) {
+        if user.has_role(ROOT) {
             return Ok(());
         }
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         let granted =
             roles.flat_map(|role| &role.permissions).filter(|granted| granted.access.covers(access));
-        match permission::cover(granted.map(Permission::keys), keys) {
+        match permission::ranges_cover(granted.map(Permission::keys), keys) {
             true => Ok(()),
             false => Err(ApiError::PermissionDenied),
         }
@@ -155,14 +160,14 @@ impl Auth {
 
     /// Returns whether `principal` has all permissions, so that per-key checks can be skipped. This is true
     /// for every principal while authentication is disabled.
-    pub fn is_root(&self, by: By<'_>) -> bool {
-        self.check_admin(by).is_ok()
+    pub fn is_root(&self, principal: Principal<'_>) -> bool {
+        self.check_admin(principal).is_ok()
     }
 }
 
 impl User {
     /// Returns whether the user has been granted `role`.
-    pub fn has(&self, role: &str) -> bool {
+    pub fn has_role(&self, role: &str) -> bool {
         self.roles.binary_search_by(|held| held.as_str().cmp(role)).is_ok()
     }
 }

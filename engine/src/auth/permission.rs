@@ -17,13 +17,13 @@ pub enum Access {
 
 impl Access {
     /// Converts an `authpb.Permission.Type` value. Returns `None` if it is not defined.
-    pub fn of(number: u8) -> Option<Access> {
+    pub fn from_number(number: u8) -> Option<Access> {
         [Access::Read, Access::Write, Access::ReadWrite].into_iter().find(|access| *access as u8 == number)
     }
 
     /// Returns whether this access includes `requested`, which is either `Read` or `Write`.
-    pub fn covers(self, asked: Access) -> bool {
-        self == asked || self == Access::ReadWrite
+    pub fn covers(self, requested: Access) -> bool {
+        self == requested || self == Access::ReadWrite
     }
 }
 
@@ -45,28 +45,29 @@ impl Permission {
     }
 
     /// Returns whether the key is non-empty and the range contains at least one key.
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let ordered = matches!(&self.range_end[..], [] | [0]) || self.range_end > self.key;
         !self.key.is_empty() && ordered
     }
 }
 
 /// Returns whether the union of the `granted` ranges contains every key in `requested`.
-pub fn cover<'a>(mut granted: impl Iterator<Item = KeyRange<'a>>, asked: KeyRange<'_>) -> bool {
-    if asked.end == RangeEnd::Single {
+pub fn ranges_cover<'a>(mut granted: impl Iterator<Item = KeyRange<'a>>, requested: KeyRange<'_>) -> bool {
+    if requested.end == RangeEnd::Single {
         // Avoid allocating and sorting here: this runs once per key for a lease, which may have thousands.
-        return granted.any(|keys| keys.contains(asked.key));
+        return granted.any(|keys| keys.contains(requested.key));
     }
-    let mut granted: Vec<(&[u8], End)> = granted.map(|keys| (keys.key, End::of(keys))).collect();
+    let mut granted: Vec<(&[u8], ExclusiveEnd)> =
+        granted.map(|keys| (keys.key, ExclusiveEnd::of(keys))).collect();
     granted.sort();
-    let (mut next, end) = (End::Before(asked.key.to_vec()), End::of(asked));
+    let (mut next, end) = (ExclusiveEnd::Before(requested.key.to_vec()), ExclusiveEnd::of(requested));
     if next >= end {
         // The requested range is empty or inverted. As in etcd, it is denied unless a granted range spans it.
-        return granted.iter().any(|(from, to)| End::Before(from.to_vec()) < end && *to > next);
+        return granted.iter().any(|(from, to)| ExclusiveEnd::Before(from.to_vec()) < end && *to > next);
     }
     // Extend the covered prefix of the requested range until it is complete or there is a gap.
     for (from, to) in granted {
-        if next >= end || End::Before(from.to_vec()) > next {
+        if next >= end || ExclusiveEnd::Before(from.to_vec()) > next {
             break;
         }
         next = next.max(to);
@@ -76,17 +77,17 @@ pub fn cover<'a>(mut granted: impl Iterator<Item = KeyRange<'a>>, asked: KeyRang
 
 /// The exclusive end of a range, ordered so that an unbounded end is greater than any key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+enum ExclusiveEnd {
     Before(Vec<u8>),
-    Never,
+    Unbounded,
 }
 
-impl End {
-    fn of(keys: KeyRange<'_>) -> End {
+impl ExclusiveEnd {
+    fn of(keys: KeyRange<'_>) -> ExclusiveEnd {
         match keys.end {
-            RangeEnd::Single => End::Before([keys.key, &[0]].concat()),
-            RangeEnd::Before(bound) => End::Before(bound.to_vec()),
-            RangeEnd::Unbounded => End::Never,
+            RangeEnd::Single => ExclusiveEnd::Before([keys.key, &[0]].concat()),
+            RangeEnd::Before(bound) => ExclusiveEnd::Before(bound.to_vec()),
+            RangeEnd::Unbounded => ExclusiveEnd::Unbounded,
         }
     }
 }

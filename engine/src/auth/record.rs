@@ -27,7 +27,7 @@ pub type Row = (Vec<u8>, Vec<u8>);
 
 /// A decoded row of the auth table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Entry {
+pub enum AuthRow {
     /// Whether authentication is enabled, and the auth revision.
     State(bool, u64),
     /// A user and its name.
@@ -38,13 +38,13 @@ pub enum Entry {
 
 impl Auth {
     /// Builds the state from the decoded rows of the auth table.
-    pub fn of_rows(rows: Vec<Entry>) -> Auth {
+    pub fn from_rows(rows: Vec<AuthRow>) -> Auth {
         let mut auth = Auth::default();
         for row in rows {
             match row {
-                Entry::State(enabled, revision) => (auth.enabled, auth.revision) = (enabled, revision),
-                Entry::User(name, user) => drop(auth.users.insert(name, user)),
-                Entry::Role(name, role) => drop(auth.roles.insert(name, role)),
+                AuthRow::State(enabled, revision) => (auth.enabled, auth.revision) = (enabled, revision),
+                AuthRow::User(name, user) => drop(auth.users.insert(name, user)),
+                AuthRow::Role(name, role) => drop(auth.roles.insert(name, role)),
             }
         }
         auth
@@ -65,16 +65,16 @@ impl Auth {
 }
 
 /// Decodes a row of the auth table. Returns `None` if it is malformed.
-pub fn parse_row(key: &[u8], value: &[u8]) -> Option<Entry> {
+pub fn parse_row(key: &[u8], value: &[u8]) -> Option<AuthRow> {
     let (&table, name) = key.split_first()?;
     let name = std::str::from_utf8(name).ok()?.to_owned();
     Some(match table {
         STATE => {
             let (&enabled, revision) = value.split_first()?;
-            Entry::State(enabled == 1, u64::from_be_bytes(revision.try_into().ok()?))
+            AuthRow::State(enabled == 1, u64::from_be_bytes(revision.try_into().ok()?))
         }
-        USER => Entry::User(name, parse_user(value)?),
-        ROLE => Entry::Role(name, parse_role(value)?),
+        USER => AuthRow::User(name, parse_user(value)?),
+        ROLE => AuthRow::Role(name, parse_role(value)?),
         _ => return None,
     })
 }
@@ -122,7 +122,7 @@ enum Field<'a> {
 
 /// Calls `visit` with the number and value of each field of a protobuf message. Returns `None` if the message
 /// is malformed or `visit` rejects a field.
-fn fields<'a>(mut bytes: &'a [u8], mut take: impl FnMut(u8, Field<'a>) -> Option<()>) -> Option<()> {
+fn for_each_field<'a>(mut bytes: &'a [u8], mut visit: impl FnMut(u8, Field<'a>) -> Option<()>) -> Option<()> {
     while let Some((&tag, rest)) = bytes.split_first() {
         let (number, rest) = read_varint(rest)?;
         let (field, rest) = match tag & 7 {
@@ -133,7 +133,7 @@ fn fields<'a>(mut bytes: &'a [u8], mut take: impl FnMut(u8, Field<'a>) -> Option
             }
             _ => return None,
         };
-        take(tag >> 3, field)?;
+        visit(tag >> 3, field)?;
         bytes = rest;
     }
     Some(())
@@ -141,7 +141,7 @@ fn fields<'a>(mut bytes: &'a [u8], mut take: impl FnMut(u8, Field<'a>) -> Option
 
 fn parse_user(bytes: &[u8]) -> Option<User> {
     let mut user = User::default();
-    fields(bytes, |number, field| {
+    for_each_field(bytes, |number, field| {
         match (number, field) {
             (1, Field::Bytes(_)) => {}
             (2, Field::Bytes(password)) => user.password = password.to_vec(),
@@ -156,7 +156,7 @@ fn parse_user(bytes: &[u8]) -> Option<User> {
 
 fn parse_role(bytes: &[u8]) -> Option<Role> {
     let mut role = Role::default();
-    fields(bytes, |number, field| {
+    for_each_field(bytes, |number, field| {
         match (number, field) {
             (1, Field::Bytes(_)) => {}
             (2, Field::Bytes(permission)) => role.permissions.push(parse_permission(permission)?),
@@ -168,15 +168,15 @@ fn parse_role(bytes: &[u8]) -> Option<Role> {
 }
 
 fn parse_permission(bytes: &[u8]) -> Option<Permission> {
-    let mut found = Permission { access: Access::Read, key: Vec::new(), range_end: Vec::new() };
-    fields(bytes, |number, field| {
+    let mut permission = Permission { access: Access::Read, key: Vec::new(), range_end: Vec::new() };
+    for_each_field(bytes, |number, field| {
         match (number, field) {
-            (1, Field::Int(access)) => found.access = Access::of(u8::try_from(access).ok()?)?,
-            (2, Field::Bytes(key)) => found.key = key.to_vec(),
-            (3, Field::Bytes(range_end)) => found.range_end = range_end.to_vec(),
+            (1, Field::Int(access)) => permission.access = Access::from_number(u8::try_from(access).ok()?)?,
+            (2, Field::Bytes(key)) => permission.key = key.to_vec(),
+            (3, Field::Bytes(range_end)) => permission.range_end = range_end.to_vec(),
             _ => return None,
         }
         Some(())
     })?;
-    Some(found)
+    Some(permission)
 }

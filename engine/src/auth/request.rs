@@ -44,35 +44,37 @@ pub enum AuthRequest<'a> {
 
 /// The uniform shape in which a [`command`](crate::command) stores a request: a tag for the variant, three
 /// byte strings and a one-byte argument. Unused fields are empty or zero.
-pub type Parts<'a> = (u8, [&'a [u8]; 3], u8);
+pub type AuthRequestParts<'a> = (u8, [&'a [u8]; 3], u8);
 
 /// The argument byte of a `RoleGrant` without a permission.
-const NONE: u8 = 255;
+const NO_PERMISSION: u8 = 255;
 
 impl<'a> AuthRequest<'a> {
     /// Splits the request into the fields that are written to the log.
-    pub fn parts(&self) -> Parts<'_> {
+    pub fn to_parts(&self) -> AuthRequestParts<'_> {
         use AuthRequest::*;
-        let none: &[u8] = &[];
+        let empty: &[u8] = &[];
         match self {
-            Enable => (0, [none; 3], 0),
-            Disable => (1, [none; 3], 0),
-            Status => (2, [none; 3], 0),
-            Authenticate(name, letters, hash) => (3, [name.as_bytes(), letters.as_bytes(), hash], 0),
-            UserAdd(name, password, no_password) => {
-                (4, [name.as_bytes(), password, none], u8::from(*no_password))
+            Enable => (0, [empty; 3], 0),
+            Disable => (1, [empty; 3], 0),
+            Status => (2, [empty; 3], 0),
+            Authenticate(name, token_prefix, hash) => {
+                (3, [name.as_bytes(), token_prefix.as_bytes(), hash], 0)
             }
-            UserGet(name) => (5, [name.as_bytes(), none, none], 0),
-            UserList => (6, [none; 3], 0),
-            UserDelete(name) => (7, [name.as_bytes(), none, none], 0),
-            UserChangePassword(name, password) => (8, [name.as_bytes(), password, none], 0),
-            UserGrantRole(name, role) => (9, [name.as_bytes(), role.as_bytes(), none], 0),
-            UserRevokeRole(name, role) => (10, [name.as_bytes(), role.as_bytes(), none], 0),
-            RoleAdd(name) => (11, [name.as_bytes(), none, none], 0),
-            RoleGet(name) => (12, [name.as_bytes(), none, none], 0),
-            RoleList => (13, [none; 3], 0),
-            RoleDelete(name) => (14, [name.as_bytes(), none, none], 0),
-            RoleGrant(name, None) => (15, [name.as_bytes(), none, none], NONE),
+            UserAdd(name, password, no_password) => {
+                (4, [name.as_bytes(), password, empty], u8::from(*no_password))
+            }
+            UserGet(name) => (5, [name.as_bytes(), empty, empty], 0),
+            UserList => (6, [empty; 3], 0),
+            UserDelete(name) => (7, [name.as_bytes(), empty, empty], 0),
+            UserChangePassword(name, password) => (8, [name.as_bytes(), password, empty], 0),
+            UserGrantRole(name, role) => (9, [name.as_bytes(), role.as_bytes(), empty], 0),
+            UserRevokeRole(name, role) => (10, [name.as_bytes(), role.as_bytes(), empty], 0),
+            RoleAdd(name) => (11, [name.as_bytes(), empty, empty], 0),
+            RoleGet(name) => (12, [name.as_bytes(), empty, empty], 0),
+            RoleList => (13, [empty; 3], 0),
+            RoleDelete(name) => (14, [name.as_bytes(), empty, empty], 0),
+            RoleGrant(name, None) => (15, [name.as_bytes(), empty, empty], NO_PERMISSION),
             RoleGrant(name, Some(Permission { access, key, range_end })) => {
                 (15, [name.as_bytes(), key, range_end], *access as u8)
             }
@@ -81,36 +83,36 @@ impl<'a> AuthRequest<'a> {
     }
 
     /// Reverses [`AuthRequest::to_parts`]. Returns `None` if no request has this encoding.
-    pub fn of_parts((kind, texts, number): Parts<'a>) -> Option<AuthRequest<'a>> {
+    pub fn from_parts((kind, fields, number): AuthRequestParts<'a>) -> Option<AuthRequest<'a>> {
         use AuthRequest::*;
-        let [name, second, third] = texts;
+        let [name, second, third] = fields;
         let name = std::str::from_utf8(name).ok()?;
-        let text = || std::str::from_utf8(second).ok();
+        let second_as_str = || std::str::from_utf8(second).ok();
         let request = match kind {
             0 => Enable,
             1 => Disable,
             2 => Status,
-            3 => Authenticate(name, text()?, third),
+            3 => Authenticate(name, second_as_str()?, third),
             4 => UserAdd(name, second, number == 1),
             5 => UserGet(name),
             6 => UserList,
             7 => UserDelete(name),
             8 => UserChangePassword(name, second),
-            9 => UserGrantRole(name, text()?),
-            10 => UserRevokeRole(name, text()?),
+            9 => UserGrantRole(name, second_as_str()?),
+            10 => UserRevokeRole(name, second_as_str()?),
             11 => RoleAdd(name),
             12 => RoleGet(name),
             13 => RoleList,
             14 => RoleDelete(name),
-            15 if number == NONE => RoleGrant(name, None),
+            15 if number == NO_PERMISSION => RoleGrant(name, None),
             15 => {
-                let access = Access::of(number)?;
+                let access = Access::from_number(number)?;
                 RoleGrant(name, Some(Permission { access, key: second.to_vec(), range_end: third.to_vec() }))
             }
             16 => RoleRevoke(name, second, third),
             _ => return None,
         };
         // Accept only the canonical encoding, in which unused fields are empty.
-        (request.parts() == (kind, texts, number)).then_some(request)
+        (request.to_parts() == (kind, fields, number)).then_some(request)
     }
 }

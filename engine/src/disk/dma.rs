@@ -24,21 +24,21 @@ use super::{DiskError, Durability, FileName, Op, Outcome, Output};
 
 /// Writes and syncs WAL segments on the current glommio executor.
 #[derive(Debug)]
-pub struct DmaLog {
+pub struct DmaWal {
     directory: PathBuf,
-    open: RefCell<BTreeMap<FileName, Rc<DmaFile>>>,
+    open_files: RefCell<BTreeMap<FileName, Rc<DmaFile>>>,
     /// Whether files are opened with `O_DSYNC`.
     synced: bool,
     recorder: Option<Recorder>,
 }
 
-impl DmaLog {
+impl DmaWal {
     /// Creates a backend for the WAL segments in `directory`. Files are opened on first use.
     ///
     /// If `synced` is true, every write is durable when it completes. If a `recorder` is given, every
     /// operation is recorded.
-    pub fn new(directory: PathBuf, synced: bool, recorder: Option<Recorder>) -> DmaLog {
-        DmaLog { directory, open: RefCell::default(), synced, recorder }
+    pub fn new(directory: PathBuf, synced: bool, recorder: Option<Recorder>) -> DmaWal {
+        DmaWal { directory, open_files: RefCell::default(), synced, recorder }
     }
 
     /// Executes a write or a sync of a WAL segment.
@@ -53,7 +53,7 @@ impl DmaLog {
     /// `synced` argument of [`DmaWal::new`].
     pub async fn run(&self, op: Op) -> Outcome {
         let context = op.to_string();
-        let begun = self.recorder.as_ref().map(|recorder| (recorder, recorder.begin(&op)));
+        let recorded_op = self.recorder.as_ref().map(|recorder| (recorder, recorder.begin(&op)));
         let outcome = match op {
             Op::Write { file, offset, data, durability } => {
                 assert_eq!(
@@ -66,8 +66,8 @@ impl DmaLog {
             Op::Sync { file } => self.sync(file).await,
             _ => unreachable!("the WAL backend supports only writes and syncs, not: {context}"),
         };
-        if let Some((recorder, begun)) = begun {
-            recorder.end(begun, outcome.is_ok());
+        if let Some((recorder, recorded_op)) = recorded_op {
+            recorder.end(recorded_op, outcome.is_ok());
         }
         outcome.map(|()| Output::Done).map_err(|error| DiskError::new(context, &error))
     }
@@ -91,7 +91,7 @@ impl DmaLog {
     }
 
     async fn handle(&self, file: FileName) -> std::io::Result<Rc<DmaFile>> {
-        if let Some(handle) = self.open.borrow().get(&file) {
+        if let Some(handle) = self.open_files.borrow().get(&file) {
             return Ok(Rc::clone(handle));
         }
         let path = self.directory.join(file.path().file_name().expect("a WAL path ends in a file name"));
@@ -103,12 +103,12 @@ impl DmaLog {
         let handle = Rc::new(options.dma_open(path).await?);
         // A concurrent write may have opened the file in the meantime. Both handles refer to the same file,
         // so the first one is kept.
-        Ok(Rc::clone(self.open.borrow_mut().entry(file).or_insert(handle)))
+        Ok(Rc::clone(self.open_files.borrow_mut().entry(file).or_insert(handle)))
     }
 
     /// Drops the cached handle for `file`. Call this when the file is renamed or deleted, so that a later
     /// file of the same name is opened afresh.
     pub fn forget(&self, file: FileName) {
-        self.open.borrow_mut().remove(&file);
+        self.open_files.borrow_mut().remove(&file);
     }
 }

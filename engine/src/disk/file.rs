@@ -16,8 +16,8 @@ use bytes::BytesMut;
 use rustix::fs::{Advice, fadvise, fstatvfs};
 use rustix::process::geteuid;
 
-use super::removal::Removal;
-use super::writeback::Paced;
+use super::removal::FileDeleter;
+use super::writeback::WritebackFile;
 use super::zeroes;
 use super::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
 
@@ -33,18 +33,18 @@ const HANDLES_MAX: usize = 64;
 pub struct FileDisk {
     root: PathBuf,
     /// The directory of the WAL segments, which may be outside `root`.
-    log: PathBuf,
-    handles: Arc<Mutex<Handles>>,
-    removal: Removal,
+    wal_dir: PathBuf,
+    handles: Arc<Mutex<HandleCache>>,
+    deleter: FileDeleter,
 }
 
 /// The cache of open files that all clones of a [`FileDisk`] share.
 #[derive(Debug, Default)]
-struct Handles {
-    files: BTreeMap<FileName, Arc<Paced>>,
+struct HandleCache {
+    files: BTreeMap<FileName, Arc<WritebackFile>>,
     /// The number of renames and deletions so far. A handle is not cached if this number changed while the
     /// file was being opened, because the name may now refer to another file.
-    changes: u64,
+    name_changes: u64,
 }
 
 impl FileDisk {
@@ -55,8 +55,8 @@ impl FileDisk {
     /// Returns an error if a directory cannot be created or synced.
     pub fn open(root: impl Into<PathBuf>) -> Result<FileDisk, DiskError> {
         let root = root.into();
-        let log = root.join("log");
-        FileDisk::with_log(root, log)
+        let wal = root.join("log");
+        FileDisk::with_wal_dir(root, wal)
     }
 
     /// Opens the data directory at `root` with its WAL in a separate directory, creating any directories that
@@ -65,28 +65,33 @@ impl FileDisk {
     /// # Errors
     ///
     /// Returns an error if a directory cannot be created or synced.
-    pub fn with_log(root: impl Into<PathBuf>, log: impl Into<PathBuf>) -> Result<FileDisk, DiskError> {
-        let disk = FileDisk::existing(root, log);
-        let made = || -> io::Result<()> {
+    pub fn with_wal_dir(root: impl Into<PathBuf>, wal: impl Into<PathBuf>) -> Result<FileDisk, DiskError> {
+        let disk = FileDisk::existing(root, wal);
+        let create_directories = || -> io::Result<()> {
             for directory in FileName::DIRECTORIES {
                 fs::create_dir_all(disk.directory(directory))?;
             }
             sync_directory(&disk.root)
         };
-        made().map_err(|error| {
+        create_directories().map_err(|error| {
             DiskError::new(format!("open data directory {}", disk.root.display()), &error)
         })?;
         Ok(disk)
     }
 
     /// Opens a data directory and a WAL directory that already exist. Nothing is created or checked.
-    pub fn existing(root: impl Into<PathBuf>, log: impl Into<PathBuf>) -> FileDisk {
-        FileDisk { root: root.into(), log: log.into(), handles: Arc::default(), removal: Removal::begin() }
+    pub fn existing(root: impl Into<PathBuf>, wal: impl Into<PathBuf>) -> FileDisk {
+        FileDisk {
+            root: root.into(),
+            wal_dir: wal.into(),
+            handles: Arc::default(),
+            deleter: FileDeleter::start(),
+        }
     }
 
     /// Returns the path of the subdirectory `name`, taking a separate WAL directory into account.
     fn directory(&self, name: &str) -> PathBuf {
-        if name == "log" { self.log.clone() } else { self.root.join(name) }
+        if name == "log" { self.wal_dir.clone() } else { self.root.join(name) }
     }
 
     fn path(&self, file: FileName) -> PathBuf {
@@ -95,29 +100,29 @@ impl FileDisk {
         self.directory(directory).join(relative.file_name().expect("a data file path ends in a file name"))
     }
 
-    fn handles(&self) -> MutexGuard<'_, Handles> {
+    fn handles(&self) -> MutexGuard<'_, HandleCache> {
         self.handles.lock().expect("the handle cache lock is not poisoned")
     }
 
     /// Returns the cached handle for `file`, opening the file if necessary.
-    fn handle(&self, file: FileName) -> io::Result<Arc<Paced>> {
-        let changes = {
+    fn handle(&self, file: FileName) -> io::Result<Arc<WritebackFile>> {
+        let name_changes = {
             let handles = self.handles();
             if let Some(handle) = handles.files.get(&file) {
                 return Ok(Arc::clone(handle));
             }
-            handles.changes
+            handles.name_changes
         };
         // The lock is not held while the file is opened, so that other threads are not blocked.
         let opened = OpenOptions::new().read(true).write(true).open(self.path(file))?;
-        let opened = Arc::new(Paced::new(opened));
-        if self.handles().changes == changes {
-            self.keep(file, Arc::clone(&opened));
+        let opened = Arc::new(WritebackFile::new(opened));
+        if self.handles().name_changes == name_changes {
+            self.cache_handle(file, Arc::clone(&opened));
         }
         Ok(opened)
     }
 
-    fn keep(&self, file: FileName, handle: Arc<Paced>) {
+    fn cache_handle(&self, file: FileName, handle: Arc<WritebackFile>) {
         let mut handles = self.handles();
         if handles.files.len() >= HANDLES_MAX {
             handles.files.clear();
@@ -125,7 +130,7 @@ impl FileDisk {
         handles.files.insert(file, handle);
     }
 
-    fn carry_out(&self, op: &Op) -> io::Result<Output> {
+    fn execute(&self, op: &Op) -> io::Result<Output> {
         match op {
             Op::Write { file, offset, data, durability } => {
                 let handle = self.handle(*file)?;
@@ -158,13 +163,13 @@ impl FileDisk {
                 }
                 fs::rename(self.path(*from), &target)?;
                 let mut handles = self.handles();
-                handles.changes += 1;
+                handles.name_changes += 1;
                 if let Some(handle) = handles.files.remove(from) {
                     handles.files.insert(*to, handle);
                 }
                 drop(handles);
                 self.sync_parents(&[*from, *to])?;
-                if matches!(to, FileName::Log(_))
+                if matches!(to, FileName::Wal(_))
                     && let Ok(handle) = self.handle(*to)
                 {
                     // Recovery may have read this file into the page cache, and cached pages slow down direct
@@ -180,13 +185,13 @@ impl FileDisk {
                 // Drop the cached handle even if the unlink failed. If the file was already deleted by other
                 // means, the handle would keep its space allocated.
                 let mut handles = self.handles();
-                handles.changes += 1;
+                handles.name_changes += 1;
                 handles.files.remove(file);
                 drop(handles);
                 removed?;
                 self.sync_parents(&[*file])?;
                 if let Some(handle) = Arc::into_inner(handle) {
-                    self.removal.take(handle.file);
+                    self.deleter.enqueue(handle.file);
                 }
             }
         }
@@ -200,8 +205,8 @@ impl FileDisk {
     fn create(&self, file: FileName, len: u64) -> io::Result<()> {
         let path = self.path(file);
         let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        let handle = Paced::new(created);
-        let filled = ask_for_room(&handle.file, len)
+        let handle = WritebackFile::new(created);
+        let filled = check_free_space(&handle.file, len)
             .and_then(|()| zeroes::write(&handle, len))
             .and_then(|()| handle.file.sync_all());
         if let Err(error) = filled {
@@ -209,7 +214,7 @@ impl FileDisk {
             let _ = fs::remove_file(&path);
             return Err(error);
         }
-        self.keep(file, Arc::new(handle));
+        self.cache_handle(file, Arc::new(handle));
         self.sync_parents(&[file])
     }
 
@@ -237,7 +242,7 @@ pub fn free_bytes(file: &File) -> io::Result<u64> {
 ///
 /// A caller that is waiting for free space retries repeatedly. Without this check, every attempt would fill
 /// the remaining space before failing.
-fn ask_for_room(file: &File, len: u64) -> io::Result<()> {
+fn check_free_space(file: &File, len: u64) -> io::Result<()> {
     match free_bytes(file)? < len {
         true => Err(io::ErrorKind::StorageFull.into()),
         false => Ok(()),
@@ -264,7 +269,7 @@ impl Disk for FileDisk {
     }
 
     fn run(&mut self, op: Op) -> Outcome {
-        self.carry_out(&op).map_err(|error| {
+        self.execute(&op).map_err(|error| {
             DiskError::new(format!("{op} in data directory {}", self.root.display()), &error)
         })
     }
@@ -305,16 +310,16 @@ mod tests {
     fn files_can_be_created_written_renamed_and_removed() {
         let scratch = Scratch::new("files");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
-        let (spare, log) = (FileName::LogSpare(1), FileName::Log(1));
+        let (spare, wal) = (FileName::WalSpare(1), FileName::Wal(1));
         disk.run(Op::Create { file: spare, len: 3 << 20 }).unwrap();
         let data = Bytes::from_static(b"what was written");
         disk.run(Op::Write { file: spare, offset: 4096, data, durability: Durability::Synced }).unwrap();
-        disk.run(Op::Rename { from: spare, to: log }).unwrap();
-        assert_eq!(read(&mut disk, log, 4096, 17).unwrap(), &b"what was written\0"[..]);
-        disk.run(Op::Sync { file: log }).unwrap();
+        disk.run(Op::Rename { from: spare, to: wal }).unwrap();
+        assert_eq!(read(&mut disk, wal, 4096, 17).unwrap(), &b"what was written\0"[..]);
+        disk.run(Op::Sync { file: wal }).unwrap();
         fs::write(scratch.0.join("log/notes.txt"), "not ours").unwrap();
-        assert_eq!(FileDisk::open(&scratch.0).unwrap().list().unwrap(), [(log, 3 << 20)]);
-        disk.run(Op::Remove { file: log }).unwrap();
+        assert_eq!(FileDisk::open(&scratch.0).unwrap().list().unwrap(), [(wal, 3 << 20)]);
+        disk.run(Op::Remove { file: wal }).unwrap();
         assert_eq!(disk.list().unwrap(), []);
     }
 
@@ -322,7 +327,7 @@ mod tests {
     fn files_are_accessible_only_to_their_owner() {
         let scratch = Scratch::new("modes");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
-        for file in [FileName::Log(1), FileName::History(1), FileName::Index] {
+        for file in [FileName::Wal(1), FileName::History(1), FileName::Index] {
             disk.run(Op::Create { file, len: 0 }).unwrap();
             let metadata = fs::metadata(scratch.0.join(file.path())).unwrap();
             assert_eq!(metadata.permissions().mode() & 0o777, 0o600, "{file}");
@@ -335,16 +340,16 @@ mod tests {
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         let file = FileName::History(1);
         disk.run(Op::Create { file, len: 5 << 20 }).unwrap();
-        let held = File::open(scratch.0.join(file.path())).unwrap();
+        let open_file = File::open(scratch.0.join(file.path())).unwrap();
         disk.run(Op::Remove { file }).unwrap();
         assert_eq!(disk.list().unwrap(), []);
-        let (mut lens, begun) = (vec![5 << 20], Instant::now());
+        let (mut lens, started) = (vec![5 << 20], Instant::now());
         while *lens.last().unwrap() > 1 << 20 {
             assert!(
-                begun.elapsed().as_secs() < 60,
+                started.elapsed().as_secs() < 60,
                 "the deleted file was not truncated; observed lengths: {lens:?}"
             );
-            lens.push(held.metadata().unwrap().len());
+            lens.push(open_file.metadata().unwrap().len());
         }
         lens.dedup();
         assert!(lens.is_sorted_by(|before, after| before > after), "{lens:?}");
@@ -356,14 +361,14 @@ mod tests {
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         let file = FileName::History(1);
         disk.run(Op::Create { file, len: 0 }).unwrap();
-        for piece in 0..40 {
-            let data = Bytes::from(vec![piece; 100_000]);
-            let offset = u64::from(piece) * 100_000;
+        for chunk in 0..40 {
+            let data = Bytes::from(vec![chunk; 100_000]);
+            let offset = u64::from(chunk) * 100_000;
             disk.run(Op::Write { file, offset, data, durability: Durability::Cached }).unwrap();
         }
         disk.run(Op::Sync { file }).unwrap();
         let all = read(&mut disk, file, 0, 4_000_000).unwrap();
-        assert!(all.chunks(100_000).zip(0..).all(|(piece, number)| piece == vec![number; 100_000]));
+        assert!(all.chunks(100_000).zip(0..).all(|(chunk, number)| chunk == vec![number; 100_000]));
     }
 
     #[test]
@@ -386,27 +391,27 @@ mod tests {
     fn errors_name_the_operation_file_and_offset() {
         let scratch = Scratch::new("errors");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
-        disk.run(Op::Create { file: FileName::Log(1), len: 4096 }).unwrap();
-        disk.run(Op::Create { file: FileName::Log(2), len: 4096 }).unwrap();
-        let (one, two) = (FileName::Log(1), FileName::Log(2));
-        for (op, kind, word) in [
+        disk.run(Op::Create { file: FileName::Wal(1), len: 4096 }).unwrap();
+        disk.run(Op::Create { file: FileName::Wal(2), len: 4096 }).unwrap();
+        let (one, two) = (FileName::Wal(1), FileName::Wal(2));
+        for (op, kind, expected_text) in [
             (
-                Op::Read { file: one, offset: 4000, len: 97, enough: 97 },
+                Op::Read { file: one, offset: 4000, len: 97, min_len: 97 },
                 io::ErrorKind::UnexpectedEof,
                 "read 97 bytes at 4000",
             ),
             (
-                Op::Read { file: one, offset: 0, len: usize::MAX, enough: 1 },
+                Op::Read { file: one, offset: 0, len: usize::MAX, min_len: 1 },
                 io::ErrorKind::UnexpectedEof,
                 "read",
             ),
             (Op::Create { file: one, len: 1 }, io::ErrorKind::AlreadyExists, "create"),
             (Op::Rename { from: one, to: two }, io::ErrorKind::AlreadyExists, "rename"),
-            (Op::Sync { file: FileName::Log(3) }, io::ErrorKind::NotFound, "log/0000000000000003.log"),
+            (Op::Sync { file: FileName::Wal(3) }, io::ErrorKind::NotFound, "log/0000000000000003.log"),
         ] {
             let error = disk.run(op.clone()).unwrap_err();
             assert_eq!(error.kind, kind, "{op:?}");
-            assert!(error.to_string().contains(word), "{error}");
+            assert!(error.to_string().contains(expected_text), "{error}");
         }
     }
 }

@@ -56,10 +56,10 @@ pub struct MemDisk {
 #[derive(Clone, Debug, Default)]
 struct MemFile {
     /// The contents that reads observe.
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     /// The contents that are guaranteed to survive a power failure.
     stable: Vec<u8>,
-    unsynced: Vec<Unsynced>,
+    unsynced: Vec<UnsyncedWrite>,
 }
 
 impl MemFile {
@@ -70,16 +70,16 @@ impl MemFile {
     fn make_stable(&mut self, offset: usize, data: &[u8], at: u64) {
         store(&mut self.stable, offset, data);
         let end = offset + data.len();
-        let mut rest = Vec::new();
+        let mut remaining = Vec::new();
         for write in std::mem::take(&mut self.unsynced) {
             let until = write.offset + write.data.len();
             if write.written_at > at || write.offset >= end || until <= offset {
-                rest.push(write);
+                remaining.push(write);
                 continue;
             }
             let mut keep = |from: usize, to: usize| {
                 let data = write.data.slice(from - write.offset..to - write.offset);
-                rest.push(Unsynced { offset: from, data, ..write.clone() });
+                remaining.push(UnsyncedWrite { offset: from, data, ..write.clone() });
             };
             if write.offset < offset {
                 keep(write.offset, offset);
@@ -88,13 +88,13 @@ impl MemFile {
                 keep(end, until);
             }
         }
-        self.unsynced = rest;
+        self.unsynced = remaining;
     }
 }
 
 /// A write that is not durable yet.
 #[derive(Clone, Debug)]
-struct Unsynced {
+struct UnsyncedWrite {
     offset: usize,
     data: Bytes,
     /// The logical time at which the write completed. A sync submitted later makes it durable. `u64::MAX`
@@ -144,7 +144,7 @@ impl MemDisk {
     /// Panics if the file does not exist or `offset` is past its end.
     pub fn flip_bit(&mut self, file: FileName, offset: u64, bit: u8) {
         let file = self.files.get_mut(&file).unwrap_or_else(|| panic!("{file} does not exist"));
-        file.seen[offset as usize] ^= 1 << bit;
+        file.visible[offset as usize] ^= 1 << bit;
         // Data that was appended but not synced does not exist in the durable image yet.
         if let Some(byte) = file.stable.get_mut(offset as usize) {
             *byte ^= 1 << bit;
@@ -153,12 +153,12 @@ impl MemDisk {
 
     /// Returns the contents of `file` as reads observe them, or `None` if it does not exist.
     pub fn content(&self, file: FileName) -> Option<&[u8]> {
-        self.files.get(&file).map(|file| file.seen.as_slice())
+        self.files.get(&file).map(|file| file.visible.as_slice())
     }
 
     /// Creates or replaces `file` with `content`, which is durable immediately.
     pub fn put(&mut self, file: FileName, content: Vec<u8>) {
-        self.files.insert(file, MemFile { stable: content.clone(), seen: content, unsynced: Vec::new() });
+        self.files.insert(file, MemFile { stable: content.clone(), visible: content, unsynced: Vec::new() });
     }
 
     /// Submits an operation. It has no effect until it completes, except that a crash may apply parts of it.
@@ -191,7 +191,7 @@ impl MemDisk {
         let InFlight { token, op, number, submitted_at } = self.in_flight.remove(nth);
         self.clock += 1;
         let fault = self.faults.remove(&number);
-        (token, self.carry_out(op, fault, submitted_at))
+        (token, self.execute(op, fault, submitted_at))
     }
 
     /// Simulates a process crash without a power failure.
@@ -203,7 +203,7 @@ impl MemDisk {
             self.clock += 1;
             if pcg.one_in(2) {
                 // The process is dead, so there is no caller to report an error to.
-                let _ = self.carry_out(op, None, submitted_at);
+                let _ = self.execute(op, None, submitted_at);
             }
         }
         self.faults.clear();
@@ -220,27 +220,27 @@ impl MemDisk {
                     if let Some(file) = self.files.get_mut(&file) {
                         let offset = offset as usize;
                         let (completed_at, written_at) = (u64::MAX, u64::MAX);
-                        file.unsynced.push(Unsynced { offset, data, completed_at, written_at });
+                        file.unsynced.push(UnsyncedWrite { offset, data, completed_at, written_at });
                     }
                 }
                 Op::Create { .. } | Op::Rename { .. } | Op::Remove { .. } if pcg.one_in(2) => {
                     // If the operation fails, it did not happen, which is also a valid outcome.
-                    let _ = self.carry_out(op, None, 0);
+                    let _ = self.execute(op, None, 0);
                 }
                 _ => {}
             }
         }
         for file in self.files.values_mut() {
             for write in std::mem::take(&mut file.unsynced) {
-                survive(&mut file.stable, &write, pcg);
+                apply_surviving_sectors(&mut file.stable, &write, pcg);
             }
-            file.seen.clone_from(&file.stable);
+            file.visible.clone_from(&file.stable);
         }
         self.faults.clear();
         self.power_is_off = false;
     }
 
-    fn carry_out(&mut self, op: Op, fault: Option<Fault>, submitted_at: u64) -> Outcome {
+    fn execute(&mut self, op: Op, fault: Option<Fault>, submitted_at: u64) -> Outcome {
         match fault {
             Some(Fault::Fail(kind)) => return self.fail(op, kind),
             Some(Fault::LoseWrite) if matches!(op, Op::Write { .. } | Op::Sync { .. }) => {
@@ -248,31 +248,31 @@ impl MemDisk {
             }
             _ => {}
         }
-        let place = |offset| match fault {
-            Some(Fault::Misdirect(elsewhere)) => elsewhere,
+        let effective_offset = |offset| match fault {
+            Some(Fault::Misdirect(wrong_offset)) => wrong_offset,
             _ => offset,
         };
         match op {
             Op::Write { file, offset, data, durability } => {
-                let offset = place(offset);
+                let offset = effective_offset(offset);
                 self.write(file, offset, data, durability)
             }
             Op::Sync { file } => {
                 let file = self.file(file)?;
-                let (covered, rest) = std::mem::take(&mut file.unsynced)
+                let (covered, remaining) = std::mem::take(&mut file.unsynced)
                     .into_iter()
                     .partition::<Vec<_>, _>(|write| write.completed_at < submitted_at);
-                file.unsynced = rest;
+                file.unsynced = remaining;
                 covered
                     .iter()
                     .for_each(|write| file.make_stable(write.offset, &write.data, write.completed_at));
                 Ok(Output::Done)
             }
-            Op::Read { file, offset, len, enough } => {
+            Op::Read { file, offset, len, min_len: enough } => {
                 // The contract allows a read to omit the readahead, so exercise both cases.
                 let len = if self.clock.is_multiple_of(2) { len } else { enough };
-                let content = &self.file(file)?.seen;
-                let from = place(offset) as usize;
+                let content = &self.file(file)?.visible;
+                let from = effective_offset(offset) as usize;
                 match content.get(from..from.saturating_add(len)) {
                     Some(bytes) => Ok(Output::Data(Bytes::copy_from_slice(bytes))),
                     None => Err(error(
@@ -308,16 +308,16 @@ impl MemDisk {
 
     fn write(&mut self, name: FileName, offset: u64, data: Bytes, durability: Durability) -> Outcome {
         let end = offset + data.len() as u64;
-        let grows = end.saturating_sub(self.file(name)?.seen.len() as u64);
-        self.check_capacity(grows, || format!("write {} bytes at {offset} of {name}", data.len()))?;
+        let growth = end.saturating_sub(self.file(name)?.visible.len() as u64);
+        self.check_capacity(growth, || format!("write {} bytes at {offset} of {name}", data.len()))?;
         let clock = self.clock;
         let file = self.file(name)?;
         let offset = offset as usize;
-        store(&mut file.seen, offset, &data);
+        store(&mut file.visible, offset, &data);
         match durability {
             Durability::Synced => file.make_stable(offset, &data, clock),
             Durability::Cached | Durability::DropBehind => {
-                file.unsynced.push(Unsynced { offset, data, completed_at: clock, written_at: clock })
+                file.unsynced.push(UnsyncedWrite { offset, data, completed_at: clock, written_at: clock })
             }
         }
         Ok(Output::Done)
@@ -329,7 +329,7 @@ impl MemDisk {
         match op {
             Op::Write { file, offset, data, .. } => {
                 let (offset, written_at) = (offset as usize, self.clock);
-                let write = Unsynced { offset, data, completed_at: u64::MAX, written_at };
+                let write = UnsyncedWrite { offset, data, completed_at: u64::MAX, written_at };
                 self.file(file)?.unsynced.push(write);
             }
             Op::Sync { file } => {
@@ -344,10 +344,10 @@ impl MemDisk {
         self.files.get_mut(&name).ok_or_else(|| error(ErrorKind::NotFound, format!("open {name}")))
     }
 
-    fn check_capacity(&self, more: u64, context: impl Fn() -> String) -> Result<(), DiskError> {
-        let used: u64 = self.files.values().map(|file| file.seen.len() as u64).sum();
+    fn check_capacity(&self, additional_bytes: u64, context: impl Fn() -> String) -> Result<(), DiskError> {
+        let used: u64 = self.files.values().map(|file| file.visible.len() as u64).sum();
         match self.capacity {
-            Some(capacity) if used + more > capacity && more > 0 => {
+            Some(capacity) if used + additional_bytes > capacity && additional_bytes > 0 => {
                 Err(error(ErrorKind::StorageFull, context()))
             }
             _ => Ok(()),
@@ -357,7 +357,7 @@ impl MemDisk {
 
 impl Disk for MemDisk {
     fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
-        Ok(self.files.iter().map(|(&name, file)| (name, file.seen.len() as u64)).collect())
+        Ok(self.files.iter().map(|(&name, file)| (name, file.visible.len() as u64)).collect())
     }
 
     fn run(&mut self, op: Op) -> Outcome {
@@ -371,7 +371,7 @@ impl Disk for MemDisk {
 
 /// Copies a random subset of the sectors of `write` into `image`: none, all, a prefix, or each sector with
 /// probability one half.
-fn survive(image: &mut Vec<u8>, write: &Unsynced, pcg: &mut Pcg) {
+fn apply_surviving_sectors(image: &mut Vec<u8>, write: &UnsyncedWrite, pcg: &mut Pcg) {
     let sectors = write.data.len().div_ceil(SECTOR);
     let mode = pcg.below(4);
     let prefix = pcg.below(sectors as u64 + 1) as usize;
@@ -407,14 +407,14 @@ mod tests {
     use super::*;
     use crate::disk::{Owner, read};
 
-    const FILE: FileName = FileName::Log(1);
+    const FILE: FileName = FileName::Wal(1);
 
     fn write(fill: u8, offset: u64, durability: Durability) -> Op {
         Op::Write { file: FILE, offset, data: vec![fill; 4096].into(), durability }
     }
 
     fn token(id: u64) -> Token {
-        Token { owner: Owner::Log, id }
+        Token { owner: Owner::Wal, id }
     }
 
     fn disk() -> MemDisk {
@@ -425,16 +425,16 @@ mod tests {
 
     /// Returns the distinct values that the byte at `offset` has after a crash, over 64 seeds.
     fn outcomes(disk: &MemDisk, offset: usize) -> Vec<u8> {
-        let mut seen: Vec<u8> = (0..64)
+        let mut values: Vec<u8> = (0..64)
             .map(|seed| {
                 let mut disk = disk.clone();
                 disk.crash(&mut Pcg::new(seed));
                 disk.content(FILE).unwrap()[offset]
             })
             .collect();
-        seen.sort_unstable();
-        seen.dedup();
-        seen
+        values.sort_unstable();
+        values.dedup();
+        values
     }
 
     #[test]
@@ -475,14 +475,14 @@ mod tests {
     #[test]
     fn directory_operations_are_atomic_in_a_crash() {
         let mut disk = disk();
-        disk.submit(token(1), Op::Rename { from: FILE, to: FileName::Log(2) });
+        disk.submit(token(1), Op::Rename { from: FILE, to: FileName::Wal(2) });
         let names = |seed| {
             let mut disk = disk.clone();
             disk.crash(&mut Pcg::new(seed));
             disk.list().unwrap()
         };
         let all: Vec<_> = (0..16).map(names).collect();
-        assert!(all.contains(&vec![(FILE, 8192)]) && all.contains(&vec![(FileName::Log(2), 8192)]));
+        assert!(all.contains(&vec![(FILE, 8192)]) && all.contains(&vec![(FileName::Wal(2), 8192)]));
         assert!(all.iter().all(|names| names.len() == 1));
     }
 
@@ -499,7 +499,7 @@ mod tests {
             (0, &[2, 3][..])
         );
         disk.set_capacity(Some(8192));
-        let full = disk.run(Op::Create { file: FileName::Log(2), len: 1 }).unwrap_err();
+        let full = disk.run(Op::Create { file: FileName::Wal(2), len: 1 }).unwrap_err();
         assert_eq!(full.kind, ErrorKind::StorageFull);
         disk.run(write(3, 0, Durability::Synced)).unwrap();
         disk.inject(disk.operations(), Fault::PowerCut);

@@ -56,9 +56,9 @@ pub const BLOCK_SIZE: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileName {
     /// A WAL segment with the given segment number.
-    Log(u64),
+    Wal(u64),
     /// A preallocated file that will be renamed to a WAL segment when one is needed.
-    LogSpare(u64),
+    WalSpare(u64),
     /// A history segment with the given segment number. History segments store the versions of keys.
     History(u64),
     /// `index.db`, which holds the pages of the B+tree index.
@@ -76,8 +76,8 @@ impl FileName {
     /// Returns the file's path relative to the data directory.
     pub fn path(self) -> PathBuf {
         match self {
-            FileName::Log(n) => format!("log/{n:016x}.log").into(),
-            FileName::LogSpare(n) => format!("log/{n:016x}.spare").into(),
+            FileName::Wal(n) => format!("log/{n:016x}.log").into(),
+            FileName::WalSpare(n) => format!("log/{n:016x}.spare").into(),
             FileName::History(n) => format!("history/{n:016x}.seg").into(),
             FileName::Index => "index.db".into(),
             FileName::Reserve => "reserve".into(),
@@ -101,8 +101,8 @@ impl FileName {
         let (directory, file) = text.split_once('/')?;
         let (stem, extension) = file.split_once('.')?;
         match (directory, extension) {
-            ("log", "log") => number(stem).map(FileName::Log),
-            ("log", "spare") => number(stem).map(FileName::LogSpare),
+            ("log", "log") => number(stem).map(FileName::Wal),
+            ("log", "spare") => number(stem).map(FileName::WalSpare),
             ("history", "seg") => number(stem).map(FileName::History),
             _ => None,
         }
@@ -160,7 +160,7 @@ pub enum Op {
         len: usize,
         /// The number of bytes that the caller needs, at most `len`. The rest is readahead: a backend that
         /// has the first `min_len` bytes in memory may return only those.
-        enough: usize,
+        min_len: usize,
     },
     /// Creates a file, fills it with `len` zero bytes, and syncs both the file and its directory.
     Create {
@@ -217,7 +217,7 @@ impl fmt::Display for Op {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Owner {
     /// The WAL writer.
-    Log,
+    Wal,
     /// The history, which stores the versions of keys.
     History,
     /// A checkpoint of the index.
@@ -311,7 +311,7 @@ pub trait Disk {
 ///
 /// Returns an error if the read fails or extends past the end of the file.
 pub fn read(disk: &mut dyn Disk, file: FileName, offset: u64, len: usize) -> Result<Bytes, DiskError> {
-    match disk.run(Op::Read { file, offset, len, enough: len })? {
+    match disk.run(Op::Read { file, offset, len, min_len: len })? {
         Output::Data(data) => {
             assert_eq!(data.len(), len, "a read of {file} returned the wrong number of bytes");
             Ok(data)
@@ -327,8 +327,8 @@ mod tests {
     #[test]
     fn file_names_round_trip_and_foreign_names_are_rejected() {
         for name in [
-            FileName::Log(0),
-            FileName::LogSpare(7),
+            FileName::Wal(0),
+            FileName::WalSpare(7),
             FileName::History(u64::MAX),
             FileName::Index,
             FileName::Reserve,

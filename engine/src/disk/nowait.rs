@@ -23,7 +23,7 @@ use super::FileName;
 ///
 /// Opening a file can block, so the reader asks its caller to do that. See [`NowaitRead::NotOpen`].
 #[derive(Debug)]
-pub struct Peeks {
+pub struct NowaitReader {
     root: PathBuf,
     /// The known files. The value is `None` while a background thread is opening the file.
     files: BTreeMap<FileName, Option<File>>,
@@ -32,37 +32,37 @@ pub struct Peeks {
 
 /// The result of [`NowaitReader::read`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Peeked {
+pub enum NowaitRead {
     /// All requested bytes were in the page cache.
-    Here(Bytes),
+    Hit(Bytes),
     /// The bytes could not be read without blocking, or the file is still being opened.
-    Elsewhere,
+    Miss,
     /// The file is not open. The caller should call [`open`] with this path on a background thread and pass
     /// the result to [`NowaitReader::add`]. Further reads of the file return [`NowaitRead::Miss`] in the
     /// meantime.
-    Unopened(PathBuf),
+    NotOpen(PathBuf),
 }
 
-impl Peeks {
+impl NowaitReader {
     /// Creates a reader for the data directory at `root`.
     ///
     /// `files_max` is the maximum number of open files and must be at least 1. When one more is needed, all
     /// files are closed.
-    pub fn new(root: PathBuf, files_max: usize) -> Peeks {
-        Peeks { root, files: BTreeMap::new(), files_max }
+    pub fn new(root: PathBuf, files_max: usize) -> NowaitReader {
+        NowaitReader { root, files: BTreeMap::new(), files_max }
     }
 
     /// Reads `len` bytes of `file` at `offset` if they are in the page cache. Never blocks.
-    pub fn read(&mut self, file: FileName, offset: u64, len: usize) -> Peeked {
+    pub fn read(&mut self, file: FileName, offset: u64, len: usize) -> NowaitRead {
         match self.files.get(&file) {
-            Some(Some(opened)) => read(opened, offset, len).map_or(Peeked::Elsewhere, Peeked::Here),
-            Some(None) => Peeked::Elsewhere,
+            Some(Some(opened)) => read(opened, offset, len).map_or(NowaitRead::Miss, NowaitRead::Hit),
+            Some(None) => NowaitRead::Miss,
             None => {
                 if self.files.len() >= self.files_max {
                     self.files.clear();
                 }
                 self.files.insert(file, None);
-                Peeked::Unopened(self.root.join(file.path()))
+                NowaitRead::NotOpen(self.root.join(file.path()))
             }
         }
     }
@@ -72,8 +72,8 @@ impl Peeks {
     /// If the file has been forgotten in the meantime, it is closed instead, because it may have been deleted
     /// and an open handle would keep its space allocated.
     pub fn add(&mut self, file: FileName, opened: File) {
-        if let Some(place) = self.files.get_mut(&file) {
-            *place = Some(opened);
+        if let Some(entry) = self.files.get_mut(&file) {
+            *entry = Some(opened);
         }
     }
 
@@ -94,9 +94,9 @@ pub fn open(path: &Path) -> io::Result<File> {
 
 fn read(file: &File, offset: u64, len: usize) -> Option<Bytes> {
     let mut bytes = BytesMut::zeroed(len);
-    let found = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
+    let result = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
     // Errors are treated as misses. The blocking read that follows will encounter and report them.
-    (found.ok()? == len).then(|| bytes.freeze())
+    (result.ok()? == len).then(|| bytes.freeze())
 }
 
 #[cfg(test)]
@@ -110,26 +110,32 @@ mod tests {
         let root = std::env::temp_dir().join(format!("kontiki-{}-peek", std::process::id()));
         std::fs::create_dir_all(root.join("history")).unwrap();
         std::fs::write(root.join(FILE.path()), b"0123456789").unwrap();
-        let mut peeks = Peeks::new(root.clone(), 1);
-        assert_eq!(peeks.read(FILE, 2, 3), Peeked::Unopened(root.join(FILE.path())));
-        assert_eq!(peeks.read(FILE, 2, 3), Peeked::Elsewhere, "the file is still being opened");
-        peeks.add(FILE, open(&root.join(FILE.path())).unwrap());
+        let mut reader = NowaitReader::new(root.clone(), 1);
+        assert_eq!(reader.read(FILE, 2, 3), NowaitRead::NotOpen(root.join(FILE.path())));
+        assert_eq!(reader.read(FILE, 2, 3), NowaitRead::Miss, "the file is still being opened");
+        reader.add(FILE, open(&root.join(FILE.path())).unwrap());
         // A miss is acceptable too, because the file system may not support `RWF_NOWAIT`.
-        let found = peeks.read(FILE, 2, 3);
-        assert!(found == Peeked::Here(Bytes::from_static(b"234")) || found == Peeked::Elsewhere, "{found:?}");
-        assert_eq!(peeks.read(FILE, 8, 3), Peeked::Elsewhere, "the read extends past the end of the file");
-        peeks.forget(FILE);
-        peeks.add(FILE, open(&root.join(FILE.path())).unwrap());
-        assert!(matches!(peeks.read(FILE, 2, 3), Peeked::Unopened(_)), "a forgotten file must not be added");
+        let result = reader.read(FILE, 2, 3);
+        assert!(
+            result == NowaitRead::Hit(Bytes::from_static(b"234")) || result == NowaitRead::Miss,
+            "{result:?}"
+        );
+        assert_eq!(reader.read(FILE, 8, 3), NowaitRead::Miss, "the read extends past the end of the file");
+        reader.forget(FILE);
+        reader.add(FILE, open(&root.join(FILE.path())).unwrap());
+        assert!(
+            matches!(reader.read(FILE, 2, 3), NowaitRead::NotOpen(_)),
+            "a forgotten file must not be added"
+        );
         std::fs::remove_dir_all(&root).unwrap();
     }
 
     #[test]
     fn number_of_open_files_is_bounded() {
-        let mut peeks = Peeks::new(PathBuf::new(), 256);
+        let mut reader = NowaitReader::new(PathBuf::new(), 256);
         for number in 0..1000 {
-            assert!(matches!(peeks.read(FileName::History(number), 0, 1), Peeked::Unopened(_)));
-            assert!(peeks.files.len() <= 256);
+            assert!(matches!(reader.read(FileName::History(number), 0, 1), NowaitRead::NotOpen(_)));
+            assert!(reader.files.len() <= 256);
         }
     }
 }

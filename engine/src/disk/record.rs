@@ -63,7 +63,7 @@ struct Recording {
 /// It holds no ID for a read, since reads are not recorded.
 #[derive(Debug)]
 #[must_use = "without an end record, the operation is treated as still in flight"]
-pub struct Begun(Option<u64>);
+pub struct RecordedOp(Option<u64>);
 
 impl Recorder {
     /// Starts a recording in a new file at `path`.
@@ -77,10 +77,10 @@ impl Recorder {
     }
 
     /// Records that `op` is about to be passed to the operating system.
-    pub fn begin(&self, op: &Op) -> Begun {
+    pub fn begin(&self, op: &Op) -> RecordedOp {
         let mut body = Vec::new();
         match op {
-            Op::Read { .. } => return Begun(None),
+            Op::Read { .. } => return RecordedOp(None),
             Op::Write { file, offset, data, durability } => {
                 put_op(&mut body, WRITE, *file);
                 body.push(u8::from(*durability == Durability::Synced));
@@ -98,27 +98,27 @@ impl Recorder {
             }
             Op::Remove { file } => put_op(&mut body, REMOVE, *file),
         }
-        Begun(Some(self.note(BEGIN, None, &body)))
+        RecordedOp(Some(self.append(BEGIN, None, &body)))
     }
 
     /// Records that a file that has no [`FileName`] is about to be renamed. Both paths are relative to the
     /// data directory.
-    pub fn begin_rename(&self, from: &Path, to: &Path) -> Begun {
+    pub fn begin_rename(&self, from: &Path, to: &Path) -> RecordedOp {
         let mut body = vec![RENAME];
         put_path(&mut body, from);
         put_path(&mut body, to);
-        Begun(Some(self.note(BEGIN, None, &body)))
+        RecordedOp(Some(self.append(BEGIN, None, &body)))
     }
 
     /// Records that an operation has finished. `ok` is whether it succeeded.
-    pub fn end(&self, begun: Begun, ok: bool) {
-        if let Begun(Some(id)) = begun {
-            self.note(END, Some(id), &[u8::from(ok)]);
+    pub fn end(&self, recorded_op: RecordedOp, ok: bool) {
+        if let RecordedOp(Some(id)) = recorded_op {
+            self.append(END, Some(id), &[u8::from(ok)]);
         }
     }
 
     /// Appends a record and returns its operation ID. A new ID is assigned if `id` is `None`.
-    fn note(&self, kind: u8, id: Option<u64>, body: &[u8]) -> u64 {
+    fn append(&self, kind: u8, id: Option<u64>, body: &[u8]) -> u64 {
         let mut recording = self.shared.lock().expect("the recorder lock is not poisoned");
         let id = id.unwrap_or_else(|| {
             recording.next_id += 1;
@@ -138,8 +138,8 @@ impl Recorder {
     }
 }
 
-fn put_op(body: &mut Vec<u8>, what: u8, file: FileName) {
-    body.push(what);
+fn put_op(body: &mut Vec<u8>, op_code: u8, file: FileName) {
+    body.push(op_code);
     put_path(body, &file.path());
 }
 
@@ -156,27 +156,27 @@ fn monotonic_ns() -> u64 {
 
 /// A [`Disk`] that records every operation it passes to an inner disk.
 #[derive(Debug)]
-pub struct Recorded<D> {
+pub struct RecordingDisk<D> {
     disk: D,
     recorder: Recorder,
 }
 
-impl<D: Disk> Recorded<D> {
+impl<D: Disk> RecordingDisk<D> {
     /// Wraps `disk` so that its operations are written to `recorder`.
-    pub fn new(disk: D, recorder: Recorder) -> Recorded<D> {
-        Recorded { disk, recorder }
+    pub fn new(disk: D, recorder: Recorder) -> RecordingDisk<D> {
+        RecordingDisk { disk, recorder }
     }
 }
 
-impl<D: Disk> Disk for Recorded<D> {
+impl<D: Disk> Disk for RecordingDisk<D> {
     fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
         self.disk.list()
     }
 
     fn run(&mut self, op: Op) -> Outcome {
-        let begun = self.recorder.begin(&op);
+        let recorded_op = self.recorder.begin(&op);
         let outcome = self.disk.run(op);
-        self.recorder.end(begun, outcome.is_ok());
+        self.recorder.end(recorded_op, outcome.is_ok());
         outcome
     }
 }
@@ -190,16 +190,16 @@ mod tests {
 
     /// Decodes a recording into the kind, ID and body of each record.
     fn records(mut bytes: &[u8]) -> Vec<(u8, u64, Vec<u8>)> {
-        let (mut found, mut last) = (Vec::new(), 0);
+        let (mut decoded, mut last) = (Vec::new(), 0);
         while let Some((len, rest)) = bytes.split_first_chunk() {
             let (record, rest) = rest.split_at(u32::from_le_bytes(*len) as usize);
             let number = |at: usize| u64::from_le_bytes(*record[at..].first_chunk().unwrap());
             assert!(number(1) >= last, "timestamps must not decrease");
             last = number(1);
-            found.push((record[0], number(9), record[17..].to_vec()));
+            decoded.push((record[0], number(9), record[17..].to_vec()));
             bytes = rest;
         }
-        found
+        decoded
     }
 
     #[test]
@@ -207,16 +207,16 @@ mod tests {
         let path = std::env::temp_dir().join(format!("kontiki-record-{}", std::process::id()));
         let recorder = Recorder::create(&path).unwrap();
         assert!(Recorder::create(&path).is_err(), "an existing recording must not be overwritten");
-        let mut disk = Recorded::new(MemDisk::new(), recorder.clone());
-        let (file, to) = (FileName::LogSpare(1), FileName::Log(2));
+        let mut disk = RecordingDisk::new(MemDisk::new(), recorder.clone());
+        let (file, to) = (FileName::WalSpare(1), FileName::Wal(2));
         disk.run(Op::Create { file, len: 4096 }).unwrap();
         let data = Bytes::from_static(b"abc");
         disk.run(Op::Write { file, offset: 7, data, durability: Durability::Cached }).unwrap();
-        disk.run(Op::Read { file, offset: 7, len: 3, enough: 3 }).unwrap();
+        disk.run(Op::Read { file, offset: 7, len: 3, min_len: 3 }).unwrap();
         disk.run(Op::Rename { from: file, to }).unwrap();
         disk.run(Op::Remove { file }).unwrap_err();
         recorder.end(recorder.begin_rename("a".as_ref(), "b".as_ref()), true);
-        let found = records(&std::fs::read(&path).unwrap());
+        let decoded = records(&std::fs::read(&path).unwrap());
         std::fs::remove_file(&path).unwrap();
 
         let (spare, log) = (b"\x1a\0log/0000000000000001.spare", b"\x18\0log/0000000000000002.log");
@@ -231,6 +231,6 @@ mod tests {
             .into_iter()
             .zip(1..)
             .flat_map(|(body, id)| [(BEGIN, id, body), (END, id, vec![u8::from(id != 4)])]);
-        assert_eq!(found, expected.collect::<Vec<_>>());
+        assert_eq!(decoded, expected.collect::<Vec<_>>());
     }
 }

@@ -16,41 +16,41 @@ use std::thread;
 use std::time::Duration;
 
 /// The number of bytes freed by each truncation.
-const PIECE: u64 = 1 << 20;
+const TRUNCATE_STEP_BYTES: u64 = 1 << 20;
 
 /// The pause after each truncation, which leaves the device free for other I/O.
-const PAUSE: Duration = Duration::from_millis(1);
+const TRUNCATE_PAUSE: Duration = Duration::from_millis(1);
 
 /// A handle to the thread that frees the space of files that have already been unlinked.
 #[derive(Clone, Debug)]
-pub(super) struct Removal(Sender<File>);
+pub(super) struct FileDeleter(Sender<File>);
 
-impl Removal {
+impl FileDeleter {
     /// Starts the thread. It exits once all handles are dropped and all queued files are freed.
-    pub fn begin() -> Removal {
+    pub fn start() -> FileDeleter {
         let (sender, files) = channel::<File>();
-        let run = move || files.into_iter().for_each(|file| give_back(&file));
+        let run = move || files.into_iter().for_each(|file| truncate_gradually(&file));
         // If the thread cannot be started, files are simply closed and the kernel frees each one all at once.
         let _ = thread::Builder::new().name("removal".into()).spawn(run);
-        Removal(sender)
+        FileDeleter(sender)
     }
 
     /// Queues an unlinked file to be truncated and closed. `file` must be the only open handle to it.
-    pub fn take(&self, file: File) {
+    pub fn enqueue(&self, file: File) {
         let _ = self.0.send(file);
     }
 }
 
 /// Truncates `file` in steps. After an error it stops, and closing the file frees the remainder.
-fn give_back(file: &File) {
+fn truncate_gradually(file: &File) {
     let mut len = file.metadata().map_or(0, |metadata| metadata.len());
-    while len > PIECE {
-        len = (len - 1) / PIECE * PIECE;
+    while len > TRUNCATE_STEP_BYTES {
+        len = (len - 1) / TRUNCATE_STEP_BYTES * TRUNCATE_STEP_BYTES;
         // The sync commits the file system's transaction. Without it, the file system would batch the
         // truncations and discard all their blocks at once.
         if file.set_len(len).and_then(|()| file.sync_all()).is_err() {
             return;
         }
-        thread::sleep(PAUSE);
+        thread::sleep(TRUNCATE_PAUSE);
     }
 }

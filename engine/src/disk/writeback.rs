@@ -14,34 +14,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rustix::fs::{Advice, fadvise};
 
 /// Writeback starts when this many bytes have been written. At most twice as many are queued at the device.
-const GATHERED_MAX: u64 = 256 << 10;
+const DIRTY_BYTES_MAX: u64 = 256 << 10;
 
 /// Shorter writes are counted as this many bytes, because each becomes a separate request that takes the
 /// device about as long.
-const WRITE_LEN_MIN: usize = 32 << 10;
+const WRITE_COST_BYTES_MIN: usize = 32 << 10;
 
 /// An open file that starts writeback of its dirty pages incrementally.
 #[derive(Debug)]
-pub(super) struct Paced {
+pub(super) struct WritebackFile {
     pub file: File,
     /// The number of bytes written since writeback was last started.
-    gathered: AtomicU64,
+    dirty_bytes: AtomicU64,
 }
 
-impl Paced {
-    pub fn new(file: File) -> Paced {
-        Paced { file, gathered: AtomicU64::new(0) }
+impl WritebackFile {
+    pub fn new(file: File) -> WritebackFile {
+        WritebackFile { file, dirty_bytes: AtomicU64::new(0) }
     }
 
     /// Records that `len` bytes were written to the page cache. If enough have accumulated, waits for the
     /// previous writeback and starts the next.
     pub fn on_written(&self, len: usize) -> io::Result<()> {
-        let len = len.max(WRITE_LEN_MIN) as u64;
-        let gathered = self.gathered.fetch_add(len, Ordering::Relaxed) + len;
-        if gathered < GATHERED_MAX {
+        let len = len.max(WRITE_COST_BYTES_MIN) as u64;
+        let dirty_bytes = self.dirty_bytes.fetch_add(len, Ordering::Relaxed) + len;
+        if dirty_bytes < DIRTY_BYTES_MAX {
             return Ok(());
         }
-        self.gathered.store(0, Ordering::Relaxed);
+        self.dirty_bytes.store(0, Ordering::Relaxed);
         let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
         // SAFETY: The call accesses no memory of this process, and `self.file` keeps the descriptor open.
         if unsafe { libc::sync_file_range(self.file.as_raw_fd(), 0, 0, flags) } == 0 {

@@ -16,27 +16,27 @@ use std::time::{Duration, Instant};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use super::BLOCK_SIZE;
-use super::writeback::Paced;
+use super::writeback::WritebackFile;
 
 /// The number of bytes per write. A concurrent WAL flush may have to wait for this much data.
-const PIECE: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 
 /// The number of bytes per write after a slow one. On a busy or network-attached disk, small writes would not
 /// prepare segments as fast as the WAL fills them.
-const LONG_PIECE: usize = 512 << 10;
+const LARGE_CHUNK_BYTES: usize = 512 << 10;
 /// A write that takes longer than this counts as slow.
-const SLOW: Duration = Duration::from_millis(1);
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(1);
 
 /// The pause between writes, which leaves the device free for other I/O.
-const PAUSE: Duration = Duration::from_micros(300);
+const WRITE_PAUSE: Duration = Duration::from_micros(300);
 
 /// Writes `len` zero bytes at the start of the file, without syncing them.
 ///
 /// No other thread may be using the file, because its `O_DIRECT` flag is changed temporarily.
-pub(super) fn write(handle: &Paced, len: u64) -> io::Result<()> {
+pub(super) fn write(handle: &WritebackFile, len: u64) -> io::Result<()> {
     let flags = fcntl_getfl(&handle.file)?;
     if len > 0 && fcntl_setfl(&handle.file, flags | OFlags::DIRECT).is_ok() {
-        let written = write_pieces(handle, len);
+        let written = write_chunks(handle, len);
         fcntl_setfl(&handle.file, flags)?;
         // Some file systems accept the flag and then reject direct writes. In that case, fall back to cached
         // writes.
@@ -44,22 +44,22 @@ pub(super) fn write(handle: &Paced, len: u64) -> io::Result<()> {
             return written;
         }
     }
-    write_pieces(handle, len)
+    write_chunks(handle, len)
 }
 
-fn write_pieces(handle: &Paced, len: u64) -> io::Result<()> {
-    let buffer = vec![0; LONG_PIECE + BLOCK_SIZE];
+fn write_chunks(handle: &WritebackFile, len: u64) -> io::Result<()> {
+    let buffer = vec![0; LARGE_CHUNK_BYTES + BLOCK_SIZE];
     let aligned = &buffer[buffer.as_ptr().align_offset(BLOCK_SIZE)..];
-    let (mut at, mut piece_len) = (0, PIECE);
+    let (mut at, mut chunk_len) = (0, CHUNK_BYTES);
     while at < len {
         if at > 0 {
-            thread::sleep(PAUSE);
+            thread::sleep(WRITE_PAUSE);
         }
-        let (piece, begun) = (&aligned[..(len - at).min(piece_len as u64) as usize], Instant::now());
-        handle.file.write_all_at(piece, at)?;
-        handle.on_written(piece.len())?;
-        at += piece.len() as u64;
-        piece_len = if begun.elapsed() > SLOW { LONG_PIECE } else { PIECE };
+        let (chunk, started) = (&aligned[..(len - at).min(chunk_len as u64) as usize], Instant::now());
+        handle.file.write_all_at(chunk, at)?;
+        handle.on_written(chunk.len())?;
+        at += chunk.len() as u64;
+        chunk_len = if started.elapsed() > SLOW_WRITE_THRESHOLD { LARGE_CHUNK_BYTES } else { CHUNK_BYTES };
     }
     Ok(())
 }

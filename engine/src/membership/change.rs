@@ -47,7 +47,7 @@ pub enum MemberChange {
 
 /// A membership change together with the other data in its log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proposed {
+pub struct MemberProposal {
     /// The change to apply.
     pub change: MemberChange,
     /// The ID of the waiting request, or `None` for the entries that add the initial members.
@@ -58,7 +58,7 @@ pub struct Proposed {
 }
 
 const FORMAT: u8 = 1;
-const PLAIN: u8 = 0;
+const ADD_OR_REMOVE: u8 = 0;
 const PROMOTION: u8 = 1;
 const UPDATE: u8 = 2;
 const PUBLICATION: u8 = 3;
@@ -74,7 +74,7 @@ impl MemberChange {
     }
 }
 
-impl Proposed {
+impl MemberProposal {
     /// Encodes the proposal as a Raft configuration change.
     pub fn encode(&self) -> ConfChange {
         let mut attributes = Member::default();
@@ -82,9 +82,9 @@ impl Proposed {
             MemberChange::Add(member) => {
                 attributes = member.clone();
                 let op = if member.is_learner { ConfChangeOp::AddLearner } else { ConfChangeOp::AddVoter };
-                (op, PLAIN)
+                (op, ADD_OR_REMOVE)
             }
-            MemberChange::Remove(_) => (ConfChangeOp::Remove, PLAIN),
+            MemberChange::Remove(_) => (ConfChangeOp::Remove, ADD_OR_REMOVE),
             MemberChange::Promote(_) => (ConfChangeOp::AddVoter, PROMOTION),
             MemberChange::Update { peer_urls, .. } => {
                 attributes.peer_urls.clone_from(peer_urls);
@@ -104,22 +104,22 @@ impl Proposed {
     }
 
     /// Decodes a configuration change from the log or from a peer. Returns `None` if it is malformed.
-    pub fn decode(change: &ConfChange) -> Option<Proposed> {
+    pub fn decode(change: &ConfChange) -> Option<MemberProposal> {
         let (id, op) = (change.member.0, change.op);
         let is_learner = op == ConfChangeOp::AddLearner;
         if change.context.is_empty() && op == ConfChangeOp::AddVoter {
             let change = MemberChange::Add(Member { id, ..Member::default() });
-            return Some(Proposed { change, request: None, learners_max: 0 });
+            return Some(MemberProposal { change, request: None, learners_max: 0 });
         }
         let (&[FORMAT, kind, low, high], rest) = change.context.split_first_chunk()? else { return None };
         let (request, rest) = rest.split_first_chunk()?;
         let request = Some(RequestId(u64::from_le_bytes(*request))).filter(|request| request.0 != 0);
         let attributes = record::parse_attributes(rest)?;
         let change = match (op, kind) {
-            (ConfChangeOp::AddVoter | ConfChangeOp::AddLearner, PLAIN) => {
+            (ConfChangeOp::AddVoter | ConfChangeOp::AddLearner, ADD_OR_REMOVE) => {
                 MemberChange::Add(Member { id, is_learner, ..attributes })
             }
-            (ConfChangeOp::Remove, PLAIN) => MemberChange::Remove(id),
+            (ConfChangeOp::Remove, ADD_OR_REMOVE) => MemberChange::Remove(id),
             (ConfChangeOp::AddVoter, PROMOTION) => MemberChange::Promote(id),
             (ConfChangeOp::Update, UPDATE) => MemberChange::Update { id, peer_urls: attributes.peer_urls },
             (ConfChangeOp::Update, PUBLICATION) => {
@@ -127,17 +127,17 @@ impl Proposed {
             }
             _ => return None,
         };
-        Some(Proposed { change, request, learners_max: u16::from_le_bytes([low, high]) })
+        Some(MemberProposal { change, request, learners_max: u16::from_le_bytes([low, high]) })
     }
 }
 
 /// Returns the context of the log entry that adds an initial member to a new cluster.
-pub fn founding_context(founder: &Member) -> Bytes {
-    if *founder == (Member { id: founder.id, ..Member::default() }) {
+pub fn bootstrap_context(initial_member: &Member) -> Bytes {
+    if *initial_member == (Member { id: initial_member.id, ..Member::default() }) {
         return Bytes::new();
     }
-    let change = MemberChange::Add(founder.clone());
-    Proposed { change, request: None, learners_max: 0 }.encode().context
+    let change = MemberChange::Add(initial_member.clone());
+    MemberProposal { change, request: None, learners_max: 0 }.encode().context
 }
 
 #[cfg(test)]
@@ -157,27 +157,29 @@ mod tests {
             MemberChange::Publish { id: 3, name: "a".into(), client_urls: urls() },
         ];
         for change in changes {
-            let proposed = Proposed { change, request: Some(RequestId(9)), learners_max: 300 };
-            let encoded = proposed.encode();
-            assert_eq!(Proposed::decode(&encoded), Some(proposed.clone()));
+            let proposal = MemberProposal { change, request: Some(RequestId(9)), learners_max: 300 };
+            let encoded = proposal.encode();
+            assert_eq!(MemberProposal::decode(&encoded), Some(proposal.clone()));
             for len in 1..encoded.context.len() {
-                let cut = ConfChange { context: encoded.context.slice(..len), ..encoded.clone() };
-                assert_eq!(Proposed::decode(&cut), None, "{proposed:?} truncated to {len} bytes");
+                let truncated = ConfChange { context: encoded.context.slice(..len), ..encoded.clone() };
+                assert_eq!(MemberProposal::decode(&truncated), None, "{proposal:?} truncated to {len} bytes");
             }
             let other = ConfChange { context: Bytes::from_static(b"\x02"), ..encoded };
-            assert_eq!(Proposed::decode(&other), None);
+            assert_eq!(MemberProposal::decode(&other), None);
         }
-        let founding = |founder: &Member| {
-            let context = founding_context(founder);
-            let change = ConfChange { op: ConfChangeOp::AddVoter, member: MemberId(founder.id), context };
-            Proposed::decode(&change).unwrap().change
+        let bootstrap_change = |initial_member: &Member| {
+            let context = bootstrap_context(initial_member);
+            let change =
+                ConfChange { op: ConfChangeOp::AddVoter, member: MemberId(initial_member.id), context };
+            MemberProposal::decode(&change).unwrap().change
         };
         let blank = Member { id: 3, ..Member::default() };
-        assert!(founding_context(&blank).is_empty());
-        for founder in [blank, member] {
-            assert_eq!(founding(&founder), MemberChange::Add(founder));
+        assert!(bootstrap_context(&blank).is_empty());
+        for initial_member in [blank, member] {
+            assert_eq!(bootstrap_change(&initial_member), MemberChange::Add(initial_member));
         }
-        let nothing = ConfChange { op: ConfChangeOp::Update, member: MemberId(3), context: Bytes::new() };
-        assert_eq!(Proposed::decode(&nothing), None);
+        let empty_update =
+            ConfChange { op: ConfChangeOp::Update, member: MemberId(3), context: Bytes::new() };
+        assert_eq!(MemberProposal::decode(&empty_update), None);
     }
 }

@@ -13,36 +13,40 @@ use crate::types::Member;
 
 /// The current members and the IDs of all removed members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
+pub struct ClusterMembers {
     members: BTreeMap<u64, Member>,
     removed: BTreeSet<u64>,
     /// Whether the members have no rows in the index yet. Early versions stored only the IDs.
     unstored: bool,
 }
 
-impl Roster {
+impl ClusterMembers {
     /// Builds the membership from the decoded rows of the member table.
-    pub fn of_rows(rows: Vec<Row>) -> Roster {
-        let mut roster = Roster::default();
+    pub fn from_rows(rows: Vec<Row>) -> ClusterMembers {
+        let mut membership = ClusterMembers::default();
         for row in rows {
             match row {
-                Row::Member(member) => drop(roster.members.insert(member.id, member)),
-                Row::Removed(id) => drop(roster.removed.insert(id)),
+                Row::Member(member) => drop(membership.members.insert(member.id, member)),
+                Row::Removed(id) => drop(membership.removed.insert(id)),
             }
         }
-        roster
+        membership
     }
 
     /// Builds the membership for a data directory from an early version, which stored only member IDs.
     ///
     /// Names and URLs are taken from `initial_members` where the ID matches.
-    pub fn of_ids(conf_state: &ConfState, founders: &[Member]) -> Roster {
+    pub fn from_ids(conf_state: &ConfState, initial_members: &[Member]) -> ClusterMembers {
         let member = |id: raft::MemberId| {
-            let founder = founders.iter().find(|founder| founder.id == id.0).cloned().unwrap_or_default();
-            (id.0, Member { id: id.0, is_learner: conf_state.is_learner(id), ..founder })
+            let initial_member = initial_members
+                .iter()
+                .find(|initial_member| initial_member.id == id.0)
+                .cloned()
+                .unwrap_or_default();
+            (id.0, Member { id: id.0, is_learner: conf_state.is_learner(id), ..initial_member })
         };
         let members = conf_state.members().map(member).collect();
-        Roster { members, removed: BTreeSet::new(), unstored: true }
+        ClusterMembers { members, removed: BTreeSet::new(), unstored: true }
     }
 
     /// Returns all members in ascending order of ID.
@@ -121,7 +125,7 @@ impl Roster {
     /// # Panics
     ///
     /// Panics if `change` promotes, updates or publishes a member that does not exist.
-    pub fn after(&self, change: &MemberChange) -> Roster {
+    pub fn with_change(&self, change: &MemberChange) -> ClusterMembers {
         let mut after = self.clone();
         after.unstored = false;
         let id = change.id();
@@ -131,24 +135,24 @@ impl Roster {
                 after.members.remove(&id);
                 after.removed.insert(id);
             }
-            MemberChange::Promote(_) => after.entry(id).is_learner = false,
-            MemberChange::Update { peer_urls, .. } => after.entry(id).peer_urls.clone_from(peer_urls),
+            MemberChange::Promote(_) => after.member_mut(id).is_learner = false,
+            MemberChange::Update { peer_urls, .. } => after.member_mut(id).peer_urls.clone_from(peer_urls),
             MemberChange::Publish { name, client_urls, .. } => {
-                after.entry(id).name.clone_from(name);
-                after.entry(id).client_urls.clone_from(client_urls);
+                after.member_mut(id).name.clone_from(name);
+                after.member_mut(id).client_urls.clone_from(client_urls);
             }
         }
         after
     }
 
-    fn entry(&mut self, id: u64) -> &mut Member {
+    fn member_mut(&mut self, id: u64) -> &mut Member {
         self.members.get_mut(&id).expect("a validated change refers to an existing member")
     }
 
     /// Returns the rows to write after `change` has turned `before` into `self`.
     ///
     /// This is the row of the affected member, or all rows if `before` had never been stored.
-    pub fn rows(&self, before: &Roster, change: &MemberChange) -> impl Iterator<Item = Row> {
+    pub fn changed_rows(&self, before: &ClusterMembers, change: &MemberChange) -> impl Iterator<Item = Row> {
         let members = self.members().cloned().map(Row::Member);
         let rows = members.chain(self.removed.iter().copied().map(Row::Removed));
         let (all, key) = (before.unstored, change.id().to_be_bytes());
@@ -167,16 +171,16 @@ mod tests {
         Member { id, name: format!("m{id}"), peer_urls, client_urls: Vec::new(), is_learner }
     }
 
-    fn roster() -> Roster {
+    fn membership() -> ClusterMembers {
         let mut rows: Vec<Row> = [1, 2, 3].map(|id| Row::Member(member(id, id == 3))).to_vec();
         rows.push(Row::Removed(9));
-        Roster::of_rows(rows)
+        ClusterMembers::from_rows(rows)
     }
 
     #[test]
     fn invalid_changes_are_rejected() {
         let check = |change: MemberChange, learners_max: u16, expected: Result<(), ApiError>| {
-            assert_eq!(roster().check(&change, learners_max), expected, "{change:?}");
+            assert_eq!(membership().check(&change, learners_max), expected, "{change:?}");
         };
         use MemberChange::*;
         check(Add(member(4, false)), 1, Ok(()));
@@ -197,28 +201,28 @@ mod tests {
         check(Update { id: 2, peer_urls: vec!["http://peer:1".into()] }, 1, Err(ApiError::PeerUrlExists));
         check(Remove(1), 1, Ok(()));
         check(Remove(3), 1, Ok(()));
-        let alone = roster().after(&Remove(1));
-        assert_eq!(alone.check(&Remove(2), 1), Err(ApiError::NotEnoughStartedMembers));
-        assert_eq!(alone.check(&Remove(3), 1), Ok(()));
-        assert_eq!(alone.check(&Remove(1), 1), Err(ApiError::MemberNotFound));
+        let single_voter = membership().with_change(&Remove(1));
+        assert_eq!(single_voter.check(&Remove(2), 1), Err(ApiError::NotEnoughStartedMembers));
+        assert_eq!(single_voter.check(&Remove(3), 1), Ok(()));
+        assert_eq!(single_voter.check(&Remove(1), 1), Err(ApiError::MemberNotFound));
     }
 
     #[test]
     fn change_writes_one_row_unless_the_membership_was_never_stored() {
-        let rows = |before: &Roster, change: MemberChange| {
-            let after = before.after(&change);
-            after.rows(before, &change).collect::<Vec<_>>()
+        let rows = |before: &ClusterMembers, change: MemberChange| {
+            let after = before.with_change(&change);
+            after.changed_rows(before, &change).collect::<Vec<_>>()
         };
         let promoted = Row::Member(Member { is_learner: false, ..member(3, true) });
-        assert_eq!(rows(&roster(), MemberChange::Promote(3)), [promoted]);
-        assert_eq!(rows(&roster(), MemberChange::Remove(1)), [Row::Removed(1)]);
+        assert_eq!(rows(&membership(), MemberChange::Promote(3)), [promoted]);
+        assert_eq!(rows(&membership(), MemberChange::Remove(1)), [Row::Removed(1)]);
         let conf_state = ConfState::new([MemberId(1), MemberId(2)], [MemberId(3)]);
-        let old = Roster::of_ids(&conf_state, &[member(2, false)]);
+        let old = ClusterMembers::from_ids(&conf_state, &[member(2, false)]);
         let all = rows(&old, MemberChange::Remove(1));
         let blank = Member { id: 3, is_learner: true, ..Member::default() };
         assert_eq!(all, [Row::Member(member(2, false)), Row::Member(blank), Row::Removed(1)]);
-        let stored = old.after(&MemberChange::Remove(1));
+        let stored = old.with_change(&MemberChange::Remove(1));
         assert_eq!(rows(&stored, MemberChange::Remove(3)), [Row::Removed(3)]);
-        assert_eq!(Roster::of_rows(all), stored);
+        assert_eq!(ClusterMembers::from_rows(all), stored);
     }
 }

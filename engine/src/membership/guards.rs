@@ -4,19 +4,19 @@
 //! member that received the request runs them, based on its own connections.) Only voters are counted. A
 //! member counts as *started* once it has published its name.
 
-use super::{MemberChange, Roster};
+use super::{ClusterMembers, MemberChange};
 use crate::error::ApiError;
 use crate::types::Member;
 
 /// The health of another member, as observed by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum PeerHealth {
     /// The leader has not received a message from the member recently.
     Down,
     /// The member responds, but has not done so for long enough to count towards a quorum.
-    Young,
+    RecentlyUp,
     /// The member has responded for long enough to count towards a quorum.
-    Steady,
+    Healthy,
 }
 
 /// Checks whether `change` is safe to propose.
@@ -28,22 +28,22 @@ pub enum Link {
 /// Returns [`ApiError::NotEnoughStartedMembers`] if the started voters would not form a quorum after the
 /// change, and [`ApiError::UnhealthyCluster`] if the healthy voters would not.
 pub fn check(
-    roster: &Roster,
-    own: u64,
+    membership: &ClusterMembers,
+    leader_id: u64,
     change: &MemberChange,
-    link: impl Fn(u64) -> Link,
+    health: impl Fn(u64) -> PeerHealth,
 ) -> Result<(), ApiError> {
-    let voters: Vec<&Member> = roster.voters().collect();
+    let voters: Vec<&Member> = membership.voters().collect();
     let started = |member: &&&Member| !member.name.is_empty();
-    let is_up = |member: &&&Member| member.id == own || link(member.id) == Link::Steady;
+    let is_up = |member: &&&Member| member.id == leader_id || health(member.id) == PeerHealth::Healthy;
     let up = || voters.iter().filter(is_up).count();
     match change {
         MemberChange::Add(member) => {
             let (count, started) = (voters.len() + 1, voters.iter().filter(started).count());
             // A single-member cluster, such as one that was just restored, must be able to add a second
             // member.
-            let is_first = started == 1 && count == 2;
-            if !member.is_learner && started < quorum(count) && !is_first {
+            let is_second_member = started == 1 && count == 2;
+            if !member.is_learner && started < quorum(count) && !is_second_member {
                 return Err(ApiError::NotEnoughStartedMembers);
             }
             if voters.len() > 1 && up() < quorum(count) {
@@ -57,7 +57,7 @@ pub fn check(
             if started < quorum(count) { Err(ApiError::NotEnoughStartedMembers) } else { Ok(()) }
         }
         MemberChange::Remove(id) => {
-            if roster.get(*id).is_some_and(|member| member.is_learner) {
+            if membership.get(*id).is_some_and(|member| member.is_learner) {
                 return Ok(());
             }
             let others = || voters.iter().filter(|member| member.id != *id);
@@ -65,7 +65,7 @@ pub fn check(
                 return Err(ApiError::NotEnoughStartedMembers);
             }
             // A member that is down does not contribute to the current quorum, so removing it is safe.
-            if *id != own && link(*id) == Link::Down {
+            if *id != leader_id && health(*id) == PeerHealth::Down {
                 return Ok(());
             }
             if up().saturating_sub(1) < 1 + (voters.len() - 1) / 2 {
@@ -83,20 +83,20 @@ fn quorum(voters: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::Link::{Down, Steady, Young};
+    use super::PeerHealth::{Down, Healthy, RecentlyUp};
     use super::*;
     use crate::membership::record::Row;
 
     /// Runs [`check`] with member 1 as the leader. `members` lists the name and health of members 1, 2 and so
     /// on. An empty name means that the member has never started, and a name ending in `?` marks a learner.
-    fn judge(members: &[(&str, Link)], change: &MemberChange) -> Result<(), ApiError> {
-        let row = |(nth, (name, _)): (usize, &(&str, Link))| {
+    fn check_change(members: &[(&str, PeerHealth)], change: &MemberChange) -> Result<(), ApiError> {
+        let row = |(nth, (name, _)): (usize, &(&str, PeerHealth))| {
             let is_learner = name.ends_with('?');
             let id = nth as u64 + 1;
             Row::Member(Member { id, name: (*name).into(), is_learner, ..Member::default() })
         };
-        let roster = Roster::of_rows(members.iter().enumerate().map(row).collect());
-        check(&roster, 1, change, |id| members.get(id as usize - 1).map_or(Down, |(_, link)| *link))
+        let membership = ClusterMembers::from_rows(members.iter().enumerate().map(row).collect());
+        check(&membership, 1, change, |id| members.get(id as usize - 1).map_or(Down, |(_, health)| *health))
     }
 
     fn add(is_learner: bool) -> MemberChange {
@@ -108,52 +108,57 @@ mod tests {
 
     #[test]
     fn adding_a_member_requires_enough_started_and_healthy_voters() {
-        let check = |members: &[(&str, Link)], voter: Result<(), ApiError>, learner: Result<(), ApiError>| {
-            assert_eq!(judge(members, &add(false)), voter, "adding a voter to {members:?}");
-            assert_eq!(judge(members, &add(true)), learner, "adding a learner to {members:?}");
-        };
+        let check =
+            |members: &[(&str, PeerHealth)], voter: Result<(), ApiError>, learner: Result<(), ApiError>| {
+                assert_eq!(check_change(members, &add(false)), voter, "adding a voter to {members:?}");
+                assert_eq!(check_change(members, &add(true)), learner, "adding a learner to {members:?}");
+            };
         check(&[("a", Down)], Ok(()), Ok(()));
         check(&[("", Down)], NOT_STARTED, Ok(()));
-        check(&[("a", Down), ("b", Steady)], Ok(()), Ok(()));
-        check(&[("a", Down), ("b", Young)], UNHEALTHY, UNHEALTHY);
-        check(&[("a", Down), ("", Steady)], NOT_STARTED, Ok(()));
-        check(&[("a", Down), ("b", Steady), ("c", Steady)], Ok(()), Ok(()));
+        check(&[("a", Down), ("b", Healthy)], Ok(()), Ok(()));
+        check(&[("a", Down), ("b", RecentlyUp)], UNHEALTHY, UNHEALTHY);
+        check(&[("a", Down), ("", Healthy)], NOT_STARTED, Ok(()));
+        check(&[("a", Down), ("b", Healthy), ("c", Healthy)], Ok(()), Ok(()));
         // A cluster of four needs three healthy voters.
-        check(&[("a", Down), ("b", Steady), ("c", Young)], UNHEALTHY, UNHEALTHY);
-        check(&[("a", Down), ("b", Steady), ("", Steady)], NOT_STARTED, Ok(()));
-        check(&[("a", Down), ("b", Steady), ("c", Steady), ("d", Down)], Ok(()), Ok(()));
+        check(&[("a", Down), ("b", Healthy), ("c", RecentlyUp)], UNHEALTHY, UNHEALTHY);
+        check(&[("a", Down), ("b", Healthy), ("", Healthy)], NOT_STARTED, Ok(()));
+        check(&[("a", Down), ("b", Healthy), ("c", Healthy), ("d", Down)], Ok(()), Ok(()));
         // Learners do not count towards the quorum.
-        check(&[("a", Down), ("b", Young), ("c?", Steady)], UNHEALTHY, UNHEALTHY);
+        check(&[("a", Down), ("b", RecentlyUp), ("c?", Healthy)], UNHEALTHY, UNHEALTHY);
     }
 
     #[test]
     fn removing_a_voter_requires_a_quorum_of_the_others() {
-        let check = |members: &[(&str, Link)], id: u64, expected: Result<(), ApiError>| {
-            assert_eq!(judge(members, &MemberChange::Remove(id)), expected, "removing {id} from {members:?}");
+        let check = |members: &[(&str, PeerHealth)], id: u64, expected: Result<(), ApiError>| {
+            assert_eq!(
+                check_change(members, &MemberChange::Remove(id)),
+                expected,
+                "removing {id} from {members:?}"
+            );
         };
         check(&[("a", Down)], 1, NOT_STARTED);
-        check(&[("a", Down), ("b", Steady)], 2, Ok(()));
-        check(&[("a", Down), ("b", Steady)], 1, Ok(()));
+        check(&[("a", Down), ("b", Healthy)], 2, Ok(()));
+        check(&[("a", Down), ("b", Healthy)], 1, Ok(()));
         check(&[("a", Down), ("b", Down)], 2, Ok(()));
-        check(&[("a", Down), ("b", Young)], 2, UNHEALTHY);
+        check(&[("a", Down), ("b", RecentlyUp)], 2, UNHEALTHY);
         check(&[("a", Down), ("", Down)], 1, NOT_STARTED);
-        let one_down = [("a", Down), ("b", Steady), ("c", Down)];
+        let one_down = [("a", Down), ("b", Healthy), ("c", Down)];
         check(&one_down, 3, Ok(()));
         check(&one_down, 2, UNHEALTHY);
         check(&one_down, 1, UNHEALTHY);
-        let all_up = [("a", Down), ("b", Steady), ("c", Steady)];
+        let all_up = [("a", Down), ("b", Healthy), ("c", Healthy)];
         (1..=3).for_each(|id| check(&all_up, id, Ok(())));
         // An unknown ID passes here and is rejected when the entry is applied.
         check(&all_up, 9, Ok(()));
-        check(&[("a", Down), ("b?", Steady)], 2, Ok(()));
-        check(&[("a", Down), ("b?", Steady)], 1, NOT_STARTED);
+        check(&[("a", Down), ("b?", Healthy)], 2, Ok(()));
+        check(&[("a", Down), ("b?", Healthy)], 1, NOT_STARTED);
     }
 
     #[test]
     fn promoting_a_learner_requires_enough_started_voters() {
-        let check = |members: &[(&str, Link)], expected: Result<(), ApiError>| {
+        let check = |members: &[(&str, PeerHealth)], expected: Result<(), ApiError>| {
             let id = members.len() as u64;
-            assert_eq!(judge(members, &MemberChange::Promote(id)), expected, "{members:?}");
+            assert_eq!(check_change(members, &MemberChange::Promote(id)), expected, "{members:?}");
         };
         check(&[("a", Down), ("b?", Down)], Ok(()));
         check(&[("", Down), ("b?", Down)], NOT_STARTED);

@@ -15,20 +15,20 @@ pub fn of_member<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -
     let mut hash = Sha1::new();
     urls.iter().for_each(|url| hash.update(url));
     hash.update(salt);
-    first_8(hash)
+    digest_prefix(hash)
 }
 
 /// Returns a cluster ID: the first 8 bytes of the SHA-1 of the initial members' IDs, sorted in ascending
 /// order and encoded as 8 big-endian bytes each.
-pub fn of_cluster(founders: impl IntoIterator<Item = u64>) -> u64 {
-    let mut ids: Vec<u64> = founders.into_iter().collect();
+pub fn of_cluster(initial_members: impl IntoIterator<Item = u64>) -> u64 {
+    let mut ids: Vec<u64> = initial_members.into_iter().collect();
     ids.sort_unstable();
     let mut hash = Sha1::new();
     ids.iter().for_each(|id| hash.update(id.to_be_bytes()));
-    first_8(hash)
+    digest_prefix(hash)
 }
 
-fn first_8(hash: Sha1) -> u64 {
+fn digest_prefix(hash: Sha1) -> u64 {
     let digest = hash.finalize();
     u64::from_be_bytes(*digest.first_chunk().expect("a SHA-1 digest has 20 bytes"))
 }

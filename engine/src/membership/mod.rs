@@ -15,4 +15,4 @@ pub mod id;
 pub mod record;
 
 pub use change::MemberChange;
-pub use cluster_members::Roster;
+pub use cluster_members::ClusterMembers;

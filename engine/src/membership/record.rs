@@ -60,49 +60,49 @@ impl Row {
 
 /// Appends the member's name, peer URLs and client URLs.
 pub(super) fn put_attributes(out: &mut Vec<u8>, member: &Member) {
-    put_text(out, &member.name);
-    put_texts(out, &member.peer_urls);
-    put_texts(out, &member.client_urls);
+    put_string(out, &member.name);
+    put_strings(out, &member.peer_urls);
+    put_strings(out, &member.client_urls);
 }
 
 /// Decodes the output of [`put_attributes`]. Returns `None` if it is malformed or has trailing bytes.
 pub(super) fn parse_attributes(mut rest: &[u8]) -> Option<Member> {
-    let name = text(&mut rest)?;
-    let peer_urls = texts(&mut rest)?;
-    let client_urls = texts(&mut rest)?;
+    let name = read_string(&mut rest)?;
+    let peer_urls = read_strings(&mut rest)?;
+    let client_urls = read_strings(&mut rest)?;
     rest.is_empty().then(|| Member { name, peer_urls, client_urls, ..Member::default() })
 }
 
-fn put_text(out: &mut Vec<u8>, text: &str) {
-    out.put_u32_le(text.len() as u32);
-    out.put_slice(text.as_bytes());
+fn put_string(out: &mut Vec<u8>, string: &str) {
+    out.put_u32_le(string.len() as u32);
+    out.put_slice(string.as_bytes());
 }
 
-fn put_texts(out: &mut Vec<u8>, texts: &[String]) {
-    out.put_u32_le(texts.len() as u32);
-    texts.iter().for_each(|text| put_text(out, text));
+fn put_strings(out: &mut Vec<u8>, strings: &[String]) {
+    out.put_u32_le(strings.len() as u32);
+    strings.iter().for_each(|string| put_string(out, string));
 }
 
-fn number(rest: &mut &[u8]) -> Option<usize> {
-    let (number, behind) = rest.split_first_chunk()?;
-    *rest = behind;
-    Some(u32::from_le_bytes(*number) as usize)
+fn read_len(rest: &mut &[u8]) -> Option<usize> {
+    let (len, tail) = rest.split_first_chunk()?;
+    *rest = tail;
+    Some(u32::from_le_bytes(*len) as usize)
 }
 
-fn text(rest: &mut &[u8]) -> Option<String> {
-    let len = number(rest)?;
-    let (bytes, behind) = rest.split_at_checked(len)?;
-    *rest = behind;
+fn read_string(rest: &mut &[u8]) -> Option<String> {
+    let len = read_len(rest)?;
+    let (bytes, tail) = rest.split_at_checked(len)?;
+    *rest = tail;
     String::from_utf8(bytes.to_vec()).ok()
 }
 
-fn texts(rest: &mut &[u8]) -> Option<Vec<String>> {
+fn read_strings(rest: &mut &[u8]) -> Option<Vec<String>> {
     // Each string takes at least four bytes. Reject a larger count before it can cause a large allocation.
-    let count = number(rest)?;
+    let count = read_len(rest)?;
     if count > rest.len() / 4 {
         return None;
     }
-    (0..count).map(|_| text(rest)).collect()
+    (0..count).map(|_| read_string(rest)).collect()
 }
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn rows_round_trip_and_malformed_rows_are_rejected() {
-        let urls = |text: &str| text.split_whitespace().map(String::from).collect();
+        let urls = |string: &str| string.split_whitespace().map(String::from).collect();
         let member = Member {
             id: 0x0102,
             name: "é".into(),

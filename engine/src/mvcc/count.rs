@@ -6,15 +6,15 @@
 
 use std::ops::RangeInclusive;
 
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::scan::Budget;
-use crate::mvcc::view::{At, View};
+use crate::mvcc::view::{ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
 use crate::types::Seq;
 
 /// Maximum number of later changes to examine. If there are more, the range is counted by scanning it.
-const TAIL_MAX: u64 = 16 * 1024;
+const CHANGES_MAX: u64 = 16 * 1024;
 
 /// The progress of counting the keys in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,11 @@ impl Count {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page or a record table is not in memory.
-    pub fn new<R: ReadPages>(view: &View<'_, R>, keys: KeyRange<'_>, at: At) -> Result<Count, Cold> {
+    pub fn new<R: ReadPages>(
+        view: &View<'_, R>,
+        keys: KeyRange<'_>,
+        at: ReadPoint,
+    ) -> Result<Count, CacheMiss> {
         let count = view.index.count(keys)?;
         if at.revision == view.revision {
             return Ok(Count::Known(count as i64));
@@ -41,7 +45,7 @@ impl Count {
         let newest = view.now()?.last;
         // Examining one change costs about as much as scanning one key, so scan if there are more changes
         // than keys.
-        Ok(match newest.0 - at.last.0 > TAIL_MAX.min(count) {
+        Ok(match newest.0 - at.last.0 > CHANGES_MAX.min(count) {
             true => Count::Unknown,
             false => Count::Correcting(count as i64, at.last.0 + 1..=newest.0),
         })
@@ -97,7 +101,7 @@ mod tests {
     /// Creates 40 keys at revisions 2 to 41, then overwrites two, adds one, deletes two, and recreates one of
     /// those.
     fn world() -> World {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         let mut put = |key: &str| drop(world.run(&Write::Put(Put { key: key.as_bytes(), ..Put::default() })));
         (0..40).for_each(|n| put(&format!("k{n:02}")));
         ["k03", "k04", "k40"].into_iter().for_each(&mut put);
@@ -112,7 +116,7 @@ mod tests {
     fn count_at_an_old_revision_is_corrected_incrementally() {
         let world = world();
         let view = world.store.view();
-        let count_at = |keys: KeyRange<'_>, at: At| {
+        let count_at = |keys: KeyRange<'_>, at: ReadPoint| {
             let (mut count, mut slices) = (Count::new(&view, keys, at).unwrap(), 1);
             while !count.advance(&view, keys, &mut Budget(10)) {
                 slices += 1;
@@ -157,6 +161,6 @@ mod tests {
         assert_eq!(count, Count::Unknown);
         let range = Range { revision: 60, count_only: true, ..Range::of(all) };
         assert_eq!(world.range(&range).unwrap().to_string(), "range@101 59");
-        assert!(world.cold_records > 0);
+        assert!(world.history_misses > 0);
     }
 }

@@ -11,9 +11,9 @@
 use std::collections::VecDeque;
 
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
-use crate::mvcc::rows::{Purpose, Rows};
+use crate::mvcc::rows::{BucketScan, RowPurpose};
 use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
@@ -39,7 +39,7 @@ pub struct KvHash {
 /// An incremental computation of one [`KvHash`].
 #[derive(Debug)]
 pub struct HashTask {
-    rows: Rows,
+    rows: BucketScan,
     compacted: Revision,
     /// The store's revision when the task was created, for the response header.
     current: Revision,
@@ -53,24 +53,24 @@ impl HashTask {
     ///
     /// Returns [`ApiError::Compacted`] if the revision is positive but below the compaction revision, and
     /// [`ApiError::FutureRevision`] if it is above the current revision.
-    pub fn new<R>(view: &View<'_, R>, asked: i64) -> Result<HashTask, ApiError> {
-        let revision = match asked {
+    pub fn new<R>(view: &View<'_, R>, requested: i64) -> Result<HashTask, ApiError> {
+        let revision = match requested {
             0 => view.revision,
-            1.. if asked < view.compacted.0 => return Err(ApiError::Compacted),
-            1.. if asked > view.revision.0 => return Err(ApiError::FutureRevision),
+            1.. if requested < view.compacted.0 => return Err(ApiError::Compacted),
+            1.. if requested > view.revision.0 => return Err(ApiError::FutureRevision),
             // A negative revision is accepted, and no rows are hashed, as in etcd.
-            _ => Revision(asked),
+            _ => Revision(requested),
         };
-        Ok(HashTask::begin(Purpose::Hash, view.compacted, revision, view.revision))
+        Ok(HashTask::begin(RowPurpose::Hash, view.compacted, revision, view.revision))
     }
 
     /// Starts the hash of a compaction at `revision`. `before` is the previous compaction revision.
     pub fn of_compaction(before: Revision, revision: Revision) -> HashTask {
-        HashTask::begin(Purpose::Compaction, before, revision, revision)
+        HashTask::begin(RowPurpose::Compaction, before, revision, revision)
     }
 
-    fn begin(purpose: Purpose, compacted: Revision, revision: Revision, current: Revision) -> HashTask {
-        let rows = Rows::new(purpose, compacted, revision);
+    fn begin(purpose: RowPurpose, compacted: Revision, revision: Revision, current: Revision) -> HashTask {
+        let rows = BucketScan::new(purpose, compacted, revision);
         HashTask { rows, compacted, current, hash: crc32c::crc32c(BUCKET) }
     }
 
@@ -93,14 +93,14 @@ impl HashTask {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Progress<KvHash>, Cold> {
+    ) -> Result<Progress<KvHash>, CacheMiss> {
         let hash = &mut self.hash;
-        let passed = self.rows.advance(view, budget, |row| {
+        let progress = self.rows.advance(view, budget, |row| {
             *hash = crc32c::crc32c_append(crc32c::crc32c_append(*hash, &row.key), row.value);
             true
         })?;
         let (compacted, revision) = (self.compacted, self.rows.revision());
-        Ok(passed.map(|()| KvHash { hash: self.hash, compacted, revision }))
+        Ok(progress.map(|()| KvHash { hash: self.hash, compacted, revision }))
     }
 }
 
@@ -128,7 +128,7 @@ impl CompactionHashes {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Progress<()>, Cold> {
+    ) -> Result<Progress<()>, CacheMiss> {
         while let Some(task) = self.pending.front_mut() {
             let Progress::Done(hash) = task.advance(view, budget)? else { return Ok(Progress::More) };
             self.pending.pop_front();
@@ -259,7 +259,7 @@ mod tests {
             match task.advance(&world.store.view(), &mut budget) {
                 Ok(Progress::Done(hash)) => return hash,
                 Ok(Progress::More) => {}
-                Err(cold) => world.warm(cold),
+                Err(miss) => world.load(miss),
             }
         }
     }
@@ -274,7 +274,7 @@ mod tests {
             match hashes.advance(&world.store.view(), &mut budget) {
                 Ok(Progress::Done(())) => return hashes,
                 Ok(Progress::More) => {}
-                Err(cold) => world.warm(cold),
+                Err(miss) => world.load(miss),
             }
         }
     }
@@ -292,10 +292,10 @@ mod tests {
             }
             6..9 => {
                 let end = if random.below(4) == 0 { vec![0] } else { end };
-                let gone = etcd.live.range(name.clone()..).map(|(key, _)| key.clone());
-                let gone: Vec<_> = gone.filter(|key| end == [0] || *key < end).collect();
-                etcd.revision += i64::from(!gone.is_empty());
-                for (sub, key) in (0..).zip(gone) {
+                let deleted = etcd.live.range(name.clone()..).map(|(key, _)| key.clone());
+                let deleted: Vec<_> = deleted.filter(|key| end == [0] || *key < end).collect();
+                etcd.revision += i64::from(!deleted.is_empty());
+                for (sub, key) in (0..).zip(deleted) {
                     etcd.push(sub, &key, None);
                 }
                 // `end` is never empty, because that would select a single key.
@@ -331,15 +331,15 @@ mod tests {
                         "seed {seed}: {found:?}, {expected:?}"
                     );
                 }
-                let asked = etcd.compacted.max(0) + random.below(5) as i64;
-                let revision = if asked == 0 { etcd.revision } else { asked.min(etcd.revision) };
+                let requested = etcd.compacted.max(0) + random.below(5) as i64;
+                let revision = if requested == 0 { etcd.revision } else { requested.min(etcd.revision) };
                 let expected = KvHash {
                     hash: etcd.hash(revision),
                     compacted: Revision(etcd.compacted),
                     revision: Revision(revision),
                 };
-                let asked = asked.min(etcd.revision);
-                let task = HashTask::new(&world.store.view(), asked).unwrap();
+                let requested = requested.min(etcd.revision);
+                let task = HashTask::new(&world.store.view(), requested).unwrap();
                 assert_eq!(hash(&mut world, task), expected, "seed {seed}");
             }
         }
@@ -347,15 +347,15 @@ mod tests {
 
     #[test]
     fn compacted_and_future_revisions_are_rejected_and_negative_ones_hash_no_rows() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         for n in 0..4u8 {
             world.run(&Write::Put(Put { key: &[n + 1], ..Put::default() })).unwrap();
         }
         world.run(&Write::Compact(Compact { revision: 3, physical: false })).unwrap();
-        let asked = |world: &World, asked| HashTask::new(&world.store.view(), asked).map(|_| ());
-        assert_eq!(asked(&world, 2), Err(ApiError::Compacted));
-        assert_eq!(asked(&world, 6), Err(ApiError::FutureRevision));
-        assert_eq!([0, 3, 5].map(|revision| asked(&world, revision)), [Ok(()); 3]);
+        let requested = |world: &World, requested| HashTask::new(&world.store.view(), requested).map(|_| ());
+        assert_eq!(requested(&world, 2), Err(ApiError::Compacted));
+        assert_eq!(requested(&world, 6), Err(ApiError::FutureRevision));
+        assert_eq!([0, 3, 5].map(|revision| requested(&world, revision)), [Ok(()); 3]);
         let task = HashTask::new(&world.store.view(), -7).unwrap();
         let nothing = KvHash { hash: 1_084_519_789, compacted: Revision(3), revision: Revision(-7) };
         assert_eq!(hash(&mut world, task), nothing);
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn hashes_of_the_last_ten_compactions_are_kept() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         for n in 0..20u8 {
             world.run(&Write::Put(Put { key: &[n + 1], ..Put::default() })).unwrap();
         }

@@ -10,17 +10,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::scan::Budget;
-use crate::mvcc::view::{At, View};
+use crate::mvcc::view::{ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
 use crate::types::Seq;
 
 /// The set of each key's newest record at one revision, built incrementally from a scan of the index.
 #[derive(Debug)]
-pub struct Survivors {
-    at: At,
+pub struct LiveSet {
+    at: ReadPoint,
     /// The highest sequence number that will be queried. Later records are not stored.
     bound: Seq,
     /// The last key scanned so far.
@@ -36,12 +36,12 @@ type Block = [u64; 4];
 const BLOCK_RECORDS: u64 = 4 * 64;
 const _: () = assert!(size_of::<Block>() as u64 * 8 == BLOCK_RECORDS);
 
-impl Survivors {
+impl LiveSet {
     /// Starts building the set of each key's newest record as of `at`, including tombstones. Records after
     /// `bound` are left out.
-    pub fn new(at: At, bound: Seq) -> Survivors {
+    pub fn new(at: ReadPoint, bound: Seq) -> LiveSet {
         let complete = bound == Seq(0);
-        Survivors { at, bound, after: None, complete, any_live: false, blocks: BTreeMap::new() }
+        LiveSet { at, bound, after: None, complete, any_live: false, blocks: BTreeMap::new() }
     }
 
     /// Continues building the set until the budget is used up. Returns `true` when the set is complete.
@@ -50,7 +50,11 @@ impl Survivors {
     ///
     /// Returns a [`CacheMiss`] if an index page or a record must be loaded first. The scan resumes at the
     /// same key.
-    pub fn advance<R: ReadPages>(&mut self, view: &View<'_, R>, budget: &mut Budget) -> Result<bool, Cold> {
+    pub fn advance<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+    ) -> Result<bool, CacheMiss> {
         if self.complete {
             return Ok(true);
         }
@@ -97,7 +101,7 @@ impl Survivors {
     }
 
     /// Returns the point in the history that the set describes.
-    pub fn at(&self) -> At {
+    pub fn at(&self) -> ReadPoint {
         self.at
     }
 
@@ -124,22 +128,22 @@ mod tests {
 
     #[test]
     fn live_set_is_unaffected_by_writes_while_it_is_built() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         let put = |world: &mut World, n: u64| {
             let key = format!("key{:03}", n % 300).into_bytes();
             world.run(&Write::Put(Put { key: &key, ..Put::default() })).unwrap();
         };
         (0..1000).for_each(|n| put(&mut world, n));
         let now = world.store.view().now().unwrap();
-        let mut survivors = Survivors::new(now, Seq(950));
-        assert!(!survivors.advance(&world.store.view(), &mut Budget(100)).unwrap());
+        let mut live_set = LiveSet::new(now, Seq(950));
+        assert!(!live_set.advance(&world.store.view(), &mut Budget(100)).unwrap());
         (0..500).for_each(|n| put(&mut world, n));
         let keys = KeyRange::new(b"\0", b"\0");
         world.run(&Write::DeleteRange(DeleteRange { keys, prev_kv: false })).unwrap();
-        assert!(survivors.advance(&world.store.view(), &mut Budget(1000)).unwrap());
-        assert!(survivors.any_live());
+        assert!(live_set.advance(&world.store.view(), &mut Budget(1000)).unwrap());
+        assert!(live_set.any_live());
         for seq in 1..=950 {
-            assert_eq!(survivors.contains(Seq(seq)), seq > 700, "record {seq}");
+            assert_eq!(live_set.contains(Seq(seq)), seq > 700, "record {seq}");
         }
     }
 }

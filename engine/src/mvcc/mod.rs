@@ -48,7 +48,7 @@ use crate::pager::page::PageNo;
 /// For every variant except [`CacheMiss::Corrupt`], the caller requests the load and retries the read when it
 /// has completed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cold {
+pub enum CacheMiss {
     /// This page of the index is not in memory.
     Page(PageNo),
     /// This record of the history is not in memory.
@@ -62,14 +62,14 @@ pub enum Cold {
     Chunk(crate::types::Seq),
     /// Stored data failed validation, and the message says where. The error is fatal and the process must
     /// exit.
-    Damaged(String),
+    Corrupt(String),
 }
 
-impl From<index::Error> for Cold {
-    fn from(error: index::Error) -> Cold {
+impl From<index::Error> for CacheMiss {
+    fn from(error: index::Error) -> CacheMiss {
         match error {
-            index::Error::Miss(page) => Cold::Page(page),
-            index::Error::Damaged { .. } => Cold::Damaged(error.to_string()),
+            index::Error::Miss(page) => CacheMiss::Page(page),
+            index::Error::Corrupt { .. } => CacheMiss::Corrupt(error.to_string()),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! read the version.
 
 use crate::mvcc::index::Root;
-use crate::mvcc::store::State;
+use crate::mvcc::store::StoreState;
 use crate::pager::{Tag, Version};
 use crate::types::{Revision, Seq};
 
@@ -15,14 +15,14 @@ pub struct Published {
     /// The root of the index.
     pub root: Root,
     /// The current revision and the compaction revision.
-    pub state: State,
+    pub state: StoreState,
     /// The sequence number of the first history record that is not part of this version.
     pub next_seq: Seq,
 }
 
 impl Published {
     /// The version of a store that has never been written.
-    const EMPTY: Published = Published { root: Root::EMPTY, state: State::INITIAL, next_seq: Seq(1) };
+    const EMPTY: Published = Published { root: Root::EMPTY, state: StoreState::INITIAL, next_seq: Seq(1) };
 
     /// Encodes every field except the root page number, which the pager publishes separately.
     pub fn tag(&self) -> Tag {
@@ -42,7 +42,7 @@ impl Published {
         let [height, live, entries, revision, compacted, next_seq] = version.tag;
         Published {
             root: Root { page, height: height as u32, live, entries },
-            state: State { revision: Revision(revision as i64), compacted: Revision(compacted as i64) },
+            state: StoreState { revision: Revision(revision as i64), compacted: Revision(compacted as i64) },
             next_seq: Seq(next_seq),
         }
     }

@@ -8,15 +8,15 @@
 //! cheaply, the whole range is scanned even when the limit has been reached.
 
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::count::Count;
-use crate::mvcc::scan::{Budget, Walk};
-use crate::mvcc::sorted::{SortKey, Sorted};
-use crate::mvcc::store::State;
-use crate::mvcc::view::{At, Found, View};
+use crate::mvcc::scan::{Budget, KeyScan};
+use crate::mvcc::sorted::{SortKey, Sorter};
+use crate::mvcc::store::StoreState;
+use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Range, RangeEnd, SortOrder, SortTarget};
-use crate::response::{KvList, Kvs, RangeAnswer};
+use crate::response::{KvList, Kvs, RangeResponse};
 use crate::types::{Revision, Seq};
 
 /// Maximum number of keys for which an unsorted response keeps a list of records.
@@ -30,12 +30,12 @@ pub const LIST_MAX: u64 = if cfg!(test) { 20 } else { 16 * 1024 };
 pub struct RangeTask {
     plan: Plan,
     /// The revision for the response header.
-    header: Revision,
+    header_revision: Revision,
     count: Count,
-    walk: Walk,
+    scan: KeyScan,
     /// Whether the scan has covered as much of the range as the response needs.
-    walked: bool,
-    picks: Picks,
+    is_scanned: bool,
+    matches: Matches,
 }
 
 /// The options of a range request that remain relevant after the scan has been set up.
@@ -71,10 +71,10 @@ impl Plan {
 
 /// The versions that the scan has found so far.
 #[derive(Debug, Default)]
-struct Picks {
+struct Matches {
     seqs: Vec<Seq>,
     /// Collects the versions of a sorted response until they are moved to `seqs`.
-    sorted: Option<Sorted>,
+    sorted: Option<Sorter>,
     /// Number of versions that passed the filter and were fetched.
     kept: u64,
     encoded_len: u64,
@@ -108,12 +108,12 @@ impl<T> Progress<T> {
 ///
 /// Returns [`ApiError::FutureRevision`] if `requested` is above `current`, and [`ApiError::Compacted`] if it
 /// is below `compacted`.
-pub fn resolve(asked: i64, current: Revision, compacted: Revision) -> Result<Revision, ApiError> {
-    match asked {
+pub fn resolve(requested: i64, current: Revision, compacted: Revision) -> Result<Revision, ApiError> {
+    match requested {
         ..=0 => Ok(current),
-        _ if asked > current.0 => Err(ApiError::FutureRevision),
-        _ if asked < compacted.0 => Err(ApiError::Compacted),
-        _ => Ok(Revision(asked)),
+        _ if requested > current.0 => Err(ApiError::FutureRevision),
+        _ if requested < compacted.0 => Err(ApiError::Compacted),
+        _ => Ok(Revision(requested)),
     }
 }
 
@@ -126,7 +126,7 @@ pub fn resolve(asked: i64, current: Revision, compacted: Revision) -> Result<Rev
 pub fn read_one<R: ReadPages>(
     view: &View<'_, R>,
     range: &Range<'_>,
-) -> Result<Result<RangeAnswer, ApiError>, Cold> {
+) -> Result<Result<RangeResponse, ApiError>, CacheMiss> {
     let revision = match resolve(range.revision, view.revision, view.compacted) {
         Ok(revision) => revision,
         Err(error) => return Ok(Err(error)),
@@ -135,20 +135,20 @@ pub fn read_one<R: ReadPages>(
     let found = match view.index.get(key)? {
         None => None,
         Some(entry) if entry.modified <= revision => {
-            view.version_at(key, &entry, At { revision, last: entry.seq })?
+            view.version_at(key, &entry, ReadPoint { revision, last: entry.seq })?
         }
         Some(entry) => view.version_at(key, &entry, view.at(revision)?)?,
     };
     let mut list = KvList { keys_only: range.keys_only, ..KvList::default() };
     if let Some(found) = found
         && !range.count_only
-        && range.filter.keeps(found.modified.0, found.created.0)
+        && range.filter.matches(found.modified.0, found.created.0)
     {
         list.seqs.push(found.seq);
         list.encoded_len = found.encoded_len(range.keys_only);
     }
     let count = i64::from(found.is_some());
-    Ok(Ok(RangeAnswer {
+    Ok(Ok(RangeResponse {
         revision: view.revision,
         read_at: revision,
         kvs: Kvs::List(list),
@@ -172,8 +172,8 @@ impl RangeTask {
     pub fn new<R: ReadPages>(
         view: &View<'_, R>,
         range: &Range<'_>,
-    ) -> Result<Result<RangeTask, ApiError>, Cold> {
-        RangeTask::seen_at(view, view.state(), range)
+    ) -> Result<Result<RangeTask, ApiError>, CacheMiss> {
+        RangeTask::with_state(view, view.state(), range)
     }
 
     /// Starts a range request as if it had arrived when the store's revisions were `state`.
@@ -189,12 +189,12 @@ impl RangeTask {
     /// # Panics
     ///
     /// Panics if the revision to be read is newer than `view`.
-    pub fn seen_at<R: ReadPages>(
+    pub fn with_state<R: ReadPages>(
         view: &View<'_, R>,
-        seen: State,
+        state: StoreState,
         range: &Range<'_>,
-    ) -> Result<Result<RangeTask, ApiError>, Cold> {
-        let revision = match resolve(range.revision, seen.revision, seen.compacted) {
+    ) -> Result<Result<RangeTask, ApiError>, CacheMiss> {
+        let revision = match resolve(range.revision, state.revision, state.compacted) {
             Ok(revision) => revision,
             Err(error) => return Ok(Err(error)),
         };
@@ -205,19 +205,19 @@ impl RangeTask {
             target: range.target,
             keys_only: range.keys_only,
             count_only: range.count_only,
-            filtered: !range.filter.is_off(),
+            filtered: !range.filter.is_disabled(),
         };
-        let walk = Walk::new(range.keys, at, range.filter);
+        let scan = KeyScan::new(range.keys, at, range.filter);
         let count = Count::new(view, range.keys, at)?;
-        let sorted = plan.is_sorted().then(|| Sorted::new(plan.order == SortOrder::Descend, plan.limit));
-        let picks = Picks { sorted, ..Picks::default() };
-        Ok(Ok(RangeTask { plan, header: seen.revision, count, walk, walked: false, picks }))
+        let sorted = plan.is_sorted().then(|| Sorter::new(plan.order == SortOrder::Descend, plan.limit));
+        let matches = Matches { sorted, ..Matches::default() };
+        Ok(Ok(RangeTask { plan, header_revision: state.revision, count, scan, is_scanned: false, matches }))
     }
 
     /// Returns the revision that the task reads. The caller must keep it pinned until the response has been
     /// sent.
     pub fn pinned(&self) -> Revision {
-        self.walk.revision()
+        self.scan.revision()
     }
 
     /// Continues the request until the response is complete or the budget is used up.
@@ -229,55 +229,59 @@ impl RangeTask {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Progress<RangeAnswer>, Cold> {
-        if !self.count.advance(view, self.walk.keys(), budget) {
+    ) -> Result<Progress<RangeResponse>, CacheMiss> {
+        if !self.count.advance(view, self.scan.keys(), budget) {
             return Ok(Progress::More);
         }
-        if !self.walked {
-            self.walked = self.pass(view, budget)?;
+        if !self.is_scanned {
+            self.is_scanned = self.scan_range(view, budget)?;
         }
-        if !self.walked || !self.picks.list_sorted(budget) {
+        if !self.is_scanned || !self.matches.list_sorted(budget) {
             return Ok(Progress::More);
         }
         Ok(Progress::Done(self.finish()))
     }
 
     /// Scans as much of the range as the response needs. Returns `false` if the budget ran out first.
-    fn pass<R: ReadPages>(&mut self, view: &View<'_, R>, budget: &mut Budget) -> Result<bool, Cold> {
-        let (plan, picks, has_count) = (&self.plan, &mut self.picks, self.count.known().is_some());
+    fn scan_range<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+    ) -> Result<bool, CacheMiss> {
+        let (plan, matches, has_count) = (&self.plan, &mut self.matches, self.count.known().is_some());
         let wants_list = !plan.count_only;
         if !wants_list && has_count {
             return Ok(true);
         }
         let fetch_max = plan.fetch_max();
-        self.walk.advance(view, budget, |found, kept, budget| {
-            if wants_list && kept && fetch_max.is_none_or(|max| picks.kept < max) {
-                picks.add(view, plan, &found, budget)?;
+        self.scan.advance(view, budget, |found, kept, budget| {
+            if wants_list && kept && fetch_max.is_none_or(|max| matches.kept < max) {
+                matches.add(view, plan, &found, budget)?;
             }
-            picks.counted += 1;
+            matches.counted += 1;
             // If the count is unknown, the scan must continue past the limit to compute it.
-            Ok(!has_count || fetch_max.is_none_or(|max| picks.kept < max))
+            Ok(!has_count || fetch_max.is_none_or(|max| matches.kept < max))
         })
     }
 
-    fn finish(&mut self) -> RangeAnswer {
-        let picks = std::mem::take(&mut self.picks);
+    fn finish(&mut self) -> RangeResponse {
+        let matches = std::mem::take(&mut self.matches);
         let plan = &self.plan;
-        let count = self.count.known().unwrap_or(picks.counted);
-        let more = plan.limit.is_some_and(|limit| picks.kept > limit);
-        let pairs = plan.limit.map_or(picks.kept, |limit| picks.kept.min(limit));
+        let count = self.count.known().unwrap_or(matches.counted);
+        let more = plan.limit.is_some_and(|limit| matches.kept > limit);
+        let pairs = plan.limit.map_or(matches.kept, |limit| matches.kept.min(limit));
         let kvs = if !plan.is_sorted() && pairs > LIST_MAX {
-            Kvs::Walk(Box::new(LongList {
-                walk: self.walk.rewound(),
-                left: pairs,
-                encoded_len: picks.encoded_len,
+            Kvs::Scan(Box::new(LazyKvList {
+                scan: self.scan.rewound(),
+                remaining: pairs,
+                encoded_len: matches.encoded_len,
                 keys_only: plan.keys_only,
             }))
         } else {
-            let (seqs, encoded_len) = (picks.seqs, picks.encoded_len);
+            let (seqs, encoded_len) = (matches.seqs, matches.encoded_len);
             Kvs::List(KvList { seqs, encoded_len, keys_only: plan.keys_only })
         };
-        RangeAnswer { revision: self.header, read_at: self.pinned(), kvs, more, count }
+        RangeResponse { revision: self.header_revision, read_at: self.pinned(), kvs, more, count }
     }
 }
 
@@ -285,18 +289,18 @@ impl RangeTask {
 ///
 /// The records are not listed in memory. The range is scanned again, in batches, while the response is sent.
 #[derive(Clone, Debug, PartialEq)]
-pub struct LongList {
+pub struct LazyKvList {
     /// The scan that produces the records. It starts at the beginning of the range.
-    pub walk: Walk,
+    pub scan: KeyScan,
     /// Number of key-value pairs still to be produced. With a limit, this reaches 0 before the scan ends.
-    pub left: u64,
+    pub remaining: u64,
     /// Encoded size of all pairs, in bytes; see [`KvList::encoded_len`].
     pub encoded_len: u64,
     /// Whether values are omitted; see [`KvList::keys_only`].
     pub keys_only: bool,
 }
 
-impl LongList {
+impl LazyKvList {
     /// Returns the sequence numbers of the next records, at most `max` of them.
     ///
     /// The result is shorter, and may be empty, if the budget runs out or a cache miss interrupts the scan.
@@ -309,34 +313,34 @@ impl LongList {
         view: &View<'_, R>,
         max: usize,
         budget: &mut Budget,
-    ) -> Result<Vec<Seq>, Cold> {
-        let max = usize::try_from(self.left).map_or(max, |left| max.min(left));
+    ) -> Result<Vec<Seq>, CacheMiss> {
+        let max = usize::try_from(self.remaining).map_or(max, |left| max.min(left));
         let mut seqs = Vec::new();
         if max == 0 {
             return Ok(seqs);
         }
-        let walked = self.walk.advance(view, budget, |found, kept, _| {
+        let result = self.scan.advance(view, budget, |found, kept, _| {
             if kept {
                 seqs.push(found.seq);
             }
             Ok(seqs.len() < max)
         });
-        self.left -= seqs.len() as u64;
-        match walked {
-            Err(cold) if seqs.is_empty() => Err(cold),
+        self.remaining -= seqs.len() as u64;
+        match result {
+            Err(miss) if seqs.is_empty() => Err(miss),
             _ => Ok(seqs),
         }
     }
 }
 
-impl Picks {
+impl Matches {
     fn add<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         plan: &Plan,
-        found: &Found,
+        found: &KeyVersion,
         budget: &mut Budget,
-    ) -> Result<(), Cold> {
+    ) -> Result<(), CacheMiss> {
         let encoded_len = found.encoded_len(plan.keys_only);
         if let Some(sorted) = &mut self.sorted {
             let key = sort_key(view, plan.target, self.kept, found, budget)?;
@@ -354,7 +358,7 @@ impl Picks {
 
     /// Moves the sorted versions, if there are any, to `seqs`. Returns `false` if the budget ran out first.
     fn list_sorted(&mut self, budget: &mut Budget) -> bool {
-        let Picks { sorted, seqs, encoded_len, .. } = self;
+        let Matches { sorted, seqs, encoded_len, .. } = self;
         sorted.as_mut().is_none_or(|sorted| {
             sorted.drain(budget, |seq, len| {
                 seqs.push(seq);
@@ -369,9 +373,9 @@ fn sort_key<R: ReadPages>(
     view: &View<'_, R>,
     target: SortTarget,
     nth: u64,
-    found: &Found,
+    found: &KeyVersion,
     budget: &mut Budget,
-) -> Result<SortKey, Cold> {
+) -> Result<SortKey, CacheMiss> {
     Ok(SortKey::Number(match target {
         // Versions are found in key order, so the position can stand in for the key.
         SortTarget::Key | SortTarget::Unknown(_) => nth as i64,
@@ -394,9 +398,9 @@ mod tests {
 
     #[test]
     fn revision_must_be_between_compaction_and_current() {
-        let check = |asked, compacted, expected: Result<i64, ApiError>| {
-            let resolved = resolve(asked, Revision(9), Revision(compacted));
-            assert_eq!(resolved, expected.map(Revision), "{asked} of {compacted}..=9");
+        let check = |requested, compacted, expected: Result<i64, ApiError>| {
+            let resolved = resolve(requested, Revision(9), Revision(compacted));
+            assert_eq!(resolved, expected.map(Revision), "{requested} of {compacted}..=9");
         };
         check(0, -1, Ok(9));
         check(-3, 5, Ok(9));

@@ -7,9 +7,9 @@
 //! unrelated to the chunks of the history.
 
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{LIST_MAX, Progress, RangeTask};
-use crate::mvcc::scan::{Budget, Walk};
+use crate::mvcc::scan::{Budget, KeyScan};
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{Filter, Range};
@@ -17,21 +17,21 @@ use crate::response::KvList;
 use crate::types::Revision;
 
 /// Number of keys in the first chunk.
-const FIRST: u64 = 10;
+const FIRST_CHUNK_KEYS: u64 = 10;
 
 /// A `RangeStream` request in progress.
 #[derive(Debug)]
-pub struct Chunks {
+pub struct RangeStream {
     /// A count-only range that runs before the first chunk, to determine how many keys will be sent.
     counting: RangeTask,
-    walk: Walk,
+    scan: KeyScan,
     /// Maximum number of keys in all chunks together.
     limit: u64,
     keys_only: bool,
     /// Target size of a chunk, in bytes.
-    wanted_len: u64,
+    target_len: u64,
     /// Maximum number of keys in the next chunk.
-    size: u64,
+    chunk_keys: u64,
     /// The keys collected so far for the next chunk.
     next: KvList,
     stage: Stage,
@@ -42,23 +42,23 @@ enum Stage {
     /// The keys are being counted.
     Counting,
     /// Chunks are being produced, and `remaining` keys have not been returned yet.
-    Sending { left: u64, end: ChunkEnd },
+    Sending { remaining: u64, end: RangeSummary },
     /// The last chunk has been returned.
-    Over,
+    Finished,
 }
 
 /// One message of a `RangeStream` response.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Chunk {
+pub struct RangeChunk {
     /// The key-value pairs in this message.
     pub kvs: KvList,
     /// The fields that describe the whole response. Only the last chunk has them.
-    pub end: Option<ChunkEnd>,
+    pub end: Option<RangeSummary>,
 }
 
 /// The fields of the last chunk that describe the whole response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ChunkEnd {
+pub struct RangeSummary {
     /// The store's revision when the request arrived, for the response header.
     pub revision: Revision,
     /// Whether the limit excluded any keys.
@@ -67,7 +67,7 @@ pub struct ChunkEnd {
     pub count: i64,
 }
 
-impl Chunks {
+impl RangeStream {
     /// Starts a stream over `range` whose chunks are about `target_len` bytes each.
     ///
     /// Keys are returned in ascending order. The request's sort options and filters are not applied.
@@ -79,8 +79,8 @@ impl Chunks {
     pub fn new<R: ReadPages>(
         view: &View<'_, R>,
         range: &Range<'_>,
-        wanted_len: u64,
-    ) -> Result<Result<Chunks, ApiError>, Cold> {
+        target_len: u64,
+    ) -> Result<Result<RangeStream, ApiError>, CacheMiss> {
         let counting = match RangeTask::new(view, &Range { count_only: true, limit: 0, ..*range })? {
             Ok(counting) => counting,
             Err(error) => return Ok(Err(error)),
@@ -91,13 +91,13 @@ impl Chunks {
             Ok(limit) if limit > 0 => limit,
             _ => u64::MAX,
         };
-        Ok(Ok(Chunks {
+        Ok(Ok(RangeStream {
             counting,
-            walk: Walk::new(range.keys, at, Filter::default()),
+            scan: KeyScan::new(range.keys, at, Filter::default()),
             limit,
             keys_only: range.keys_only,
-            wanted_len,
-            size: FIRST,
+            target_len,
+            chunk_keys: FIRST_CHUNK_KEYS,
             next: KvList::default(),
             stage: Stage::Counting,
         }))
@@ -106,7 +106,7 @@ impl Chunks {
     /// Returns the revision that the stream reads. The caller must keep it pinned until the last chunk has
     /// been sent.
     pub fn pinned(&self) -> Revision {
-        self.walk.revision()
+        self.scan.revision()
     }
 
     /// Works on the next chunk until it is complete or the budget is used up. After the last chunk, returns
@@ -119,46 +119,46 @@ impl Chunks {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Progress<Option<Chunk>>, Cold> {
+    ) -> Result<Progress<Option<RangeChunk>>, CacheMiss> {
         if let Stage::Counting = self.stage {
             let Progress::Done(counted) = self.counting.advance(view, budget)? else {
                 return Ok(Progress::More);
             };
-            let left = self.limit.min(counted.count as u64);
+            let remaining = self.limit.min(counted.count as u64);
             // A count-only request has a limit of 0 and never sets `more`.
-            let more = left > 0 && left < counted.count as u64;
-            let end = ChunkEnd { revision: counted.revision, more, count: counted.count };
-            self.stage = Stage::Sending { left, end };
+            let more = remaining > 0 && remaining < counted.count as u64;
+            let end = RangeSummary { revision: counted.revision, more, count: counted.count };
+            self.stage = Stage::Sending { remaining, end };
         }
-        let Stage::Sending { left, end } = self.stage else { return Ok(Progress::Done(None)) };
-        let wanted = left.min(self.size);
-        if wanted > 0 && !self.gather(wanted, view, budget)? {
+        let Stage::Sending { remaining, end } = self.stage else { return Ok(Progress::Done(None)) };
+        let key_count = remaining.min(self.chunk_keys);
+        if key_count > 0 && !self.gather(key_count, view, budget)? {
             return Ok(Progress::More);
         }
         let kvs = KvList { keys_only: self.keys_only, ..std::mem::take(&mut self.next) };
-        assert_eq!(kvs.seqs.len() as u64, wanted, "the scan found fewer keys than were counted");
-        self.size = self.next_size(kvs.encoded_len);
-        self.stage = match left - wanted {
-            0 => Stage::Over,
-            left => Stage::Sending { left, end },
+        assert_eq!(kvs.seqs.len() as u64, key_count, "the scan found fewer keys than were counted");
+        self.chunk_keys = self.next_size(kvs.encoded_len);
+        self.stage = match remaining - key_count {
+            0 => Stage::Finished,
+            remaining => Stage::Sending { remaining, end },
         };
-        let end = matches!(self.stage, Stage::Over).then_some(end);
-        Ok(Progress::Done(Some(Chunk { kvs, end })))
+        let end = matches!(self.stage, Stage::Finished).then_some(end);
+        Ok(Progress::Done(Some(RangeChunk { kvs, end })))
     }
 
     /// Adds keys to the next chunk until it has `key_count` of them. Returns `false` if the budget ran out
     /// first.
     fn gather<R: ReadPages>(
         &mut self,
-        wanted: u64,
+        key_count: u64,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<bool, Cold> {
+    ) -> Result<bool, CacheMiss> {
         let (next, keys_only) = (&mut self.next, self.keys_only);
-        self.walk.advance(view, budget, |found, _, _| {
+        self.scan.advance(view, budget, |found, _, _| {
             next.seqs.push(found.seq);
             next.encoded_len += found.encoded_len(keys_only);
-            Ok((next.seqs.len() as u64) < wanted)
+            Ok((next.seqs.len() as u64) < key_count)
         })
     }
 
@@ -166,9 +166,9 @@ impl Chunks {
     /// target size by more than a factor of two.
     fn next_size(&self, last_len: u64) -> u64 {
         match last_len {
-            _ if last_len < self.wanted_len / 2 => (self.size * 2).min(LIST_MAX),
-            _ if last_len > self.wanted_len * 2 => (self.size / 2).max(1),
-            _ => self.size,
+            _ if last_len < self.target_len / 2 => (self.chunk_keys * 2).min(LIST_MAX),
+            _ if last_len > self.target_len * 2 => (self.chunk_keys / 2).max(1),
+            _ => self.chunk_keys,
         }
     }
 }
@@ -187,7 +187,7 @@ mod tests {
 
     /// Creates 200 keys at revisions 2 to 201.
     fn world() -> World {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         (0..200).for_each(|n| put(&mut world, &format!("k{n:03}")));
         world
     }
@@ -197,36 +197,36 @@ mod tests {
     }
 
     /// Reads all chunks in steps of `budget`, writing to the store before each step.
-    fn read(world: &mut World, range: &Range<'_>, budget: u32) -> Vec<Chunk> {
-        let mut chunks = Chunks::new(&world.store.view(), range, 2000).unwrap().unwrap();
-        let mut parts = Vec::new();
+    fn read(world: &mut World, range: &Range<'_>, budget: u32) -> Vec<RangeChunk> {
+        let mut stream = RangeStream::new(&world.store.view(), range, 2000).unwrap().unwrap();
+        let mut chunks = Vec::new();
         for n in 0.. {
             put(world, &format!("k{:03}-new", n % 100));
-            match chunks.advance(&world.store.view(), &mut Budget(budget)).unwrap() {
-                Progress::Done(Some(part)) => parts.push(part),
+            match stream.advance(&world.store.view(), &mut Budget(budget)).unwrap() {
+                Progress::Done(Some(chunk)) => chunks.push(chunk),
                 Progress::Done(None) => break,
                 Progress::More => {}
             }
         }
-        parts
+        chunks
     }
 
-    fn sizes(parts: &[Chunk]) -> Vec<usize> {
-        parts.iter().map(|part| part.kvs.seqs.len()).collect()
+    fn sizes(chunks: &[RangeChunk]) -> Vec<usize> {
+        chunks.iter().map(|chunk| chunk.kvs.seqs.len()).collect()
     }
 
     #[test]
     fn chunks_grow_to_the_target_size_and_show_one_revision() {
         for budget in [1, 7, 4096] {
             let mut world = world();
-            let parts = read(&mut world, &all(), budget);
+            let chunks = read(&mut world, &all(), budget);
             // A pair takes about 120 bytes, so 10 pairs exceed half of the 2,000-byte target and the size
             // stays.
-            assert_eq!(sizes(&parts), vec![10; 20], "{budget}");
-            let end = ChunkEnd { revision: Revision(201), more: false, count: 200 };
-            let ends: Vec<_> = parts.iter().filter_map(|part| part.end).collect();
-            assert_eq!((ends, parts[19].end), (vec![end], Some(end)));
-            let seqs: Vec<u64> = parts.iter().flat_map(|part| &part.kvs.seqs).map(|seq| seq.0).collect();
+            assert_eq!(sizes(&chunks), vec![10; 20], "{budget}");
+            let end = RangeSummary { revision: Revision(201), more: false, count: 200 };
+            let ends: Vec<_> = chunks.iter().filter_map(|chunk| chunk.end).collect();
+            assert_eq!((ends, chunks[19].end), (vec![end], Some(end)));
+            let seqs: Vec<u64> = chunks.iter().flat_map(|chunk| &chunk.kvs.seqs).map(|seq| seq.0).collect();
             assert_eq!(seqs, (1..=200).collect::<Vec<_>>());
             let keys_only = read(&mut world, &Range { keys_only: true, limit: 100, ..all() }, budget);
             // Without values a pair takes 17 bytes, so the chunks grow, but only up to `LIST_MAX` keys.
@@ -238,9 +238,9 @@ mod tests {
     fn last_chunk_reports_count_and_whether_the_limit_excluded_keys() {
         let mut world = world();
         let check = |world: &mut World, range: Range<'_>, expected: &[usize], more, count| {
-            let parts = read(world, &range, 4096);
-            let end = parts.last().and_then(|part| part.end).expect("the last chunk has the summary");
-            assert_eq!((sizes(&parts), end.more, end.count), (expected.to_vec(), more, count), "{range:?}");
+            let chunks = read(world, &range, 4096);
+            let end = chunks.last().and_then(|chunk| chunk.end).expect("the last chunk has the summary");
+            assert_eq!((sizes(&chunks), end.more, end.count), (expected.to_vec(), more, count), "{range:?}");
         };
         let at = Range { revision: 201, ..all() };
         check(&mut world, Range { limit: 3, ..at }, &[3], true, 200);
@@ -254,14 +254,15 @@ mod tests {
     #[test]
     fn compaction_during_the_stream_does_not_affect_it() {
         let mut world = world();
-        let mut chunks = Chunks::new(&world.store.view(), &all(), 2000).unwrap().unwrap();
+        let mut stream = RangeStream::new(&world.store.view(), &all(), 2000).unwrap().unwrap();
         let mut seen = 0;
         loop {
-            let Progress::Done(part) = chunks.advance(&world.store.view(), &mut Budget(4096)).unwrap() else {
+            let Progress::Done(chunk) = stream.advance(&world.store.view(), &mut Budget(4096)).unwrap()
+            else {
                 continue;
             };
-            let Some(part) = part else { break };
-            seen += part.kvs.seqs.len();
+            let Some(chunk) = chunk else { break };
+            seen += chunk.kvs.seqs.len();
             let _ = world.run(&Write::DeleteRange(DeleteRange { keys: all().keys, prev_kv: false }));
             let revision = world.store.view().revision.0;
             let _ = world.run(&Write::Compact(Compact { revision, physical: false }));
@@ -272,7 +273,7 @@ mod tests {
     #[test]
     fn future_revision_is_rejected() {
         let world = world();
-        let refused = Chunks::new(&world.store.view(), &Range { revision: 1000, ..all() }, 1).unwrap();
-        assert_eq!(refused.err(), Some(ApiError::FutureRevision));
+        let result = RangeStream::new(&world.store.view(), &Range { revision: 1000, ..all() }, 1).unwrap();
+        assert_eq!(result.err(), Some(ApiError::FutureRevision));
     }
 }

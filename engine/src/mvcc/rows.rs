@@ -10,18 +10,18 @@
 //! only that the reclaim watermark stays at or below [`BucketScan::pin`].
 
 use crate::mvcc::history::record::Record;
-use crate::mvcc::live_set::Survivors;
+use crate::mvcc::live_set::LiveSet;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
-use crate::mvcc::view::{At, View};
-use crate::mvcc::{Cold, wire};
+use crate::mvcc::view::{ReadPoint, View};
+use crate::mvcc::{CacheMiss, wire};
 use crate::pager::page::ReadPages;
 use crate::types::{Revision, Seq};
 
 /// Selects which of the versions up to the compaction revision C become rows. R is the last revision of the
 /// scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum RowPurpose {
     /// The rows that `HashKV` hashes: the versions that a compaction at R would keep. If no key exists at R,
     /// these are instead the versions that the compaction at C kept. Tombstones up to C are excluded.
     Hash,
@@ -34,7 +34,7 @@ pub enum Purpose {
 
 /// One row of etcd's `key` bucket.
 #[derive(Clone, Copy, Debug)]
-pub struct Row<'a> {
+pub struct BucketRow<'a> {
     /// The row key, which encodes the revision.
     pub key: RowKey,
     /// The encoded `KeyValue`. For a tombstone it contains only the key.
@@ -85,22 +85,22 @@ impl std::ops::Deref for RowKey {
     }
 }
 
-impl<'a> Row<'a> {
-    fn of(record: &Record<'a>) -> Row<'a> {
+impl<'a> BucketRow<'a> {
+    fn of(record: &Record<'a>) -> BucketRow<'a> {
         let tombstone = record.is_tombstone();
         let value = match tombstone {
             false => record.wire(),
             // Our tombstones store the revision after the key. etcd's do not, so cut it off.
             true => &record.wire()[..wire::bytes_field_len(record.fields().key.len())],
         };
-        Row { key: RowKey::new(record.main(), record.sub(), tombstone), value }
+        BucketRow { key: RowKey::new(record.main(), record.sub(), tombstone), value }
     }
 }
 
 /// An incremental scan over the rows of etcd's `key` bucket.
 #[derive(Debug)]
-pub struct Rows {
-    purpose: Purpose,
+pub struct BucketScan {
+    purpose: RowPurpose,
     /// The compaction revision, C.
     compacted: Revision,
     /// The last revision to include, R.
@@ -114,16 +114,16 @@ pub struct Rows {
 #[derive(Debug)]
 struct Bounds {
     /// Revision C and its last record.
-    low: At,
+    compacted: ReadPoint,
     /// The last record of revision R.
     last: Seq,
-    survivors: Survivors,
+    live_set: LiveSet,
 }
 
-impl Rows {
+impl BucketScan {
     /// Starts a scan of the rows up to `revision` in a store that was compacted at `compacted`.
-    pub fn new(purpose: Purpose, compacted: Revision, revision: Revision) -> Rows {
-        Rows { purpose, compacted, revision, bounds: None, next: Seq(1) }
+    pub fn new(purpose: RowPurpose, compacted: Revision, revision: Revision) -> BucketScan {
+        BucketScan { purpose, compacted, revision, bounds: None, next: Seq(1) }
     }
 
     /// Returns the revision that the reclaim watermark must not exceed while the scan runs.
@@ -154,73 +154,73 @@ impl Rows {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-        mut each: impl FnMut(Row<'_>) -> bool,
-    ) -> Result<Progress<()>, Cold> {
+        mut each: impl FnMut(BucketRow<'_>) -> bool,
+    ) -> Result<Progress<()>, CacheMiss> {
         if self.bounds.is_none() {
             self.bounds = Some(self.find_bounds(view)?);
         }
         let bounds = self.bounds.as_mut().expect("the bounds were just set");
-        if !bounds.find_survivors(self.purpose, view, budget)? {
+        if !bounds.build_live_set(self.purpose, view, budget)? {
             return Ok(Progress::More);
         }
         while self.next <= bounds.last {
             let Some(run) = view.history.run(self.next)? else { break };
-            let behind = run.behind;
+            let end_seq = run.end_seq;
             for record in run.take_while(|record| record.seq() <= bounds.last) {
                 if !budget.spend() {
                     return Ok(Progress::More);
                 }
                 self.next = Seq(record.seq().0 + 1);
-                if bounds.passes_over(self.purpose, &record) {
+                if bounds.skips(self.purpose, &record) {
                     continue;
                 }
-                let row = Row::of(&record);
+                let row = BucketRow::of(&record);
                 budget.charge(row.value.len());
                 if !each(row) {
                     return Ok(Progress::More);
                 }
             }
-            self.next = behind;
+            self.next = end_seq;
         }
         Ok(Progress::Done(()))
     }
 
-    fn find_bounds<R: ReadPages>(&self, view: &View<'_, R>) -> Result<Bounds, Cold> {
-        let at = |revision| view.history.last_seq_at(revision).map(|last| At { revision, last });
+    fn find_bounds<R: ReadPages>(&self, view: &View<'_, R>) -> Result<Bounds, CacheMiss> {
+        let at = |revision| view.history.last_seq_at(revision).map(|last| ReadPoint { revision, last });
         let (low, high) = (at(self.compacted)?, at(self.revision)?);
-        let survivors_at = if self.purpose == Purpose::Image { low } else { high };
-        Ok(Bounds { low, last: high.last, survivors: Survivors::new(survivors_at, low.last) })
+        let live_at = if self.purpose == RowPurpose::Image { low } else { high };
+        Ok(Bounds { compacted: low, last: high.last, live_set: LiveSet::new(live_at, low.last) })
     }
 }
 
 impl Bounds {
     /// Continues building the live set. Returns `true` when it is complete.
-    fn find_survivors<R: ReadPages>(
+    fn build_live_set<R: ReadPages>(
         &mut self,
-        purpose: Purpose,
+        purpose: RowPurpose,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<bool, Cold> {
-        if !self.survivors.advance(view, budget)? {
+    ) -> Result<bool, CacheMiss> {
+        if !self.live_set.advance(view, budget)? {
             return Ok(false);
         }
         // If no key exists at R, etcd's set of rows to keep is empty, and it then hashes every row that is
         // still stored. Those are the rows that the compaction at C kept.
-        let none = purpose == Purpose::Hash && !self.survivors.any_live();
-        if none && self.low.last > Seq(0) && self.survivors.at() != self.low {
-            self.survivors = Survivors::new(self.low, self.low.last);
-            return self.survivors.advance(view, budget);
+        let no_live_keys = purpose == RowPurpose::Hash && !self.live_set.any_live();
+        if no_live_keys && self.compacted.last > Seq(0) && self.live_set.at() != self.compacted {
+            self.live_set = LiveSet::new(self.compacted, self.compacted.last);
+            return self.live_set.advance(view, budget);
         }
         Ok(true)
     }
 
     /// Returns whether `record` is left out of the rows.
-    fn passes_over(&self, purpose: Purpose, record: &Record<'_>) -> bool {
-        if record.seq() > self.low.last {
+    fn skips(&self, purpose: RowPurpose, record: &Record<'_>) -> bool {
+        if record.seq() > self.compacted.last {
             return false;
         }
-        let kept_tombstone = purpose == Purpose::Image && record.main() == self.low.revision;
-        record.is_tombstone() && !kept_tombstone || !self.survivors.contains(record.seq())
+        let kept_tombstone = purpose == RowPurpose::Image && record.main() == self.compacted.revision;
+        record.is_tombstone() && !kept_tombstone || !self.live_set.contains(record.seq())
     }
 }
 
@@ -231,23 +231,23 @@ mod tests {
     use crate::apply::tests::world::World;
     use crate::request::{Compact, DeleteRange, KeyRange, Put, Write};
 
-    fn passed(world: &World, rows: &mut Rows, budget: u32) -> Vec<(i64, usize)> {
-        let mut passed = Vec::new();
-        let mut slice = |rows: &mut Rows| {
-            let each = |row: Row<'_>| {
+    fn visited(world: &World, rows: &mut BucketScan, budget: u32) -> Vec<(i64, usize)> {
+        let mut visited = Vec::new();
+        let mut slice = |rows: &mut BucketScan| {
+            let each = |row: BucketRow<'_>| {
                 let main = row.key[..8].first_chunk().map(|main| i64::from_be_bytes(*main));
-                passed.push((main.expect("eight bytes"), row.key.len()));
+                visited.push((main.expect("eight bytes"), row.key.len()));
                 true
             };
             rows.advance(&world.store.view(), &mut Budget(budget), each).expect("all data is in memory")
         };
         while matches!(slice(rows), Progress::More) {}
-        passed
+        visited
     }
 
     #[test]
     fn purpose_selects_which_compacted_versions_become_rows() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         let put = |world: &mut World, key: &[u8]| {
             world.run(&Write::Put(Put { key, ..Put::default() })).unwrap();
         };
@@ -260,17 +260,17 @@ mod tests {
         world.run(&Write::Compact(Compact { revision: 6, physical: false })).unwrap();
         let check = |purpose, compacted, revision, expected: &[(i64, usize)]| {
             for budget in [1, 2, 1000] {
-                let mut rows = Rows::new(purpose, Revision(compacted), Revision(revision));
-                assert_eq!(passed(&world, &mut rows, budget), expected, "{purpose:?}");
+                let mut rows = BucketScan::new(purpose, Revision(compacted), Revision(revision));
+                assert_eq!(visited(&world, &mut rows, budget), expected, "{purpose:?}");
                 rows.rewind();
-                assert_eq!(passed(&world, &mut rows, budget), expected, "{purpose:?} again");
+                assert_eq!(visited(&world, &mut rows, budget), expected, "{purpose:?} again");
             }
         };
-        check(Purpose::Image, -1, 4, &[(2, 17), (3, 17), (4, 17)]);
-        check(Purpose::Image, 6, 7, &[(4, 17), (5, 17), (6, 18), (7, 17)]);
-        check(Purpose::Hash, 6, 6, &[(4, 17), (5, 17)]);
-        check(Purpose::Hash, 6, 7, &[(5, 17), (7, 17)]);
-        check(Purpose::Compaction, 4, 6, &[(4, 17), (5, 17), (6, 18)]);
+        check(RowPurpose::Image, -1, 4, &[(2, 17), (3, 17), (4, 17)]);
+        check(RowPurpose::Image, 6, 7, &[(4, 17), (5, 17), (6, 18), (7, 17)]);
+        check(RowPurpose::Hash, 6, 6, &[(4, 17), (5, 17)]);
+        check(RowPurpose::Hash, 6, 7, &[(5, 17), (7, 17)]);
+        check(RowPurpose::Compaction, 4, 6, &[(4, 17), (5, 17), (6, 18)]);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //! A scan stops when its budget is used up or when it has a cache miss. It remembers only the last key that
 //! it visited, so it can resume on any later version of the store and still see the same revision.
 
-use crate::mvcc::Cold;
-use crate::mvcc::view::{At, Found, View};
+use crate::mvcc::CacheMiss;
+use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Filter, KeyRange};
 use crate::types::Revision;
@@ -57,24 +57,24 @@ impl Budget {
 
 /// A resumable scan of the keys that exist in a range at one revision, in key order.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Walk {
+pub struct KeyScan {
     keys: OwnedKeys,
-    at: At,
+    at: ReadPoint,
     filter: Filter,
     /// The last key visited. The scan resumes after it.
     after: Option<Vec<u8>>,
 }
 
-impl Walk {
+impl KeyScan {
     /// Creates a scan of `keys` as of `at`. [`KeyScan::advance`] reports for each version whether it passes
     /// `filter`.
-    pub fn new(keys: KeyRange<'_>, at: At, filter: Filter) -> Walk {
-        Walk { keys: OwnedKeys::new(keys), at, filter, after: None }
+    pub fn new(keys: KeyRange<'_>, at: ReadPoint, filter: Filter) -> KeyScan {
+        KeyScan { keys: OwnedKeys::new(keys), at, filter, after: None }
     }
 
     /// Returns a copy of this scan that starts at the beginning of the range.
-    pub fn rewound(&self) -> Walk {
-        Walk { keys: self.keys.clone(), at: self.at, filter: self.filter, after: None }
+    pub fn rewound(&self) -> KeyScan {
+        KeyScan { keys: self.keys.clone(), at: self.at, filter: self.filter, after: None }
     }
 
     /// Returns the revision that the scan reads.
@@ -100,8 +100,8 @@ impl Walk {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-        mut each: impl FnMut(Found, bool, &mut Budget) -> Result<bool, Cold>,
-    ) -> Result<bool, Cold> {
+        mut each: impl FnMut(KeyVersion, bool, &mut Budget) -> Result<bool, CacheMiss>,
+    ) -> Result<bool, CacheMiss> {
         let keys = self.keys.as_range();
         let mut scan = match &self.after {
             None => view.index.scan(keys),
@@ -114,14 +114,14 @@ impl Walk {
                 return Ok(false);
             }
             budget.charge(key.len());
-            let on = match view.version_at(key, &entry, self.at)? {
+            let should_continue = match view.version_at(key, &entry, self.at)? {
                 None => true,
-                Some(found) => each(found, self.filter.keeps(found.modified.0, found.created.0), budget)?,
+                Some(found) => each(found, self.filter.matches(found.modified.0, found.created.0), budget)?,
             };
             let last = after.get_or_insert_default();
             last.clear();
             last.extend_from_slice(key);
-            if !on {
+            if !should_continue {
                 return Ok(true);
             }
         }
@@ -140,65 +140,65 @@ mod tests {
 
     /// Runs the scan in steps of `budget`, with a write before each step. Returns the visited versions and
     /// the number of steps.
-    fn pass(world: &mut World, walk: &mut Walk, budget: u32) -> (Vec<(i64, bool)>, usize) {
-        let (mut passed, mut slices) = (Vec::new(), 0);
+    fn run_scan(world: &mut World, scan: &mut KeyScan, budget: u32) -> (Vec<(i64, bool)>, usize) {
+        let (mut visited, mut slices) = (Vec::new(), 0);
         loop {
             put(world, &format!("k{slices:02}-later"));
             slices += 1;
             let view = world.store.view();
-            let over = walk.advance(&view, &mut Budget(budget), |found, kept, _| {
-                passed.push((found.modified.0, kept));
+            let is_done = scan.advance(&view, &mut Budget(budget), |found, kept, _| {
+                visited.push((found.modified.0, kept));
                 Ok(true)
             });
-            if over.unwrap() {
-                return (passed, slices);
+            if is_done.unwrap() {
+                return (visited, slices);
             }
         }
     }
 
     #[test]
     fn scan_resumes_where_it_stopped_and_sees_one_revision() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         (0..10).for_each(|n| put(&mut world, &format!("k{n:02}")));
         let keys = KeyRange::new(b"k03", b"k08");
         let filter = Filter { min_mod: 7, ..Filter::default() };
         let now = world.store.view().now().unwrap();
-        let mut walk = Walk::new(keys, now, filter);
+        let mut scan = KeyScan::new(keys, now, filter);
         let expected = vec![(5, false), (6, false), (7, true), (8, true), (9, true)];
-        let begun = walk.clone();
-        assert_eq!(pass(&mut world, &mut walk, 100), (expected.clone(), 1));
+        let initial = scan.clone();
+        assert_eq!(run_scan(&mut world, &mut scan, 100), (expected.clone(), 1));
         // Keys that were written in the meantime use up budget but are not reported.
-        let (passed, slices) = pass(&mut world, &mut walk.rewound(), 1);
-        assert_eq!(passed, expected);
+        let (visited, slices) = run_scan(&mut world, &mut scan.rewound(), 1);
+        assert_eq!(visited, expected);
         assert!(slices >= 5, "{slices} slices");
-        assert_eq!(walk.rewound(), begun);
+        assert_eq!(scan.rewound(), initial);
         let delete = DeleteRange { keys: KeyRange::new(b"\0", b"\0"), prev_kv: false };
         world.run(&Write::DeleteRange(delete)).unwrap();
-        assert_eq!(pass(&mut world, &mut walk.rewound(), 2).0, expected);
-        let early = At { revision: Revision(6), ..world.store.view().at(Revision(6)).unwrap() };
-        let mut walk = Walk::new(keys, early, Filter::default());
-        assert_eq!(pass(&mut world, &mut walk, 3).0, [(5, true), (6, true)]);
+        assert_eq!(run_scan(&mut world, &mut scan.rewound(), 2).0, expected);
+        let early = ReadPoint { revision: Revision(6), ..world.store.view().at(Revision(6)).unwrap() };
+        let mut scan = KeyScan::new(keys, early, Filter::default());
+        assert_eq!(run_scan(&mut world, &mut scan, 3).0, [(5, true), (6, true)]);
     }
 
     #[test]
     fn key_is_visited_again_after_a_cache_miss() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         (0..3).for_each(|n| put(&mut world, &format!("k{n}")));
         let view = world.store.view();
-        let mut walk = Walk::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
+        let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
         let mut seen = Vec::new();
-        let mut cold = Some(Cold::Record(crate::types::Seq(2)));
-        let mut each = |found: Found, _: bool, _: &mut Budget| {
+        let mut miss = Some(CacheMiss::Record(crate::types::Seq(2)));
+        let mut each = |found: KeyVersion, _: bool, _: &mut Budget| {
             if found.seq.0 == 2
-                && let Some(cold) = cold.take()
+                && let Some(miss) = miss.take()
             {
-                return Err(cold);
+                return Err(miss);
             }
             seen.push(found.seq.0);
             Ok(true)
         };
-        assert!(walk.advance(&view, &mut Budget::SLICE.clone(), &mut each).is_err());
-        assert_eq!(walk.advance(&view, &mut Budget::SLICE.clone(), &mut each), Ok(true));
+        assert!(scan.advance(&view, &mut Budget::SLICE.clone(), &mut each).is_err());
+        assert_eq!(scan.advance(&view, &mut Budget::SLICE.clone(), &mut each), Ok(true));
         assert_eq!(seen, [1, 2, 3]);
     }
 
@@ -206,16 +206,16 @@ mod tests {
     /// long as usual.
     #[test]
     fn long_keys_use_more_budget() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         (0..10).for_each(|n| put(&mut world, &format!("k{n}{}", "-".repeat(10 << 10))));
         let view = world.store.view();
-        let mut walk = Walk::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
-        let mut passed = 0;
-        let over = walk.advance(&view, &mut Budget(33), |_, _, _| {
-            passed += 1;
+        let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
+        let mut visited = 0;
+        let is_done = scan.advance(&view, &mut Budget(33), |_, _, _| {
+            visited += 1;
             Ok(true)
         });
-        assert_eq!((over, passed), (Ok(false), 3));
+        assert_eq!((is_done, visited), (Ok(false), 3));
     }
 
     #[test]

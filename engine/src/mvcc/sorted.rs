@@ -10,7 +10,7 @@ use crate::mvcc::scan::Budget;
 use crate::types::Seq;
 
 /// The budget charged for inserting one version, in keys scanned.
-const COST: u32 = 8;
+const INSERT_COST: u32 = 8;
 
 /// The value that a version is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +33,7 @@ enum Rank {
 
 /// The versions found so far in sorted order, each with its encoded length in the response.
 #[derive(Debug)]
-pub struct Sorted {
+pub struct Sorter {
     descending: bool,
     /// Maximum number of versions to keep.
     limit: u64,
@@ -41,16 +41,16 @@ pub struct Sorted {
     found: u64,
 }
 
-impl Sorted {
+impl Sorter {
     /// Creates an empty sorter that keeps the first `limit` versions of the sort order, or all of them.
-    pub fn new(descending: bool, limit: Option<u64>) -> Sorted {
-        Sorted { descending, limit: limit.unwrap_or(u64::MAX), versions: BTreeMap::new(), found: 0 }
+    pub fn new(descending: bool, limit: Option<u64>) -> Sorter {
+        Sorter { descending, limit: limit.unwrap_or(u64::MAX), versions: BTreeMap::new(), found: 0 }
     }
 
     /// Inserts the next version, and drops the last one in the order if the limit is exceeded. Versions must
     /// be added in key order.
     pub fn add(&mut self, key: SortKey, seq: Seq, encoded_len: u64, budget: &mut Budget) {
-        budget.pay(COST);
+        budget.pay(INSERT_COST);
         let rank = match self.descending {
             false => Rank::Ascending(key, self.found),
             true => Rank::Descending(Reverse(key), self.found),
@@ -84,9 +84,9 @@ mod tests {
     /// Sorts one version per number. Returns their original positions in output order, and how many steps of
     /// budget 3 it took.
     fn sort(descending: bool, limit: Option<u64>, numbers: &[i64]) -> (Vec<u64>, usize) {
-        let mut sorted = Sorted::new(descending, limit);
+        let mut sorted = Sorter::new(descending, limit);
         for (seq, number) in numbers.iter().enumerate() {
-            sorted.add(SortKey::Number(*number), Seq(seq as u64), 10, &mut Budget(COST));
+            sorted.add(SortKey::Number(*number), Seq(seq as u64), 10, &mut Budget(INSERT_COST));
             assert!(limit.is_none_or(|limit| sorted.versions.len() as u64 <= limit));
         }
         let (mut seqs, mut slices) = (Vec::new(), 1);

@@ -12,33 +12,34 @@ use std::sync::Arc;
 
 use crate::auth::Auth;
 use crate::lease::record::{self, Lease};
-use crate::membership::{MemberChange, Roster};
-use crate::mvcc::Cold;
+use crate::membership::{ClusterMembers, MemberChange};
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::History;
 use crate::mvcc::history::record::{Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, IndexView, Root};
-use crate::mvcc::reclaim::{self, Reclaim, Spend};
+use crate::mvcc::reclaim::{self, Reclaim, ReclaimBudget};
 use crate::mvcc::view::View;
 use crate::pager::page::WritePages;
 use crate::request::{AlarmKind, Put};
-use crate::response::Previous;
+use crate::response::PrevKv;
 use crate::seeded::{self, Bug};
 use crate::types::{LeaseId, Revision, Seq};
 
 /// The current revision and the compaction revision of one version of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct State {
+pub struct StoreState {
     /// The newest revision.
     pub revision: Revision,
     /// The compaction revision. Older revisions cannot be read. It is -1 before the first compaction.
     pub compacted: Revision,
 }
 
-impl State {
+impl StoreState {
     /// The state of a store that has never been written.
-    pub const INITIAL: State = State { revision: Revision::INITIAL, compacted: Revision::NEVER_COMPACTED };
+    pub const INITIAL: StoreState =
+        StoreState { revision: Revision::INITIAL, compacted: Revision::NEVER_COMPACTED };
 }
 
 /// The replicated state of a member: keys and their versions, leases, alarms, cluster members, users and
@@ -49,19 +50,19 @@ impl State {
 pub struct Store<W> {
     index: Index<W>,
     history: History,
-    building: State,
+    building: StoreState,
     /// Number of changes in the open transaction, which is also the sub revision of the next change.
-    subs: u32,
+    change_count: u32,
     /// First sequence numbers of the finished history chunks whose rows are not in the index yet.
-    rows: Vec<Seq>,
+    pending_chunk_rows: Vec<Seq>,
     reclaim: Reclaim,
     /// The compactions since the last [`Store::take_compactions`], as (previous, new) compaction revisions.
     compactions: Vec<(Revision, Revision)>,
     alarms: BTreeSet<(u64, AlarmKind)>,
-    roster: Roster,
+    members: ClusterMembers,
     auth: Arc<Auth>,
     published_auth: Arc<Auth>,
-    published: (Root, State),
+    published: (Root, StoreState),
     /// Total bytes of keys and values put since the store was opened.
     put_bytes: u64,
 }
@@ -76,7 +77,7 @@ impl<W: WritePages> Store<W> {
     pub fn new(
         index: Index<W>,
         history: History,
-        state: State,
+        state: StoreState,
         alarms: BTreeSet<(u64, AlarmKind)>,
         reclaim: Reclaim,
     ) -> Store<W> {
@@ -90,12 +91,12 @@ impl<W: WritePages> Store<W> {
             index,
             history,
             building: state,
-            subs: 0,
-            rows: Vec::new(),
+            change_count: 0,
+            pending_chunk_rows: Vec::new(),
             reclaim,
             compactions: Vec::new(),
             alarms,
-            roster: Roster::default(),
+            members: ClusterMembers::default(),
             auth: Arc::default(),
             published_auth: Arc::default(),
             published,
@@ -111,10 +112,10 @@ impl<W: WritePages> Store<W> {
 
     /// Returns a view of the version being built, including the changes of the open transaction.
     pub fn building(&self) -> View<'_, W> {
-        self.view_of(self.index.root(), State { revision: self.seen_revision(), ..self.building })
+        self.view_of(self.index.root(), StoreState { revision: self.visible_revision(), ..self.building })
     }
 
-    fn view_of(&self, root: Root, state: State) -> View<'_, W> {
+    fn view_of(&self, root: Root, state: StoreState) -> View<'_, W> {
         View {
             index: IndexView::new(self.index.pages(), root),
             history: self.history.records(),
@@ -135,12 +136,12 @@ impl<W: WritePages> Store<W> {
 
     /// Returns whether the open transaction has changed any key.
     pub fn is_changed(&self) -> bool {
-        self.subs > 0
+        self.change_count > 0
     }
 
     /// Returns the revision that a response reports from inside the open transaction. It advances with the
     /// first change.
-    pub fn seen_revision(&self) -> Revision {
+    pub fn visible_revision(&self) -> Revision {
         if self.is_changed() { self.next_revision() } else { self.revision() }
     }
 
@@ -151,33 +152,33 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page, or the old record for `ignore_value`, must be loaded first.
-    pub fn put(&mut self, put: &Put<'_>) -> Result<Option<Previous>, Cold> {
+    pub fn put(&mut self, put: &Put<'_>) -> Result<Option<PrevKv>, CacheMiss> {
         let newest = self.index.get(put.key)?;
         let alive = newest.filter(KeyEntry::is_live);
         let main = self.next_revision();
-        let kept = match alive {
+        let old_value = match alive {
             Some(entry) if put.ignore_value => {
                 let record = self.history.records().record(entry.seq)?.expect("a live key has its record");
                 record.fields().value.to_vec()
             }
             _ => Vec::new(),
         };
-        let value = if put.ignore_value { &kept[..] } else { put.value };
+        let value = if put.ignore_value { &old_value[..] } else { put.value };
         let lease = match alive {
             Some(entry) if put.ignore_lease => entry.lease,
             _ => put.lease,
         };
-        let counted = if seeded::is(Bug::KeepGeneration) { newest } else { alive };
-        let (created, version) = counted.map_or((main, 1), |entry| (entry.created, entry.version + 1));
+        let generation = if seeded::is(Bug::KeepGeneration) { newest } else { alive };
+        let (created, version) = generation.map_or((main, 1), |entry| (entry.created, entry.version + 1));
         let change = Change::Put { value, created, version, lease };
         // If reclaim has removed the key's tombstone from the index, the record gets no `prev` pointer.
         // Members may differ in this, but no response depends on it.
         let prev = newest.map(|entry| entry.seq);
-        let new = NewRecord { main, sub: self.subs, prev, key: put.key, change };
+        let new = NewRecord { main, sub: self.change_count, prev, key: put.key, change };
         self.attach(put.key, alive.map_or(LeaseId::NONE, |entry| entry.lease), lease)?;
         self.write(&new, created, version, lease)?;
         self.put_bytes += (put.key.len() + value.len()) as u64;
-        Ok(alive.map(|KeyEntry { seq, wire_len, .. }| Previous { seq, wire_len }))
+        Ok(alive.map(|KeyEntry { seq, wire_len, .. }| PrevKv { seq, wire_len }))
     }
 
     /// Deletes an existing key in the open transaction. `entry` must be the key's current index entry.
@@ -189,10 +190,11 @@ impl<W: WritePages> Store<W> {
     /// # Panics
     ///
     /// Panics if `entry` is a tombstone.
-    pub fn delete(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), Cold> {
+    pub fn delete(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), CacheMiss> {
         assert!(entry.is_live(), "cannot delete a key that is already deleted: {entry:?}");
         let main = self.next_revision();
-        let new = NewRecord { main, sub: self.subs, prev: Some(entry.seq), key, change: Change::Delete };
+        let new =
+            NewRecord { main, sub: self.change_count, prev: Some(entry.seq), key, change: Change::Delete };
         self.attach(key, entry.lease, LeaseId::NONE)?;
         self.write(&new, entry.created, entry.version, LeaseId::NONE)
     }
@@ -200,7 +202,7 @@ impl<W: WritePages> Store<W> {
     /// Detaches `key` from lease `from` and attaches it to lease `to`.
     ///
     /// This is idempotent, so it may run before a step that can have a cache miss.
-    fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Result<(), Cold> {
+    fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Result<(), CacheMiss> {
         if from == to {
             return Ok(());
         }
@@ -222,7 +224,7 @@ impl<W: WritePages> Store<W> {
         created: Revision,
         version: i64,
         lease: LeaseId,
-    ) -> Result<(), Cold> {
+    ) -> Result<(), CacheMiss> {
         let entry = KeyEntry {
             seq: self.history.next_seq(),
             modified: new.main,
@@ -235,7 +237,7 @@ impl<W: WritePages> Store<W> {
         self.index.put(new.key, &entry)?;
         let seq = self.history.append(new);
         assert_eq!(seq, entry.seq, "the index entry must point to the appended record");
-        self.subs += 1;
+        self.change_count += 1;
         Ok(())
     }
 
@@ -244,7 +246,7 @@ impl<W: WritePages> Store<W> {
         if self.is_changed() {
             self.history.end_transaction();
             self.building.revision = self.next_revision();
-            self.subs = 0;
+            self.change_count = 0;
         }
     }
 
@@ -255,7 +257,7 @@ impl<W: WritePages> Store<W> {
     ///
     /// Panics unless `revision` is above the previous compaction revision and at most the current revision.
     pub fn compact(&mut self, revision: Revision) {
-        let State { revision: current, compacted } = self.building;
+        let StoreState { revision: current, compacted } = self.building;
         assert!(
             compacted < revision && revision <= current,
             "cannot compact at revision {revision}: it must be above {compacted} and at most {current}"
@@ -289,7 +291,7 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn set_alarm(&mut self, member: u64, kind: AlarmKind, raised: bool) -> Result<bool, Cold> {
+    pub fn set_alarm(&mut self, member: u64, kind: AlarmKind, raised: bool) -> Result<bool, CacheMiss> {
         let row = alarm_row(member, kind);
         if raised {
             if !seeded::is(Bug::ForgetAlarm) {
@@ -307,7 +309,7 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn put_lease(&mut self, id: LeaseId, lease: Lease) -> Result<(), Cold> {
+    pub fn put_lease(&mut self, id: LeaseId, lease: Lease) -> Result<(), CacheMiss> {
         if !seeded::is(Bug::ForgetLease) {
             self.index.put_row(Table::Lease, &record::row(id), &lease.encode())?;
         }
@@ -319,19 +321,19 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn remove_lease(&mut self, id: LeaseId) -> Result<(), Cold> {
+    pub fn remove_lease(&mut self, id: LeaseId) -> Result<(), CacheMiss> {
         self.index.remove_row(Table::Lease, &record::row(id))?;
         Ok(())
     }
 
     /// Returns the members of the cluster.
-    pub fn roster(&self) -> &Roster {
-        &self.roster
+    pub fn members(&self) -> &ClusterMembers {
+        &self.members
     }
 
     /// Sets the members that were read from the index at startup. This does not write to the index.
-    pub fn set_roster(&mut self, roster: Roster) {
-        self.roster = roster;
+    pub fn set_members(&mut self, members: ClusterMembers) {
+        self.members = members;
     }
 
     /// Applies a membership change that [`ClusterMembers::check`] has accepted.
@@ -339,12 +341,12 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn change_members(&mut self, change: &MemberChange) -> Result<(), Cold> {
-        let after = self.roster.after(change);
-        for row in after.rows(&self.roster, change) {
+    pub fn change_members(&mut self, change: &MemberChange) -> Result<(), CacheMiss> {
+        let after = self.members.with_change(change);
+        for row in after.changed_rows(&self.members, change) {
             self.index.put_row(Table::Member, &row.key(), &row.encode())?;
         }
-        self.roster = after;
+        self.members = after;
         Ok(())
     }
 
@@ -372,7 +374,7 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn change_auth(&mut self, after: Auth) -> Result<(), Cold> {
+    pub fn change_auth(&mut self, after: Auth) -> Result<(), CacheMiss> {
         let [before, rows] = [self.auth.rows(), after.rows()].map(BTreeMap::from_iter);
         for key in before.keys().filter(|key| !rows.contains_key(*key)) {
             self.index.remove_row(Table::Auth, key)?;
@@ -391,8 +393,8 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn put_members(&mut self, members: &[u8]) -> Result<(), Cold> {
-        self.index.put_row(Table::Misc, MEMBERS_ROW, members)?;
+    pub fn put_raft_config(&mut self, config: &[u8]) -> Result<(), CacheMiss> {
+        self.index.put_row(Table::Misc, MEMBERS_ROW, config)?;
         Ok(())
     }
 
@@ -408,15 +410,15 @@ impl<W: WritePages> Store<W> {
     /// # Panics
     ///
     /// Panics if the open transaction has changes.
-    pub fn publish(&mut self) -> Result<(Root, State), Cold> {
+    pub fn publish(&mut self) -> Result<(Root, StoreState), CacheMiss> {
         assert!(!self.is_changed(), "cannot publish inside a transaction");
-        self.rows.extend(self.history.take_finished());
-        while let Some(first) = self.rows.last() {
+        self.pending_chunk_rows.extend(self.history.take_finished());
+        while let Some(first) = self.pending_chunk_rows.last() {
             // Reclaim may have removed or merged the chunk already.
             if let Some(info) = self.history.chunk(*first) {
-                self.index.put_row(Table::HistorySegment, &info.key(), &info.encode())?;
+                self.index.put_row(Table::HistoryChunk, &info.key(), &info.encode())?;
             }
-            self.rows.pop();
+            self.pending_chunk_rows.pop();
         }
         self.published = (self.index.root(), self.building);
         self.published_auth = Arc::clone(&self.auth);
@@ -433,7 +435,7 @@ impl<W: WritePages> Store<W> {
     /// # Panics
     ///
     /// Panics if the open transaction has changes.
-    pub fn publish_for_checkpoint(&mut self) -> Result<(Root, State), Cold> {
+    pub fn publish_for_checkpoint(&mut self) -> Result<(Root, StoreState), CacheMiss> {
         self.reclaim.save(&mut self.index, &self.history)?;
         self.publish()
     }
@@ -451,19 +453,19 @@ impl<W: WritePages> Store<W> {
     ///
     /// Panics if the open transaction has changes, or if `watermark` is above the published compaction
     /// revision.
-    pub fn reclaim(&mut self, floor: Revision, spend: &mut Spend) -> Result<bool, Cold> {
+    pub fn reclaim(&mut self, watermark: Revision, budget: &mut ReclaimBudget) -> Result<bool, CacheMiss> {
         assert!(!self.is_changed(), "cannot reclaim inside a transaction");
         assert!(
-            floor <= self.published.1.compacted,
-            "reclaim watermark {floor} exceeds the compaction revision of {:?}",
+            watermark <= self.published.1.compacted,
+            "reclaim watermark {watermark} exceeds the compaction revision of {:?}",
             self.published.1
         );
-        self.reclaim.advance(&mut self.index, &mut self.history, floor, spend)
+        self.reclaim.advance(&mut self.index, &mut self.history, watermark, budget)
     }
 
     /// Switches the mode for a nearly full disk on or off; see [`Reclaim::set_low_space`].
-    pub fn reclaim_by_file(&mut self, by_file: bool) {
-        self.reclaim.go_by_file(by_file);
+    pub fn set_reclaim_low_space(&mut self, low_space: bool) {
+        self.reclaim.set_low_space(low_space);
     }
 
     /// Returns whether a read at or above `watermark` can still need `record`.
@@ -473,12 +475,17 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page or a newer record of the key must be loaded first.
-    pub fn is_alive(&self, record: &Record<'_>, floor: Revision, floor_last: Seq) -> Result<bool, Cold> {
-        reclaim::is_alive(&self.index, &self.history, record, floor, floor_last)
+    pub fn is_record_needed(
+        &self,
+        record: &Record<'_>,
+        watermark: Revision,
+        watermark_last_seq: Seq,
+    ) -> Result<bool, CacheMiss> {
+        reclaim::is_record_needed(&self.index, &self.history, record, watermark, watermark_last_seq)
     }
 
     /// Returns the progress and statistics of reclaim.
-    pub fn reclaimed(&self) -> &Reclaim {
+    pub fn reclaim_state(&self) -> &Reclaim {
         &self.reclaim
     }
 
@@ -499,7 +506,7 @@ impl<W: WritePages> Store<W> {
     }
 
     /// Returns the index root and the state of the published version.
-    pub fn published(&self) -> (Root, State) {
+    pub fn published(&self) -> (Root, StoreState) {
         self.published
     }
 
@@ -556,12 +563,12 @@ mod tests {
 
     #[test]
     fn readers_see_only_published_changes() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         let store = &mut world.store;
         let put = Put { key: b"a", value: b"1", ..Put::default() };
         assert_eq!(store.put(&put), Ok(None));
         assert!(store.is_changed());
-        assert_eq!((store.revision(), store.seen_revision()), (Revision(1), Revision(2)));
+        assert_eq!((store.revision(), store.visible_revision()), (Revision(1), Revision(2)));
         let (inside, outside) = (store.building(), store.view());
         assert_eq!(
             (inside.revision, inside.get(b"a").unwrap().map(|found| found.seq)),
@@ -575,13 +582,13 @@ mod tests {
         store.compact(Revision(2));
         assert_eq!((store.compacted(), store.view().compacted), (Revision(2), Revision::NEVER_COMPACTED));
         let (root, state) = store.publish().unwrap();
-        assert_eq!((root.live, state), (1, State { revision: Revision(2), compacted: Revision(2) }));
+        assert_eq!((root.live, state), (1, StoreState { revision: Revision(2), compacted: Revision(2) }));
         assert_eq!(store.view().get(b"a").unwrap().map(|found| found.version), Some(1));
     }
 
     #[test]
     fn alarms_are_stored_as_index_rows() {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         let store = &mut world.store;
         assert_eq!(store.set_alarm(u64::MAX, AlarmKind::Corrupt, true), Ok(false));
         assert_eq!(store.set_alarm(3, AlarmKind::NoSpace, true), Ok(false));

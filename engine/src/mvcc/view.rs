@@ -2,12 +2,12 @@
 //! that holds it.
 
 use crate::lease::record::{self, Lease};
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::store::State;
+use crate::mvcc::store::StoreState;
 use crate::mvcc::wire;
 use crate::pager::page::ReadPages;
 use crate::types::{LeaseId, Revision, Seq};
@@ -38,7 +38,7 @@ impl<R> Copy for View<'_, R> {}
 
 /// A point in the history at which a read takes place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct At {
+pub struct ReadPoint {
     /// The revision to read.
     pub revision: Revision,
     /// The last record that the read sees. Inside an open transaction, more records may follow at the same
@@ -49,13 +49,13 @@ pub struct At {
 /// The metadata of one version of a key. It holds every number that a range filters or sorts by, but not the
 /// key or the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct KeyVersion {
     /// Sequence number of the version's history record.
     pub seq: Seq,
     /// Length of the encoded `KeyValue`, in bytes.
     pub wire_len: u32,
     /// Length of the encoded `KeyValue` without its value, in bytes.
-    pub bare_len: u32,
+    pub len_without_value: u32,
     /// The mod revision, at which this version was written.
     pub modified: Revision,
     /// The create revision of the key.
@@ -66,17 +66,17 @@ pub struct Found {
     pub lease: LeaseId,
 }
 
-impl Found {
-    fn of_entry(key: &[u8], entry: &KeyEntry) -> Found {
-        let bare = wire::bytes_field_len(key.len())
+impl KeyVersion {
+    fn of_entry(key: &[u8], entry: &KeyEntry) -> KeyVersion {
+        let len_without_value = wire::bytes_field_len(key.len())
             + [entry.created.0, entry.modified.0, entry.version, entry.lease.0]
                 .map(wire::int_field_len)
                 .iter()
                 .sum::<usize>();
-        Found {
+        KeyVersion {
             seq: entry.seq,
             wire_len: entry.wire_len,
-            bare_len: bare as u32,
+            len_without_value: len_without_value as u32,
             modified: entry.modified,
             created: entry.created,
             version: entry.version,
@@ -87,15 +87,15 @@ impl Found {
     /// Returns the bytes that this version takes as an element of a `repeated KeyValue` field with a one-byte
     /// tag.
     pub fn encoded_len(&self, keys_only: bool) -> u64 {
-        let len = if keys_only { self.bare_len } else { self.wire_len };
+        let len = if keys_only { self.len_without_value } else { self.wire_len };
         wire::message_field_len(len as usize) as u64
     }
 }
 
 impl<R> View<'_, R> {
     /// Returns the view's current revision and compaction revision.
-    pub fn state(&self) -> State {
-        State { revision: self.revision, compacted: self.compacted }
+    pub fn state(&self) -> StoreState {
+        StoreState { revision: self.revision, compacted: self.compacted }
     }
 }
 
@@ -105,7 +105,7 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
-    pub fn now(&self) -> Result<At, Cold> {
+    pub fn now(&self) -> Result<ReadPoint, CacheMiss> {
         self.at(self.revision)
     }
 
@@ -119,13 +119,13 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// # Panics
     ///
     /// Panics if `revision` is newer than the view.
-    pub fn at(&self, revision: Revision) -> Result<At, Cold> {
+    pub fn at(&self, revision: Revision) -> Result<ReadPoint, CacheMiss> {
         assert!(
             revision <= self.revision,
             "revision {revision} is newer than the view's revision {}",
             self.revision
         );
-        Ok(At { revision, last: self.history.last_seq_at(revision)? })
+        Ok(ReadPoint { revision, last: self.history.last_seq_at(revision)? })
     }
 
     /// Returns the current version of `key`, or `None` if the key does not exist.
@@ -133,9 +133,9 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Found>, Cold> {
+    pub fn get(&self, key: &[u8]) -> Result<Option<KeyVersion>, CacheMiss> {
         let entry = self.index.get(key)?.filter(KeyEntry::is_live);
-        Ok(entry.map(|entry| Found::of_entry(key, &entry)))
+        Ok(entry.map(|entry| KeyVersion::of_entry(key, &entry)))
     }
 
     /// Returns the version of `key` as of `at`, or `None` if the key did not exist then.
@@ -143,7 +143,7 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page or a record must be loaded first.
-    pub fn get_at(&self, key: &[u8], at: At) -> Result<Option<Found>, Cold> {
+    pub fn get_at(&self, key: &[u8], at: ReadPoint) -> Result<Option<KeyVersion>, CacheMiss> {
         match self.index.get(key)? {
             Some(entry) => self.version_at(key, &entry, at),
             None => Ok(None),
@@ -155,9 +155,10 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first, or if the lease's row is malformed.
-    pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, Cold> {
+    pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, CacheMiss> {
         let row = self.index.row(Table::Lease, &record::row(id))?;
-        let parsed = row.map(|value| record::parse_row(&record::row(id), &value).ok_or_else(|| damaged(id)));
+        let parsed =
+            row.map(|value| record::parse_row(&record::row(id), &value).ok_or_else(|| malformed_lease(id)));
         Ok(parsed.transpose()?.map(|(_, lease)| lease))
     }
 
@@ -175,7 +176,7 @@ impl<'a, R: ReadPages> View<'a, R> {
         id: LeaseId,
         after: Option<&[u8]>,
         mut each: impl FnMut(&[u8]) -> bool,
-    ) -> Result<bool, Cold> {
+    ) -> Result<bool, CacheMiss> {
         let prefix = record::row(id);
         let mut rows = match after {
             None => self.index.rows(Table::LeaseKeys, &prefix),
@@ -202,9 +203,14 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// # Panics
     ///
     /// Panics if the chain that starts at `newest` leads to a record of another key.
-    pub fn version_at(&self, key: &[u8], newest: &KeyEntry, at: At) -> Result<Option<Found>, Cold> {
+    pub fn version_at(
+        &self,
+        key: &[u8],
+        newest: &KeyEntry,
+        at: ReadPoint,
+    ) -> Result<Option<KeyVersion>, CacheMiss> {
         if newest.seq <= at.last {
-            return Ok(newest.is_live().then(|| Found::of_entry(key, newest)));
+            return Ok(newest.is_live().then(|| KeyVersion::of_entry(key, newest)));
         }
         let Some(record) = self.history.version_at(newest.seq, at.last)? else { return Ok(None) };
         if record.is_tombstone() {
@@ -213,10 +219,10 @@ impl<'a, R: ReadPages> View<'a, R> {
         let kv = record.fields();
         assert_eq!(kv.key, key, "record {} belongs to another key", record.seq());
         let wire_len = record.wire().len();
-        Ok(Some(Found {
+        Ok(Some(KeyVersion {
             seq: record.seq(),
             wire_len: wire_len as u32,
-            bare_len: wire::wire_len_without_value(wire_len, kv.value.len()) as u32,
+            len_without_value: wire::wire_len_without_value(wire_len, kv.value.len()) as u32,
             modified: Revision(kv.mod_revision),
             created: Revision(kv.create_revision),
             version: kv.version,
@@ -225,6 +231,9 @@ impl<'a, R: ReadPages> View<'a, R> {
     }
 }
 
-fn damaged(id: LeaseId) -> Cold {
-    Cold::Damaged(format!("the index row of lease {} is corrupt or was written by a newer version", id.0))
+fn malformed_lease(id: LeaseId) -> CacheMiss {
+    CacheMiss::Corrupt(format!(
+        "the index row of lease {} is corrupt or was written by a newer version",
+        id.0
+    ))
 }

@@ -98,10 +98,10 @@ impl<'a> KeyValue<'a> {
                     *(if field == 1 { &mut kv.key } else { &mut kv.value }) = content;
                     rest
                 }
-                (2, 0) => store(&mut kv.create_revision, number, rest)?,
-                (3, 0) => store(&mut kv.mod_revision, number, rest)?,
-                (4, 0) => store(&mut kv.version, number, rest)?,
-                (6, 0) => store(&mut kv.lease, number, rest)?,
+                (2, 0) => set_nonzero(&mut kv.create_revision, number, rest)?,
+                (3, 0) => set_nonzero(&mut kv.mod_revision, number, rest)?,
+                (4, 0) => set_nonzero(&mut kv.version, number, rest)?,
+                (6, 0) => set_nonzero(&mut kv.lease, number, rest)?,
                 _ => return None,
             };
         }
@@ -118,7 +118,7 @@ pub fn key_of(bytes: &[u8]) -> Option<&[u8]> {
 
 /// Stores a decoded integer in `field` and returns `rest`. Returns `None` for 0, which the canonical form
 /// omits.
-fn store<'a>(field: &mut i64, number: u64, rest: &'a [u8]) -> Option<&'a [u8]> {
+fn set_nonzero<'a>(field: &mut i64, number: u64, rest: &'a [u8]) -> Option<&'a [u8]> {
     *field = number as i64;
     (number != 0).then_some(rest)
 }

@@ -29,13 +29,13 @@ use crate::seeded::{self, Bug};
 
 /// The allocation state of every slot in the index file.
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(super) struct SlotAllocator {
     page_count_max: u32,
     /// The slots that are not free: private, live, held, in limbo, or a bitmap page of a checkpoint.
     used: Bitmap,
     /// One bit per word of `used`, set if that word has no free slot. It lets a search skip 4096 slots at a
     /// time.
-    full: Bitmap,
+    full_words: Bitmap,
     /// The pages of the newest published version.
     live: Bitmap,
     /// The live pages that are not in any checkpoint yet.
@@ -43,38 +43,38 @@ pub(super) struct Slots {
     /// The pages allocated in the current batch and not discarded.
     private: Bitmap,
     /// Every slot allocated in the current batch, including those that were discarded again.
-    born: Vec<PageNo>,
+    allocated_in_batch: Vec<PageNo>,
     /// The live pages retired in the current batch, each with the version that created it.
     retired: Vec<(PageNo, u64)>,
     /// The pages of `retired` as a set, used to detect a page that is retired twice.
-    retiring: Bitmap,
+    retired_set: Bitmap,
     /// All slots in use have numbers below this one.
     page_count: u32,
     /// The slot at which the next search for a free slot starts.
     cursor: u32,
     /// The held slots, grouped by the last checkpoint that contains them, oldest first.
-    held: VecDeque<Held>,
+    held: VecDeque<HeldSlots>,
 }
 
 /// Slots that cannot be reused until checkpoint `generation`, the last to contain them, is overwritten.
 #[derive(Debug)]
-struct Held {
+struct HeldSlots {
     generation: u64,
     pages: Vec<PageNo>,
 }
 
 /// The pages that a newly published version removed from the tree.
 #[derive(Debug, Default)]
-pub(super) struct Departed {
+pub(super) struct RetiredPages {
     /// Pages that are in no checkpoint. Their slots and memory are free once no reader can be using them.
-    pub young: Vec<PageNo>,
+    pub uncheckpointed: Vec<PageNo>,
     /// Pages that are in a checkpoint. Only their memory is free once no reader can be using them.
     pub held: Vec<PageNo>,
 }
 
 /// The pages that a new checkpoint must write.
 #[derive(Debug)]
-pub(super) struct Census {
+pub(super) struct DirtyPages {
     /// The tree pages that are not in any earlier checkpoint.
     pub dirty: Bitmap,
     /// All slots that the checkpoint uses. This set is written to its bitmap pages.
@@ -85,7 +85,7 @@ pub(super) struct Census {
     pub page_count: u32,
 }
 
-impl Slots {
+impl SlotAllocator {
     /// Restores the allocator from the newest checkpoint, `generation`, given its `live` tree pages. The
     /// slots in `bitmap_pages` are held for as long as that checkpoint is on disk.
     pub fn new(
@@ -94,24 +94,24 @@ impl Slots {
         live: Bitmap,
         bitmap_pages: Vec<PageNo>,
         page_count: u32,
-    ) -> Slots {
-        let mut slots = Slots {
+    ) -> SlotAllocator {
+        let mut slots = SlotAllocator {
             page_count_max,
             used: Bitmap::default(),
-            full: Bitmap::default(),
+            full_words: Bitmap::default(),
             live,
             dirty: Bitmap::default(),
             private: Bitmap::default(),
-            born: Vec::new(),
+            allocated_in_batch: Vec::new(),
             retired: Vec::new(),
-            retiring: Bitmap::default(),
+            retired_set: Bitmap::default(),
             page_count,
             cursor: FIRST_PAGE,
             held: VecDeque::new(),
         };
         let in_use = (0..FIRST_PAGE).chain(slots.live.iter()).chain(bitmap_pages.iter().map(|no| no.0));
         in_use.collect::<Vec<_>>().into_iter().for_each(|slot| slots.mark_used(slot));
-        slots.held.push_back(Held { generation, pages: bitmap_pages });
+        slots.held.push_back(HeldSlots { generation, pages: bitmap_pages });
         slots
     }
 
@@ -121,15 +121,15 @@ impl Slots {
         for no in &pages {
             self.mark_used(no.0);
         }
-        self.held.push_front(Held { generation, pages });
+        self.held.push_front(HeldSlots { generation, pages });
     }
 
     /// Allocates a free slot as a private page. Panics if there is none, so callers must check
     /// `Writer::available_pages` first.
     pub fn allocate(&mut self) -> PageNo {
-        let no = self.take();
+        let no = self.take_free_slot();
         self.private.set(no.0);
-        self.born.push(no);
+        self.allocated_in_batch.push(no);
         no
     }
 
@@ -159,7 +159,7 @@ impl Slots {
     }
 
     /// Returns the number of slots that can still be allocated.
-    pub fn room(&self) -> u32 {
+    pub fn available(&self) -> u32 {
         self.page_count_max - self.used.count()
     }
 
@@ -183,47 +183,47 @@ impl Slots {
     /// stays live until the batch is published.
     pub fn retire(&mut self, no: PageNo, birth: u64) {
         assert!(self.live.get(no.0), "{no:?} was retired but is not part of the tree");
-        assert!(self.retiring.set(no.0), "{no:?} is retired twice");
+        assert!(self.retired_set.set(no.0), "{no:?} is retired twice");
         self.retired.push((no, birth));
     }
 
     /// Makes the current batch the newest version and returns the pages that it retired. `checkpointed` is
     /// the version of the most recently started checkpoint.
-    pub fn publish(&mut self, checkpointed: u64) -> Departed {
-        let mut departed = Departed::default();
+    pub fn publish(&mut self, checkpointed: u64) -> RetiredPages {
+        let mut retired = RetiredPages::default();
         for (no, birth) in std::mem::take(&mut self.retired) {
             self.live.clear(no.0);
             self.dirty.clear(no.0);
-            self.retiring.clear(no.0);
-            if birth > checkpointed { &mut departed.young } else { &mut departed.held }.push(no);
+            self.retired_set.clear(no.0);
+            if birth > checkpointed { &mut retired.uncheckpointed } else { &mut retired.held }.push(no);
         }
         let newest = self.held.back_mut().expect("the newest checkpoint always has an entry");
-        newest.pages.extend_from_slice(&departed.held);
-        for no in std::mem::take(&mut self.born) {
+        newest.pages.extend_from_slice(&retired.held);
+        for no in std::mem::take(&mut self.allocated_in_batch) {
             // A slot that was discarded and allocated again in the same batch is listed twice.
             if self.private.clear(no.0) {
                 self.live.set(no.0);
                 self.dirty.set(no.0);
             }
         }
-        departed
+        retired
     }
 
     /// Starts checkpoint `generation` of the newest published version. Allocates its bitmap pages and returns
     /// everything that it must write.
-    pub fn begin_checkpoint(&mut self, generation: u64, slots_per_bitmap_page: u32) -> Census {
+    pub fn begin_checkpoint(&mut self, generation: u64, slots_per_bitmap_page: u32) -> DirtyPages {
         let mut bitmap_pages = Vec::new();
         // The bitmap must also cover its own pages, and allocating one may extend the file.
         while bitmap_pages.len() < self.page_count.div_ceil(slots_per_bitmap_page) as usize {
-            bitmap_pages.push(self.take());
+            bitmap_pages.push(self.take_free_slot());
         }
         let mut in_use = self.live.clone();
         for slot in (0..FIRST_PAGE).chain(bitmap_pages.iter().map(|no| no.0)) {
             in_use.set(slot);
         }
-        self.held.push_back(Held { generation, pages: bitmap_pages.clone() });
+        self.held.push_back(HeldSlots { generation, pages: bitmap_pages.clone() });
         let dirty = std::mem::take(&mut self.dirty);
-        Census { dirty, in_use, bitmap_pages, page_count: self.page_count }
+        DirtyPages { dirty, in_use, bitmap_pages, page_count: self.page_count }
     }
 
     /// Records that checkpoint `generation` is durable. Returns the slots that neither checkpoint on disk
@@ -241,11 +241,11 @@ impl Slots {
     pub fn free(&mut self, no: PageNo) {
         debug_assert!(!self.live.get(no.0) && !self.private.get(no.0), "{no:?} is freed while in use");
         assert!(self.used.clear(no.0), "{no:?} is freed twice");
-        self.full.clear(no.0 / 64);
+        self.full_words.clear(no.0 / 64);
     }
 
     /// Marks a free slot as used and returns it. The file is extended only if it has no free slot.
-    fn take(&mut self) -> PageNo {
+    fn take_free_slot(&mut self) -> PageNo {
         let end = self.page_count;
         let free = self.next_free(self.cursor, end).or_else(|| self.next_free(FIRST_PAGE, self.cursor));
         let slot = free.unwrap_or(end);
@@ -259,7 +259,7 @@ impl Slots {
     /// Returns the lowest free slot in `from..end`.
     fn next_free(&self, mut from: u32, end: u32) -> Option<u32> {
         while from < end {
-            let word = self.full.next_absent(from / 64, end.div_ceil(64))?;
+            let word = self.full_words.next_absent(from / 64, end.div_ceil(64))?;
             let word_end = (word + 1) * 64;
             if let Some(slot) = self.used.next_absent(from.max(word * 64), word_end.min(end)) {
                 return Some(slot);
@@ -272,7 +272,7 @@ impl Slots {
     fn mark_used(&mut self, slot: u32) {
         assert!(self.used.set(slot), "slot {slot} is allocated twice");
         if self.used.word(slot as usize / 64) == u64::MAX {
-            self.full.set(slot / 64);
+            self.full_words.set(slot / 64);
         }
     }
 }
@@ -281,8 +281,8 @@ impl Slots {
 mod tests {
     use super::*;
 
-    fn fresh() -> Slots {
-        Slots::new(64, 0, Bitmap::default(), Vec::new(), FIRST_PAGE)
+    fn fresh() -> SlotAllocator {
+        SlotAllocator::new(64, 0, Bitmap::default(), Vec::new(), FIRST_PAGE)
     }
 
     #[test]
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn all_free_slots_are_reused_before_the_file_grows() {
-        let mut slots = Slots::new(1000, 0, Bitmap::default(), Vec::new(), FIRST_PAGE);
+        let mut slots = SlotAllocator::new(1000, 0, Bitmap::default(), Vec::new(), FIRST_PAGE);
         let all: Vec<PageNo> = (0..500).map(|_| slots.allocate()).collect();
         let mut freed: Vec<PageNo> = all.into_iter().filter(|no| no.0 % 67 < 3 || no.0 / 64 == 3).collect();
         freed.iter().for_each(|no| slots.discard(*no));
@@ -315,10 +315,10 @@ mod tests {
         let page = slots.allocate();
         slots.publish(0);
         slots.retire(page, 1);
-        let departed = slots.publish(0);
-        assert_eq!((departed.young, departed.held), (vec![page], vec![]));
+        let retired = slots.publish(0);
+        assert_eq!((retired.uncheckpointed, retired.held), (vec![page], vec![]));
         slots.free(page);
-        assert_eq!(slots.room(), 62);
+        assert_eq!(slots.available(), 62);
     }
 
     #[test]
@@ -326,9 +326,9 @@ mod tests {
         let mut slots = fresh();
         let page = slots.allocate();
         slots.publish(0);
-        let census = slots.begin_checkpoint(1, 32);
-        assert_eq!(census.dirty.iter().collect::<Vec<_>>(), [2]);
-        assert_eq!(census.in_use.iter().collect::<Vec<_>>(), [0, 1, 2, 3]);
+        let dirty_pages = slots.begin_checkpoint(1, 32);
+        assert_eq!(dirty_pages.dirty.iter().collect::<Vec<_>>(), [2]);
+        assert_eq!(dirty_pages.in_use.iter().collect::<Vec<_>>(), [0, 1, 2, 3]);
         assert_eq!(slots.finish_checkpoint(1), []);
         slots.retire(page, 1);
         assert_eq!(slots.publish(1).held, [page]);
@@ -341,15 +341,15 @@ mod tests {
 
     #[test]
     fn checkpoint_bitmap_covers_its_own_pages() {
-        let mut slots = Slots::new(64, 0, Bitmap::default(), Vec::new(), FIRST_PAGE);
+        let mut slots = SlotAllocator::new(64, 0, Bitmap::default(), Vec::new(), FIRST_PAGE);
         for _ in 0..6 {
             slots.allocate();
         }
         slots.publish(0);
         // Each bitmap page covers eight slots and eight are in use, so allocating the first bitmap page makes
         // a second one necessary.
-        let census = slots.begin_checkpoint(1, 8);
-        assert_eq!((census.bitmap_pages.len(), census.page_count), (2, 10));
+        let dirty_pages = slots.begin_checkpoint(1, 8);
+        assert_eq!((dirty_pages.bitmap_pages.len(), dirty_pages.page_count), (2, 10));
     }
 
     #[test]

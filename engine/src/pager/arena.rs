@@ -12,48 +12,49 @@
 use std::sync::Arc;
 
 use super::range::CHUNK_UNITS;
-use super::space::{Frame, Space};
+use super::space::{AddressSpace, Frame};
 
 /// The number of frames kept ready when the store is idle (4 MiB).
-const AHEAD_MIN: u32 = 1024;
+const FREE_FRAMES_MIN: u32 = 1024;
 
 /// The maximum number of frames to prefault in advance (512 MiB, the size of a large checkpoint).
-const AHEAD_MAX: u32 = 1 << 17;
+const FREE_FRAMES_MAX: u32 = 1 << 17;
 
-const _: () = assert!(AHEAD_MIN.is_multiple_of(CHUNK_UNITS) && AHEAD_MAX.is_multiple_of(CHUNK_UNITS));
+const _: () =
+    assert!(FREE_FRAMES_MIN.is_multiple_of(CHUNK_UNITS) && FREE_FRAMES_MAX.is_multiple_of(CHUNK_UNITS));
 
 /// The allocator for frames.
 #[derive(Debug)]
-pub(super) struct Frames {
-    space: Arc<Space>,
+pub(super) struct FrameArena {
+    space: Arc<AddressSpace>,
     /// The free frames, used as a stack because the most recently freed one is likeliest to be in the CPU
     /// cache.
     free: Vec<Frame>,
     /// The number of free frames in each chunk.
     free_by_chunk: Vec<u32>,
     /// The first frame of each chunk whose memory was returned to the operating system.
-    closed: Vec<Frame>,
+    released_chunks: Vec<Frame>,
     /// The first frame of the lowest chunk that has never been used.
     next_chunk: u32,
     /// Whether a [`Prefault`] job is in progress.
-    opening: bool,
+    prefaulting: bool,
 }
 
-impl Frames {
-    pub fn new(space: Arc<Space>) -> Frames {
-        Frames {
+impl FrameArena {
+    pub fn new(space: Arc<AddressSpace>) -> FrameArena {
+        FrameArena {
             space,
             free: Vec::new(),
             free_by_chunk: Vec::new(),
-            closed: Vec::new(),
+            released_chunks: Vec::new(),
             next_chunk: 0,
-            opening: false,
+            prefaulting: false,
         }
     }
 
     /// Allocates a frame with arbitrary contents. Panics if there is none, so callers must check
     /// `Writer::available_pages` first.
-    pub fn take(&mut self) -> Frame {
+    pub fn allocate(&mut self) -> Frame {
         if self.free.is_empty() {
             let first = self.next_chunk().unwrap_or_else(|| {
                 panic!(
@@ -61,7 +62,7 @@ impl Frames {
                     self.space.limits().frame_count_max
                 )
             });
-            self.space.open_chunk(first).expect("cannot obtain memory for index pages");
+            self.space.prefault_chunk(first).expect("cannot obtain memory for index pages");
             self.add_chunk(first);
         }
         let frame = self.free.pop().expect("a chunk was just added");
@@ -70,7 +71,7 @@ impl Frames {
     }
 
     /// Frees a frame. No reader may still be using it.
-    pub fn give_back(&mut self, frame: Frame) {
+    pub fn release(&mut self, frame: Frame) {
         debug_assert!(frame.0 < self.next_chunk, "{frame:?} was never allocated");
         self.free.push(frame);
         self.free_by_chunk[chunk_of(frame)] += 1;
@@ -79,7 +80,7 @@ impl Frames {
     /// Returns one entirely free chunk to the operating system, if that leaves at least twice the prefault
     /// target for `dirty` pages.
     pub fn shrink(&mut self, dirty: u32) {
-        if self.free_count() < 2 * dirty.clamp(AHEAD_MIN, AHEAD_MAX) + CHUNK_UNITS {
+        if self.free_count() < 2 * dirty.clamp(FREE_FRAMES_MIN, FREE_FRAMES_MAX) + CHUNK_UNITS {
             return;
         }
         let Some(chunk) = self.free_by_chunk.iter().rposition(|free| *free == CHUNK_UNITS) else { return };
@@ -88,18 +89,18 @@ impl Frames {
         self.free_by_chunk[chunk] = 0;
         // SAFETY: All frames of the chunk were free, and none is allocated until the chunk is prefaulted
         // again.
-        unsafe { self.space.close_chunk(first) };
-        self.closed.push(first);
+        unsafe { self.space.release_chunk(first) };
+        self.released_chunks.push(first);
     }
 
     /// Returns the number of frames that can still be allocated.
-    pub fn room(&self) -> u32 {
-        self.free.len() as u32 + (self.space.limits().frame_count_max - self.open_count())
+    pub fn available(&self) -> u32 {
+        self.free.len() as u32 + (self.space.limits().frame_count_max - self.backed_count())
     }
 
     /// Returns the number of frames that are backed by memory, whether in use or free.
-    pub fn open_count(&self) -> u32 {
-        self.next_chunk - self.closed.len() as u32 * CHUNK_UNITS
+    pub fn backed_count(&self) -> u32 {
+        self.next_chunk - self.released_chunks.len() as u32 * CHUNK_UNITS
     }
 
     /// Returns the number of free frames that are backed by memory.
@@ -110,23 +111,23 @@ impl Frames {
     /// Returns a job that prefaults one more chunk, if too few frames are ready for a checkpoint of `dirty`
     /// pages.
     pub fn poll_prefault(&mut self, dirty: u32) -> Option<Prefault> {
-        if self.opening || self.free.len() as u32 >= dirty.clamp(AHEAD_MIN, AHEAD_MAX) {
+        if self.prefaulting || self.free.len() as u32 >= dirty.clamp(FREE_FRAMES_MIN, FREE_FRAMES_MAX) {
             return None;
         }
         let first = self.next_chunk()?;
-        self.opening = true;
+        self.prefaulting = true;
         Some(Prefault { space: Arc::clone(&self.space), first })
     }
 
     /// Adds the frames of a completed [`Prefault`] job to the free list.
     pub fn on_prefaulted(&mut self, done: Prefaulted) {
-        assert!(self.opening, "a prefault completed, but none was in progress");
-        self.opening = false;
+        assert!(self.prefaulting, "a prefault completed, but none was in progress");
+        self.prefaulting = false;
         self.add_chunk(done.first);
     }
 
     fn next_chunk(&mut self) -> Option<Frame> {
-        if let Some(first) = self.closed.pop() {
+        if let Some(first) = self.released_chunks.pop() {
             return Some(first);
         }
         let first = self.next_chunk;
@@ -154,7 +155,7 @@ fn chunk_of(frame: Frame) -> usize {
 #[must_use = "the frames are unavailable until the job has run"]
 #[derive(Debug)]
 pub struct Prefault {
-    space: Arc<Space>,
+    space: Arc<AddressSpace>,
     first: Frame,
 }
 
@@ -172,7 +173,7 @@ impl Prefault {
     ///
     /// Returns an error if the operating system cannot provide the memory.
     pub fn run(self) -> std::io::Result<Prefaulted> {
-        self.space.open_chunk(self.first)?;
+        self.space.prefault_chunk(self.first)?;
         Ok(Prefaulted { first: self.first })
     }
 }

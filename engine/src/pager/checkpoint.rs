@@ -23,12 +23,12 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::MapError;
+use super::PagerError;
 use super::bitmap::Bitmap;
 use super::layout::{self, Meta};
 use super::page::{PAGE_SIZE, Page, PageNo};
 use super::range::PopulateError;
-use super::space::{Place, Space};
+use super::space::{AddressSpace, PageLocation};
 use crate::disk::{Disk, Durability, FileName, Op, Outcome, Owner, Token};
 use crate::seeded::{self, Bug};
 
@@ -39,13 +39,13 @@ const RUN_PAGES_MAX: u32 = 64;
 const WRITES_MAX: usize = 4;
 
 /// The number of pages that `map_pages` faults in at a time (256 KiB).
-const SETTLE_PAGES: u32 = 64;
+const MAP_BATCH_PAGES: u32 = 64;
 
 /// A checkpoint in progress, created by [`Writer::begin_checkpoint`](super::Writer::begin_checkpoint).
 #[must_use = "slots and memory are held until the checkpoint is finished"]
 #[derive(Debug)]
 pub struct Checkpoint {
-    space: Arc<Space>,
+    space: Arc<AddressSpace>,
     meta: Meta,
     /// The tree and bitmap pages whose writes have not been emitted yet.
     unwritten: Bitmap,
@@ -55,19 +55,19 @@ pub struct Checkpoint {
     dirty: Bitmap,
     /// The slots that this checkpoint uses, which is the content of its bitmap pages.
     in_use: Bitmap,
-    step: Step,
+    phase: Phase,
     /// The operations in flight by token ID, each with the pages that it writes.
     in_flight: BTreeMap<u64, Range<u32>>,
     next_id: u64,
     failed: bool,
     /// Whether a page write found the disk full. No operation is emitted until [`Checkpoint::retry`].
-    full: bool,
+    disk_full: bool,
     /// The pages that [`Checkpoint::map_pages`] has made resident in the mapping.
-    settled: Bitmap,
+    mapped: Bitmap,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum Phase {
     Pages,
     SyncPages,
     Meta,
@@ -76,7 +76,7 @@ enum Step {
 }
 
 impl Checkpoint {
-    pub(super) fn new(space: Arc<Space>, meta: Meta, dirty: Bitmap, in_use: Bitmap) -> Checkpoint {
+    pub(super) fn new(space: Arc<AddressSpace>, meta: Meta, dirty: Bitmap, in_use: Bitmap) -> Checkpoint {
         let mut unwritten = dirty.clone();
         for no in &meta.bitmap_pages {
             unwritten.set(no.0);
@@ -90,11 +90,11 @@ impl Checkpoint {
             cursor: 0,
             dirty,
             in_use,
-            step: Step::Pages,
+            phase: Phase::Pages,
             in_flight: BTreeMap::new(),
             failed: false,
-            full: false,
-            settled: Bitmap::default(),
+            disk_full: false,
+            mapped: Bitmap::default(),
         }
     }
 
@@ -115,7 +115,7 @@ impl Checkpoint {
 
     /// Returns whether the checkpoint has been written completely and would survive a power failure.
     pub fn is_durable(&self) -> bool {
-        self.step == Step::Durable
+        self.phase == Phase::Durable
     }
 
     /// Returns the next disk operation.
@@ -123,38 +123,38 @@ impl Checkpoint {
     /// Returns `None` if operations in flight must complete first, if the disk is full, or if the checkpoint
     /// is durable or has failed. The caller limits the write rate by choosing when to call this.
     pub fn poll(&mut self) -> Option<(Token, Op)> {
-        if self.failed || self.full {
+        if self.failed || self.disk_full {
             return None;
         }
-        if self.step == Step::Pages {
+        if self.phase == Phase::Pages {
             if self.in_flight.len() < WRITES_MAX
                 && let Some((pages, write)) = self.next_run()
             {
                 return Some(self.emit(write, pages));
             }
             if self.in_flight.is_empty() && self.unwritten.count() == 0 {
-                self.step = if seeded::is(Bug::MetaBeforeData) { Step::Meta } else { Step::SyncPages };
+                self.phase = if seeded::is(Bug::MetaBeforeData) { Phase::Meta } else { Phase::SyncPages };
             }
         }
         if !self.in_flight.is_empty() {
             return None;
         }
-        let op = match self.step {
-            Step::Pages | Step::Durable => return None,
-            Step::SyncPages | Step::SyncMeta => Op::Sync { file: FileName::Index },
-            Step::Meta => write(self.meta.slot(), Bytes::copy_from_slice(&self.meta.encode()[..])),
+        let op = match self.phase {
+            Phase::Pages | Phase::Durable => return None,
+            Phase::SyncPages | Phase::SyncMeta => Op::Sync { file: FileName::Index },
+            Phase::Meta => write(self.meta.slot(), Bytes::copy_from_slice(&self.meta.encode()[..])),
         };
         Some(self.emit(op, 0..0))
     }
 
     /// Returns whether the checkpoint is waiting for free disk space and has no operation in flight.
-    pub fn is_full(&self) -> bool {
-        self.full && self.in_flight.is_empty()
+    pub fn is_disk_full(&self) -> bool {
+        self.disk_full && self.in_flight.is_empty()
     }
 
     /// Resumes the checkpoint after the disk was full.
     pub fn retry(&mut self) {
-        self.full = false;
+        self.disk_full = false;
     }
 
     /// Handles the outcome of an operation returned by [`Checkpoint::poll`].
@@ -170,25 +170,25 @@ impl Checkpoint {
     /// # Panics
     ///
     /// Panics if `token` does not belong to an operation in flight.
-    pub fn on_completed(&mut self, token: Token, outcome: Outcome) -> Result<(), MapError> {
+    pub fn on_completed(&mut self, token: Token, outcome: Outcome) -> Result<(), PagerError> {
         let pages = self.in_flight.remove(&token.id);
         let pages = pages.unwrap_or_else(|| panic!("{token:?} is not in flight"));
         if let Err(error) = outcome {
-            if error.is_full() && self.step == Step::Pages {
+            if error.is_full() && self.phase == Phase::Pages {
                 for no in pages {
                     self.unwritten.set(no);
                 }
-                self.full = true;
+                self.disk_full = true;
                 return Ok(());
             }
             self.failed = true;
-            return Err(MapError::Disk(error));
+            return Err(PagerError::Disk(error));
         }
-        self.step = match self.step {
-            Step::SyncPages => Step::Meta,
-            Step::Meta => Step::SyncMeta,
-            Step::SyncMeta => Step::Durable,
-            step @ (Step::Pages | Step::Durable) => step,
+        self.phase = match self.phase {
+            Phase::SyncPages => Phase::Meta,
+            Phase::Meta => Phase::SyncMeta,
+            Phase::SyncMeta => Phase::Durable,
+            phase @ (Phase::Pages | Phase::Durable) => phase,
         };
         Ok(())
     }
@@ -203,7 +203,7 @@ impl Checkpoint {
     ///
     /// Panics if the checkpoint stops before it is durable, which happens when a page write finds the disk
     /// full. A caller that must survive this has to use [`Checkpoint::poll`] instead.
-    pub fn run(&mut self, disk: &mut dyn Disk) -> Result<(), MapError> {
+    pub fn run(&mut self, disk: &mut dyn Disk) -> Result<(), PagerError> {
         while let Some((token, op)) = self.poll() {
             let outcome = disk.run(op);
             self.on_completed(token, outcome)?;
@@ -226,26 +226,26 @@ impl Checkpoint {
     /// # Panics
     ///
     /// Panics if the checkpoint is not durable.
-    pub fn settle(&mut self) -> Result<(), MapError> {
+    pub fn map_pages(&mut self) -> Result<(), PagerError> {
         assert!(self.is_durable(), "pages cannot be mapped before the checkpoint is durable");
         if !self.space.is_mapped() {
             return Ok(());
         }
         let mut from = 0;
         while let Some(first) = self.dirty.next_from(from) {
-            let end = (first / SETTLE_PAGES + 1) * SETTLE_PAGES;
+            let end = (first / MAP_BATCH_PAGES + 1) * MAP_BATCH_PAGES;
             let pages: Vec<u32> = self.dirty.iter_from(first).take_while(|no| *no < end).collect();
             let last = *pages.last().expect("the list contains `first`");
             match self.space.populate(PageNo(first), last - first + 1) {
                 Ok(()) => {}
                 Err(PopulateError::CannotLock) => return Ok(()),
-                Err(PopulateError::Read(error)) => return Err(MapError::unreadable(PageNo(first), &error)),
+                Err(PopulateError::Read(error)) => return Err(PagerError::unreadable(PageNo(first), &error)),
             }
             for no in pages {
                 // SAFETY: The page was just populated. The writer does not free the slots of a checkpoint in
                 // progress, so nothing writes to this slot.
                 layout::check_page(unsafe { self.space.mapped_page(PageNo(no)) }, PageNo(no))?;
-                self.settled.set(no);
+                self.mapped.set(no);
             }
             from = end;
         }
@@ -257,23 +257,23 @@ impl Checkpoint {
     /// When writes are spread over the keyspace, the slots of older versions take twice as much memory as the
     /// tree itself. Call this only when the store is idle. Releasing each range interrupts the other CPUs,
     /// and under load the memory would be needed again immediately.
-    pub fn vacate(&self) {
+    pub fn release_unused_memory(&self) {
         if !self.space.is_mapped() {
             return;
         }
         let mut from = 0;
         while let Some(first) = self.in_use.next_absent(from, self.meta.page_count) {
             from = self.in_use.next_from(first).unwrap_or(self.meta.page_count);
-            self.space.vacate(PageNo(first), from - first);
+            self.space.release_slots(PageNo(first), from - first);
         }
     }
 
     /// Consumes the durable checkpoint, returning its generation and the pages that are resident in the
     /// mapping.
-    pub(super) fn into_durable(self, space: &Arc<Space>) -> (u64, Bitmap) {
+    pub(super) fn into_durable(self, space: &Arc<AddressSpace>) -> (u64, Bitmap) {
         assert!(Arc::ptr_eq(&self.space, space), "the checkpoint belongs to a different index");
         assert!(self.is_durable(), "checkpoint {} is not durable", self.meta.generation);
-        (self.meta.generation, self.settled)
+        (self.meta.generation, self.mapped)
     }
 
     /// Builds the write for the next run of consecutive unwritten pages, in slot order.
@@ -285,21 +285,24 @@ impl Checkpoint {
         let (copies, _) = data.as_chunks_mut::<PAGE_SIZE>();
         for (no, copy) in (first..end).map(PageNo).zip(copies) {
             self.unwritten.clear(no.0);
-            self.copy(no, copy);
+            self.copy_page(no, copy);
             layout::seal_page(copy, no);
         }
         Some((first..end, write(PageNo(first), data.freeze())))
     }
 
     /// Fills `copy` with a tree page or bitmap page of this checkpoint. The checksum is not set.
-    fn copy(&self, no: PageNo, copy: &mut Page) {
+    fn copy_page(&self, no: PageNo, copy: &mut Page) {
         if !self.dirty.get(no.0) {
             let index = self.meta.bitmap_pages.iter().position(|bitmap| *bitmap == no);
             let index = index.unwrap_or_else(|| panic!("{no:?} is neither a dirty page nor a bitmap page"));
             layout::fill_bitmap_page(copy, &self.in_use, index, no, self.meta.version);
             return;
         }
-        debug_assert!(matches!(self.space.place(no), Place::Frame(_)), "dirty page {no:?} is not in a frame");
+        debug_assert!(
+            matches!(self.space.location(no), PageLocation::Frame(_)),
+            "dirty page {no:?} is not in a frame"
+        );
         // SAFETY: The page belongs to the published version that this checkpoint writes. Published pages
         // never change, and the writer does not reuse their memory until the checkpoint is returned to it.
         let page = unsafe { self.space.page(no) };

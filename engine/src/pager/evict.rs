@@ -12,10 +12,10 @@
 //! A reader that accesses an evicted page gets a miss, and the loader reads the page again.
 
 use super::layout::FIRST_PAGE;
-use super::limbo::What;
-use super::load::WINDOW;
+use super::limbo::LimboItems;
+use super::load::WINDOW_PAGES;
 use super::page::PageNo;
-use super::space::Place;
+use super::space::PageLocation;
 use super::writer::Writer;
 
 /// The maximum number of windows examined per call. They cover 16 MiB of pages and take about 20 µs.
@@ -45,38 +45,39 @@ impl Writer {
             if self.space.resident() <= resident_max {
                 return;
             }
-            let base = self.eviction.hand * WINDOW;
+            let base = self.eviction.hand * WINDOW_PAGES;
             self.eviction.hand =
-                if base + WINDOW < self.slots.page_count() { self.eviction.hand + 1 } else { 0 };
-            self.pass(base);
+                if base + WINDOW_PAGES < self.slots.page_count() { self.eviction.hand + 1 } else { 0 };
+            self.sweep_window(base);
         }
     }
 
     /// Marks or evicts the clean pages in the window that starts at page `base`.
-    pub(super) fn pass(&mut self, base: u32) {
+    pub(super) fn sweep_window(&mut self, base: u32) {
         let (mut frames, mut mapped) = (Vec::new(), Vec::new());
-        let clean = (base.max(FIRST_PAGE)..base + WINDOW).map(PageNo).filter(|no| self.slots.is_clean(*no));
+        let clean =
+            (base.max(FIRST_PAGE)..base + WINDOW_PAGES).map(PageNo).filter(|no| self.slots.is_clean(*no));
         for no in clean {
-            match self.space.place(no) {
-                Place::Nowhere => {}
-                Place::Mapped => mapped.push(no),
-                Place::Frame(_) if !self.space.is_cold(no) => self.space.cool(no),
-                Place::Frame(frame) if self.space.evict(no) => frames.push(frame),
-                Place::Frame(_) => {}
+            match self.space.location(no) {
+                PageLocation::NotResident => {}
+                PageLocation::Mapped => mapped.push(no),
+                PageLocation::Frame(_) if !self.space.is_cold(no) => self.space.mark_cold(no),
+                PageLocation::Frame(frame) if self.space.evict(no) => frames.push(frame),
+                PageLocation::Frame(_) => {}
             }
         }
         let now = self.published.number;
         if !frames.is_empty() {
-            self.limbo.push(now, What::Frames(frames));
+            self.limbo.push(now, LimboItems::Frames(frames));
         }
         if mapped.iter().any(|no| !self.space.is_cold(*no)) {
-            mapped.into_iter().for_each(|no| self.space.cool(no));
+            mapped.into_iter().for_each(|no| self.space.mark_cold(no));
         } else if !mapped.is_empty() {
             // A page that is accessed at this very moment is not evicted, and then the window stays locked.
             for no in mapped {
                 self.space.evict(no);
             }
-            self.limbo.push(now, What::Windows(vec![PageNo(base)]));
+            self.limbo.push(now, LimboItems::Windows(vec![PageNo(base)]));
         }
     }
 
@@ -87,9 +88,10 @@ impl Writer {
             self.eviction.postponed.push(first);
             return;
         }
-        let in_use = (first.0..first.0 + WINDOW).any(|no| self.space.place(PageNo(no)) == Place::Mapped);
-        if !in_use && !self.reading.is_in_window(first) {
-            let count = WINDOW.min(self.space.limits().page_count_max - first.0);
+        let in_use = (first.0..first.0 + WINDOW_PAGES)
+            .any(|no| self.space.location(PageNo(no)) == PageLocation::Mapped);
+        if !in_use && !self.loads.is_in_window(first) {
+            let count = WINDOW_PAGES.min(self.space.limits().page_count_max - first.0);
             self.space.depopulate(first, count);
         }
     }
@@ -97,6 +99,6 @@ impl Writer {
     /// Puts the windows that were postponed during a checkpoint back into limbo.
     pub(super) fn retry_windows(&mut self) {
         let postponed = std::mem::take(&mut self.eviction.postponed);
-        self.limbo.push(self.published.number, What::Windows(postponed));
+        self.limbo.push(self.published.number, LimboItems::Windows(postponed));
     }
 }

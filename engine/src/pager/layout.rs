@@ -37,7 +37,7 @@
 //!
 //! Format 1 is the only format so far.
 
-use super::MapError;
+use super::PagerError;
 use super::bitmap::Bitmap;
 use super::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo};
 
@@ -157,22 +157,22 @@ impl Meta {
     ///
     /// Returns [`PagerError::Format`] for an intact meta page of another format, and [`PagerError::Corrupt`]
     /// for anything else that is not a valid meta page for this slot.
-    pub fn decode(slot: PageNo, page: &Page) -> Result<Meta, MapError> {
-        let damaged = |reason| MapError::Damaged { page: slot, reason };
+    pub fn decode(slot: PageNo, page: &Page) -> Result<Meta, PagerError> {
+        let corrupt = |reason| PagerError::Corrupt { page: slot, reason };
         if u32_at(page, CRC) != crc(page) {
-            return Err(damaged(Flaw::Checksum));
+            return Err(corrupt(PageError::Checksum));
         }
         if page[META_MAGIC..META_FORMAT] != MAGIC {
-            return Err(damaged(Flaw::Magic));
+            return Err(corrupt(PageError::Magic));
         }
         let format = u32_at(page, META_FORMAT);
         if format != FORMAT {
-            return Err(MapError::Format { found: format });
+            return Err(PagerError::Format { found: format });
         }
         let payload_size = u32_at(page, META_PAYLOAD_SIZE) as usize;
         let bitmap_count = u32_at(page, META_BITMAP_COUNT) as usize;
         if payload_size > PAYLOAD_SIZE_MAX || bitmap_count > BITMAP_COUNT_MAX {
-            return Err(damaged(Flaw::Bounds));
+            return Err(corrupt(PageError::Bounds));
         }
         let root = u32_at(page, META_ROOT);
         let meta = Meta {
@@ -183,31 +183,31 @@ impl Meta {
             payload: page[META_PAYLOAD..META_PAYLOAD + payload_size].to_vec(),
             bitmap_pages: (0..bitmap_count).map(|i| PageNo(u32_at(page, META_BITMAP + 4 * i))).collect(),
         };
-        meta.check(slot).map_err(damaged)?;
+        meta.check(slot).map_err(corrupt)?;
         Ok(meta)
     }
 
     /// Verifies that the meta page belongs in `slot` and that its fields are consistent.
-    fn check(&self, slot: PageNo) -> Result<(), Flaw> {
+    fn check(&self, slot: PageNo) -> Result<(), PageError> {
         if self.slot() != slot {
-            return Err(Flaw::PageNumber);
+            return Err(PageError::PageNumber);
         }
         let in_file = |no: PageNo| (FIRST_PAGE..self.page_count).contains(&no.0);
-        let mut once = Bitmap::default();
+        let mut seen = Bitmap::default();
         let covered = self.bitmap_pages.len() as u64 * u64::from(SLOTS_PER_BITMAP_PAGE);
-        let sound = (FIRST_PAGE..=SLOT_COUNT_MAX).contains(&self.page_count)
+        let is_consistent = (FIRST_PAGE..=SLOT_COUNT_MAX).contains(&self.page_count)
             && self.root.is_some() == (self.generation > 0)
             && self.root.is_none_or(in_file)
             && self.bitmap_pages.iter().copied().all(in_file)
-            && self.bitmap_pages.iter().chain(&self.root).all(|no| once.set(no.0))
+            && self.bitmap_pages.iter().chain(&self.root).all(|no| seen.set(no.0))
             && (self.generation == 0 || covered >= u64::from(self.page_count));
-        if sound { Ok(()) } else { Err(Flaw::Bounds) }
+        if is_consistent { Ok(()) } else { Err(PageError::Bounds) }
     }
 }
 
 /// The reason why a page of the index is considered corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Flaw {
+pub enum PageError {
     /// The checksum does not match the contents.
     #[error("checksum mismatch")]
     Checksum,
@@ -240,13 +240,13 @@ pub(super) fn seal_page(page: &mut Page, no: PageNo) {
 }
 
 /// Verifies the checksum and the page number of a page that was read from the file.
-pub(super) fn check_page(page: &Page, no: PageNo) -> Result<(), MapError> {
-    let damaged = |reason| Err(MapError::Damaged { page: no, reason });
+pub(super) fn check_page(page: &Page, no: PageNo) -> Result<(), PagerError> {
+    let corrupt = |reason| Err(PagerError::Corrupt { page: no, reason });
     if u32_at(page, CRC) != crc(page) {
-        return damaged(Flaw::Checksum);
+        return corrupt(PageError::Checksum);
     }
     if u32_at(page, PAGE_NUMBER) != no.0 {
-        return damaged(Flaw::PageNumber);
+        return corrupt(PageError::PageNumber);
     }
     Ok(())
 }
@@ -339,19 +339,19 @@ mod tests {
             let mut meta = meta();
             change(&mut meta);
             let got = Meta::decode(meta.slot(), &meta.encode());
-            assert_eq!(got, Err(MapError::Damaged { page: meta.slot(), reason: expected }));
+            assert_eq!(got, Err(PagerError::Corrupt { page: meta.slot(), reason: expected }));
         };
-        check(&|m| m.root = None, Flaw::Bounds);
-        check(&|m| m.root = Some(PageNo(1)), Flaw::Bounds);
-        check(&|m| m.page_count = 40_000, Flaw::Bounds);
-        check(&|m| m.page_count = SLOT_COUNT_MAX + 1, Flaw::Bounds);
-        check(&|m| m.bitmap_pages[1] = PageNo(40_001), Flaw::Bounds);
-        check(&|m| m.bitmap_pages.truncate(1), Flaw::Bounds);
-        check(&|m| m.bitmap_pages[1] = PageNo(9), Flaw::Bounds);
-        check(&|m| m.bitmap_pages[1] = PageNo(40_000), Flaw::Bounds);
-        check(&|m| m.generation = 0, Flaw::Bounds);
+        check(&|m| m.root = None, PageError::Bounds);
+        check(&|m| m.root = Some(PageNo(1)), PageError::Bounds);
+        check(&|m| m.page_count = 40_000, PageError::Bounds);
+        check(&|m| m.page_count = SLOT_COUNT_MAX + 1, PageError::Bounds);
+        check(&|m| m.bitmap_pages[1] = PageNo(40_001), PageError::Bounds);
+        check(&|m| m.bitmap_pages.truncate(1), PageError::Bounds);
+        check(&|m| m.bitmap_pages[1] = PageNo(9), PageError::Bounds);
+        check(&|m| m.bitmap_pages[1] = PageNo(40_000), PageError::Bounds);
+        check(&|m| m.generation = 0, PageError::Bounds);
         let misplaced = Meta::decode(PageNo(0), &meta().encode());
-        assert_eq!(misplaced, Err(MapError::Damaged { page: PageNo(0), reason: Flaw::PageNumber }));
+        assert_eq!(misplaced, Err(PagerError::Corrupt { page: PageNo(0), reason: PageError::PageNumber }));
     }
 
     #[test]
@@ -359,7 +359,7 @@ mod tests {
         let mut page = meta().encode();
         put_u32(&mut page, META_FORMAT, 99);
         put_crc(&mut page);
-        assert_eq!(Meta::decode(PageNo(1), &page), Err(MapError::Format { found: 99 }));
+        assert_eq!(Meta::decode(PageNo(1), &page), Err(PagerError::Format { found: 99 }));
     }
 
     #[test]
@@ -369,11 +369,11 @@ mod tests {
         seal_page(&mut page, PageNo(12));
         assert_eq!(check_page(&page, PageNo(12)), Ok(()));
         assert_eq!(birth_of(&page), 34);
-        let misdirected = MapError::Damaged { page: PageNo(13), reason: Flaw::PageNumber };
+        let misdirected = PagerError::Corrupt { page: PageNo(13), reason: PageError::PageNumber };
         assert_eq!(check_page(&page, PageNo(13)), Err(misdirected));
         page[4095] ^= 1;
-        let rotten = MapError::Damaged { page: PageNo(12), reason: Flaw::Checksum };
-        assert_eq!(check_page(&page, PageNo(12)), Err(rotten));
+        let corrupt = PagerError::Corrupt { page: PageNo(12), reason: PageError::Checksum };
+        assert_eq!(check_page(&page, PageNo(12)), Err(corrupt));
     }
 
     #[test]

@@ -17,12 +17,12 @@ pub(super) struct Limbo {
 struct Batch {
     /// The last version whose readers may use these resources.
     last: u64,
-    what: What,
+    items: LimboItems,
 }
 
 /// A list of retired resources of one kind.
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum LimboItems {
     /// Pages whose memory and slot will both be freed.
     Pages(Vec<PageNo>),
     /// Pages whose memory will be freed, while a durable checkpoint still holds their slot.
@@ -35,7 +35,7 @@ pub(super) enum What {
 
 /// One resource that may now be reused. The variants correspond to those of [`LimboItems`].
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Free {
+pub(super) enum FreedItem {
     Page(PageNo),
     Memory(PageNo),
     Frame(Frame),
@@ -44,26 +44,26 @@ pub(super) enum Free {
 
 impl Limbo {
     /// Adds resources that readers of version `last` or earlier may still be using.
-    pub fn push(&mut self, last: u64, what: What) {
+    pub fn push(&mut self, last: u64, items: LimboItems) {
         debug_assert!(
             self.batches.back().is_none_or(|batch| batch.last <= last),
             "versions must not decrease"
         );
-        self.batches.push_back(Batch { last, what });
+        self.batches.push_back(Batch { last, items });
     }
 
     /// Removes and returns a resource that is not used by version `oldest` or any later one.
-    pub fn pop(&mut self, oldest: u64) -> Option<Free> {
+    pub fn pop(&mut self, oldest: u64) -> Option<FreedItem> {
         loop {
             let batch = self.batches.front_mut()?;
             if batch.last >= oldest && !seeded::is(Bug::ReusePinnedPage) {
                 return None;
             }
-            let free = match &mut batch.what {
-                What::Pages(pages) => pages.pop().map(Free::Page),
-                What::Memory(pages) => pages.pop().map(Free::Memory),
-                What::Frames(frames) => frames.pop().map(Free::Frame),
-                What::Windows(windows) => windows.pop().map(Free::Window),
+            let free = match &mut batch.items {
+                LimboItems::Pages(pages) => pages.pop().map(FreedItem::Page),
+                LimboItems::Memory(pages) => pages.pop().map(FreedItem::Memory),
+                LimboItems::Frames(frames) => frames.pop().map(FreedItem::Frame),
+                LimboItems::Windows(windows) => windows.pop().map(FreedItem::Window),
             };
             if free.is_some() {
                 return free;
@@ -80,9 +80,9 @@ impl Limbo {
 
 impl Batch {
     fn len(&self) -> usize {
-        match &self.what {
-            What::Pages(pages) | What::Memory(pages) | What::Windows(pages) => pages.len(),
-            What::Frames(frames) => frames.len(),
+        match &self.items {
+            LimboItems::Pages(pages) | LimboItems::Memory(pages) | LimboItems::Windows(pages) => pages.len(),
+            LimboItems::Frames(frames) => frames.len(),
         }
     }
 }
@@ -94,15 +94,15 @@ mod tests {
     #[test]
     fn resources_are_freed_once_their_last_version_has_no_readers() {
         let mut limbo = Limbo::default();
-        limbo.push(3, What::Pages(vec![PageNo(7), PageNo(8)]));
-        limbo.push(4, What::Memory(vec![]));
-        limbo.push(5, What::Frames(vec![Frame(1)]));
+        limbo.push(3, LimboItems::Pages(vec![PageNo(7), PageNo(8)]));
+        limbo.push(4, LimboItems::Memory(vec![]));
+        limbo.push(5, LimboItems::Frames(vec![Frame(1)]));
         assert_eq!(limbo.pop(3), None);
-        assert_eq!(limbo.pop(4), Some(Free::Page(PageNo(8))));
-        assert_eq!(limbo.pop(4), Some(Free::Page(PageNo(7))));
+        assert_eq!(limbo.pop(4), Some(FreedItem::Page(PageNo(8))));
+        assert_eq!(limbo.pop(4), Some(FreedItem::Page(PageNo(7))));
         assert_eq!(limbo.pop(5), None);
         assert_eq!(limbo.len(), 1);
-        assert_eq!(limbo.pop(u64::MAX), Some(Free::Frame(Frame(1))));
+        assert_eq!(limbo.pop(u64::MAX), Some(FreedItem::Frame(Frame(1))));
         assert_eq!(limbo.pop(u64::MAX), None);
     }
 }

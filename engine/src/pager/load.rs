@@ -13,16 +13,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::MapError;
+use super::PagerError;
 use super::layout;
 use super::page::{PAGE_SIZE, Page, PageNo};
 use super::range::PopulateError;
-use super::space::{Place, Space};
+use super::space::{AddressSpace, PageLocation};
 use super::writer::Writer;
 use crate::disk::{Disk, FileName, Op, Outcome, Output, Owner, Token};
 
 /// The number of pages in a window, chosen so that a set of them fits in a `u64`.
-pub(super) const WINDOW: u32 = 64;
+pub(super) const WINDOW_PAGES: u32 = 64;
 
 /// The maximum number of loads in flight.
 const LOADS_MAX: usize = 8;
@@ -34,24 +34,24 @@ const PRELOADS_MAX: usize = 6;
 #[derive(Debug, Default)]
 pub struct Loader {
     /// The requested windows, oldest first. No window is listed twice, which bounds the length.
-    wanted: VecDeque<u32>,
+    requested: VecDeque<u32>,
     next_id: u64,
     /// The next window for background preloading to examine.
-    preload: u32,
+    next_preload_window: u32,
     /// Whether locking memory has failed, so that pages must be read into frames.
-    unlockable: bool,
+    cannot_lock: bool,
 }
 
 /// The state of a page that was requested with [`Loader::request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum LoadStatus {
     /// The page is in memory. The caller can retry immediately.
     Ready,
     /// The page will be loaded. The caller should retry after a load has completed.
-    Coming,
+    Pending,
     /// The page is not part of the newest version. The caller should pin the newest version and start again.
     /// If it was already reading the newest version, the tree is corrupt.
-    Gone,
+    NotLive,
 }
 
 /// A load that the caller must execute on behalf of the [`Loader`].
@@ -70,24 +70,24 @@ impl Loader {
     }
 
     /// Requests page `no` after a miss. If it must be loaded, [`Loader::poll`] will return the load.
-    pub fn want(&mut self, writer: &Writer, no: PageNo) -> Wanted {
-        if writer.space.place(no) != Place::Nowhere {
-            return Wanted::Ready;
+    pub fn request(&mut self, writer: &Writer, no: PageNo) -> LoadStatus {
+        if writer.space.location(no) != PageLocation::NotResident {
+            return LoadStatus::Ready;
         }
         if !writer.slots.is_live(no) {
-            return Wanted::Gone;
+            return LoadStatus::NotLive;
         }
-        let window = no.0 / WINDOW;
-        if !writer.reading.covers(no) && !self.wanted.contains(&window) {
-            self.wanted.push_back(window);
+        let window = no.0 / WINDOW_PAGES;
+        if !writer.loads.covers(no) && !self.requested.contains(&window) {
+            self.requested.push_back(window);
         }
-        Wanted::Coming
+        LoadStatus::Pending
     }
 
     /// Returns the next load for a requested page, or `None` if there is none or too many are in flight.
     pub fn poll(&mut self, writer: &mut Writer) -> Option<Load> {
-        while writer.reading.len() < LOADS_MAX {
-            let window = self.wanted.pop_front()?;
+        while writer.loads.len() < LOADS_MAX {
+            let window = self.requested.pop_front()?;
             if let Some(load) = self.start(writer, window) {
                 return Some(load);
             }
@@ -97,7 +97,7 @@ impl Loader {
 
     /// Returns whether [`Loader::poll`] may return a load.
     pub fn has_loads(&self, writer: &Writer) -> bool {
-        writer.reading.len() < LOADS_MAX && !self.wanted.is_empty()
+        writer.loads.len() < LOADS_MAX && !self.requested.is_empty()
     }
 
     /// Returns the next background load. Preloading goes through the file in order, and pauses while
@@ -106,12 +106,15 @@ impl Loader {
     /// It stops at the end of the file, or when only an eighth of the frames remain available.
     pub fn poll_preload(&mut self, writer: &mut Writer) -> Option<Load> {
         let spare = writer.space.limits().frame_count_max / 8;
-        while self.wanted.is_empty() && writer.reading.len() < PRELOADS_MAX && writer.frames.room() > spare {
-            if self.preload * WINDOW >= writer.slots.page_count() {
+        while self.requested.is_empty()
+            && writer.loads.len() < PRELOADS_MAX
+            && writer.frames.available() > spare
+        {
+            if self.next_preload_window * WINDOW_PAGES >= writer.slots.page_count() {
                 return None;
             }
-            self.preload += 1;
-            if let Some(load) = self.start(writer, self.preload - 1) {
+            self.next_preload_window += 1;
+            if let Some(load) = self.start(writer, self.next_preload_window - 1) {
                 return Some(load);
             }
         }
@@ -132,9 +135,9 @@ impl Loader {
         writer: &mut Writer,
         token: Token,
         outcome: Outcome,
-    ) -> Result<(), MapError> {
-        let window = writer.end_reading(token.id);
-        let data = match outcome.map_err(MapError::Disk)? {
+    ) -> Result<(), PagerError> {
+        let window = writer.finish_load(token.id);
+        let data = match outcome.map_err(PagerError::Disk)? {
             Output::Data(data) => data,
             Output::Done => unreachable!("a read of {:?} returned no data", window.first()),
         };
@@ -146,7 +149,7 @@ impl Loader {
         );
         let (pages, _) = data.as_chunks::<PAGE_SIZE>();
         for no in window.pages() {
-            if writer.awaits(no) {
+            if writer.needs_load(no) {
                 let page = &pages[(no.0 - window.first().0) as usize];
                 layout::check_page(page, no)?;
                 writer.install(no, page)?;
@@ -161,17 +164,17 @@ impl Loader {
     /// # Errors
     ///
     /// Returns an error if a page could not be read or is corrupt.
-    pub fn on_populated(&mut self, writer: &mut Writer, done: Populated) -> Result<(), MapError> {
-        let window = writer.end_reading(done.id);
+    pub fn on_populated(&mut self, writer: &mut Writer, done: Populated) -> Result<(), PagerError> {
+        let window = writer.finish_load(done.id);
         match done.outcome? {
             Residency::Locked => {
-                for no in window.pages().filter(|no| writer.awaits(*no)).collect::<Vec<_>>() {
-                    writer.space.put(no, Place::Mapped);
+                for no in window.pages().filter(|no| writer.needs_load(*no)).collect::<Vec<_>>() {
+                    writer.space.set_location(no, PageLocation::Mapped);
                 }
             }
-            Residency::Unlockable => {
-                self.unlockable = true;
-                self.wanted.push_front(window.base / WINDOW);
+            Residency::CannotLock => {
+                self.cannot_lock = true;
+                self.requested.push_front(window.base / WINDOW_PAGES);
             }
         }
         Ok(())
@@ -186,11 +189,16 @@ impl Loader {
     /// # Panics
     ///
     /// May panic if loads returned by [`Loader::poll`] or [`Loader::poll_preload`] are still in flight.
-    pub fn load(&mut self, writer: &mut Writer, disk: &mut dyn Disk, no: PageNo) -> Result<Wanted, MapError> {
+    pub fn load(
+        &mut self,
+        writer: &mut Writer,
+        disk: &mut dyn Disk,
+        no: PageNo,
+    ) -> Result<LoadStatus, PagerError> {
         loop {
-            let wanted = self.want(writer, no);
-            if wanted != Wanted::Coming {
-                return Ok(wanted);
+            let status = self.request(writer, no);
+            if status != LoadStatus::Pending {
+                return Ok(status);
             }
             match self.poll(writer).expect("a pending page has a queued load") {
                 Load::Read(token, op) => {
@@ -204,42 +212,43 @@ impl Loader {
 
     /// Starts loading a window. Returns `None` if none of its pages needs to be loaded.
     fn start(&mut self, writer: &mut Writer, window: u32) -> Option<Load> {
-        let window = Window::of(window * WINDOW, |no| writer.awaits(no) && !writer.reading.covers(no))?;
+        let window =
+            Window::select(window * WINDOW_PAGES, |no| writer.needs_load(no) && !writer.loads.covers(no))?;
         let id = self.next_id;
         self.next_id += 1;
-        writer.reading.begin(id, window);
-        if writer.space.is_mapped() && !self.unlockable {
+        writer.loads.begin(id, window);
+        if writer.space.is_mapped() && !self.cannot_lock {
             return Some(Load::Populate(Populate { space: Arc::clone(&writer.space), window, id }));
         }
         let token = Token { owner: Owner::Index, id };
         let (offset, len) = (layout::offset_of(window.first()), window.span() as usize * PAGE_SIZE);
-        Some(Load::Read(token, Op::Read { file: FileName::Index, offset, len, enough: len }))
+        Some(Load::Read(token, Op::Read { file: FileName::Index, offset, len, min_len: len }))
     }
 }
 
 impl Writer {
     /// Returns whether the page is part of the tree and is not in memory.
-    fn awaits(&self, no: PageNo) -> bool {
-        self.slots.is_live(no) && self.space.place(no) == Place::Nowhere
+    fn needs_load(&self, no: PageNo) -> bool {
+        self.slots.is_live(no) && self.space.location(no) == PageLocation::NotResident
     }
 
     /// Copies a verified page into a new frame.
-    fn install(&mut self, no: PageNo, bytes: &Page) -> Result<(), MapError> {
-        if self.frames.room() == 0 {
-            return Err(MapError::Full { frame_count_max: self.space.limits().frame_count_max });
+    fn install(&mut self, no: PageNo, bytes: &Page) -> Result<(), PagerError> {
+        if self.frames.available() == 0 {
+            return Err(PagerError::OutOfFrames { frame_count_max: self.space.limits().frame_count_max });
         }
-        let frame = self.frames.take();
+        let frame = self.frames.allocate();
         // SAFETY: The frame was just allocated, so nothing else refers to it, and the writer is borrowed
         // exclusively.
         unsafe { self.space.frame_mut(frame) }.copy_from_slice(bytes);
-        self.space.put(no, Place::Frame(frame));
+        self.space.set_location(no, PageLocation::Frame(frame));
         Ok(())
     }
 
     /// Ends a load and puts the slots that were held back during loads into limbo again.
-    fn end_reading(&mut self, id: u64) -> Window {
-        let (window, deferred) = self.reading.end(id);
-        self.let_go(deferred);
+    fn finish_load(&mut self, id: u64) -> Window {
+        let (window, deferred) = self.loads.end(id);
+        self.requeue_deferred(deferred);
         window
     }
 }
@@ -249,7 +258,7 @@ impl Writer {
 #[must_use = "the pages are not loaded until the job has run"]
 #[derive(Debug)]
 pub struct Populate {
-    space: Arc<Space>,
+    space: Arc<AddressSpace>,
     window: Window,
     id: u64,
 }
@@ -259,26 +268,28 @@ pub struct Populate {
 #[derive(Debug)]
 pub struct Populated {
     id: u64,
-    outcome: Result<Residency, MapError>,
+    outcome: Result<Residency, PagerError>,
 }
 
 #[derive(Debug)]
 enum Residency {
     Locked,
-    Unlockable,
+    CannotLock,
 }
 
 impl Populate {
     /// Runs the job, blocking until the pages have been read. Any error is carried in the result.
     pub fn run(self) -> Populated {
-        Populated { id: self.id, outcome: self.bring_in() }
+        Populated { id: self.id, outcome: self.populate_and_verify() }
     }
 
-    fn bring_in(&self) -> Result<Residency, MapError> {
+    fn populate_and_verify(&self) -> Result<Residency, PagerError> {
         match self.space.populate(self.window.first(), self.window.span()) {
             Ok(()) => {}
-            Err(PopulateError::CannotLock) => return Ok(Residency::Unlockable),
-            Err(PopulateError::Read(error)) => return Err(MapError::unreadable(self.window.first(), &error)),
+            Err(PopulateError::CannotLock) => return Ok(Residency::CannotLock),
+            Err(PopulateError::Read(error)) => {
+                return Err(PagerError::unreadable(self.window.first(), &error));
+            }
         }
         for no in self.window.pages() {
             // SAFETY: The page was just populated. A slot is not reused while it is being loaded, so nothing
@@ -299,8 +310,8 @@ struct Window {
 
 impl Window {
     /// Returns the pages in the window at `base` that satisfy `include`, or `None` if there are none.
-    fn of(base: u32, include: impl Fn(PageNo) -> bool) -> Option<Window> {
-        let mask = (0..WINDOW).filter(|i| include(PageNo(base + i))).fold(0, |mask, i| mask | 1 << i);
+    fn select(base: u32, include: impl Fn(PageNo) -> bool) -> Option<Window> {
+        let mask = (0..WINDOW_PAGES).filter(|i| include(PageNo(base + i))).fold(0, |mask, i| mask | 1 << i);
         (mask != 0).then_some(Window { base, mask })
     }
 
@@ -310,26 +321,26 @@ impl Window {
 
     /// Returns the number of pages from the first included page to the last, counting gaps.
     fn span(&self) -> u32 {
-        WINDOW - self.mask.leading_zeros() - self.mask.trailing_zeros()
+        WINDOW_PAGES - self.mask.leading_zeros() - self.mask.trailing_zeros()
     }
 
     fn pages(self) -> impl Iterator<Item = PageNo> {
-        (0..WINDOW).filter(move |i| self.mask & 1 << i != 0).map(move |i| PageNo(self.base + i))
+        (0..WINDOW_PAGES).filter(move |i| self.mask & 1 << i != 0).map(move |i| PageNo(self.base + i))
     }
 
     fn contains(&self, no: PageNo) -> bool {
-        no.0 / WINDOW == self.base / WINDOW && self.mask & 1 << (no.0 % WINDOW) != 0
+        no.0 / WINDOW_PAGES == self.base / WINDOW_PAGES && self.mask & 1 << (no.0 % WINDOW_PAGES) != 0
     }
 }
 
 /// The windows that are being loaded, and the slots that cannot be freed until those loads end.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct InflightLoads {
     windows: BTreeMap<u64, Window>,
     deferred: Vec<PageNo>,
 }
 
-impl Reading {
+impl InflightLoads {
     /// If page `no` is being loaded, holds its slot back until a load ends and returns `true`.
     pub fn defer(&mut self, no: PageNo) -> bool {
         let covered = self.covers(no);
@@ -381,12 +392,12 @@ mod tests {
 
         let mut writer = disk.open().writer;
         let mut loader = Loader::new();
-        assert_eq!(loader.want(&writer, root), Wanted::Coming);
+        assert_eq!(loader.request(&writer, root), LoadStatus::Pending);
         let Some(Load::Populate(populate)) = loader.poll(&mut writer) else { panic!("expected a Populate") };
-        let refused = Populated { id: populate.id, outcome: Ok(Residency::Unlockable) };
-        loader.on_populated(&mut writer, refused).unwrap();
-        assert_eq!(loader.load(&mut writer, &mut disk, root), Ok(Wanted::Ready));
-        assert!(matches!(writer.space.place(root), Place::Frame(_)));
+        let lock_failed = Populated { id: populate.id, outcome: Ok(Residency::CannotLock) };
+        loader.on_populated(&mut writer, lock_failed).unwrap();
+        assert_eq!(loader.load(&mut writer, &mut disk, root), Ok(LoadStatus::Ready));
+        assert!(matches!(writer.space.location(root), PageLocation::Frame(_)));
         assert_eq!(values(&writer, root).unwrap(), [1, 2, 3]);
     }
 }

@@ -28,15 +28,15 @@ pub fn is_coherent(scratch: &File) -> io::Result<bool> {
     let Ok(mapping) = (unsafe { MmapOptions::new().len(PAGE_SIZE).map(scratch) }) else {
         return Ok(false);
     };
-    let shows = |byte| {
+    let mapping_contains = |byte| {
         // SAFETY: Both addresses are inside the mapping, which is one page long and backed by the file.
         [0, PAGE_SIZE - 1].iter().all(|at| unsafe { mapping.as_ptr().add(*at).read_volatile() } == byte)
     };
-    if !shows(0x11) {
+    if !mapping_contains(0x11) {
         return Ok(false);
     }
     scratch.write_all_at(&[0xee; PAGE_SIZE], 0)?;
-    Ok(shows(0xee))
+    Ok(mapping_contains(0xee))
 }
 
 #[cfg(all(test, not(miri)))]

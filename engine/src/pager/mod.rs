@@ -59,7 +59,7 @@
 //!   kept in frames.
 
 use crate::disk::DiskError;
-use layout::{Flaw, offset_of};
+use layout::{PageError, offset_of};
 use page::PageNo;
 
 mod alloc;
@@ -85,12 +85,12 @@ mod tests;
 pub use arena::{Prefault, Prefaulted};
 pub use checkpoint::Checkpoint;
 pub use epoch::{TAG_WORDS, Tag, Version};
-pub use load::{Load, Loader, Populate, Populated, Wanted};
-pub use open::{Opened, open, open_anew, peek};
-pub use range::give_back;
-pub use reader::{Guard, Reader};
+pub use load::{Load, LoadStatus, Loader, Populate, Populated};
+pub use open::{OpenedIndex, open, open_for_rebuild, read_checkpoint_payload};
+pub use range::free_to_os;
+pub use reader::{Reader, VersionGuard};
 pub use space::Locator;
-pub use writer::{Usage, Walk, Writer};
+pub use writer::{PageUsage, ReachabilityReport, Writer};
 
 /// Atomic types that are replaced by loom's in model-checking builds (`--cfg loom`).
 pub(crate) mod sync {
@@ -138,17 +138,17 @@ impl Default for Limits {
 
 /// An error that prevents further use of the index. The process must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MapError {
+pub enum PagerError {
     /// A disk operation failed.
     #[error(transparent)]
     Disk(DiskError),
     /// A page does not contain what was written to it.
     #[error("index.db is corrupt at page {}, offset {}: {reason}", .page.0, offset_of(*.page))]
-    Damaged {
+    Corrupt {
         /// The number of the corrupt page.
         page: PageNo,
         /// The check that the page failed.
-        reason: Flaw,
+        reason: PageError,
     },
     /// The file has a format that this version of the server does not support.
     #[error(
@@ -170,7 +170,7 @@ pub enum MapError {
     },
     /// A page cannot be loaded because all frames are in use.
     #[error("cannot load an index page: all {frame_count_max} page frames are in use")]
-    Full {
+    OutOfFrames {
         /// The maximum number of frames.
         frame_count_max: u32,
     },
@@ -179,10 +179,10 @@ pub enum MapError {
     Memory(String),
 }
 
-impl MapError {
+impl PagerError {
     /// Creates the error for a page that could not be read through the mapping.
-    fn unreadable(page: PageNo, error: &std::io::Error) -> MapError {
+    fn unreadable(page: PageNo, error: &std::io::Error) -> PagerError {
         let context = format!("reading index.db, page {}, offset {}", page.0, offset_of(page));
-        MapError::Disk(DiskError::new(context, error))
+        PagerError::Disk(DiskError::new(context, error))
     }
 }

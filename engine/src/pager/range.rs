@@ -28,7 +28,7 @@ pub(super) enum PopulateError {
 ///
 /// An ordinary drop returns the memory only to the allocator, which retains free space between live
 /// allocations. A buffer that has other references is simply dropped.
-pub fn give_back(buffer: Bytes) {
+pub fn free_to_os(buffer: Bytes) {
     let Ok(mut buffer) = buffer.try_into_mut() else { return };
     let unit = rustix::param::page_size();
     let skip = buffer.as_ptr().align_offset(unit).min(buffer.len());

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use super::epoch::Version;
 use super::page::{Miss, Page, PageNo, ReadPages};
-use super::space::Space;
+use super::space::AddressSpace;
 
 /// A handle for reading published versions of the tree. Each thread needs its own clone.
 ///
 /// At most [`Limits::readers_max`](super::Limits::readers_max) readers can exist at once, and cloning beyond
 /// that limit panics.
 pub struct Reader {
-    space: Arc<Space>,
+    space: Arc<AddressSpace>,
     slot: usize,
     /// The number of live guards. The first guard pins a version, and dropping the last one unpins it.
     guards: Cell<u32>,
@@ -22,7 +22,7 @@ pub struct Reader {
 impl Reader {
     /// Registers a new reader. Panics if the limit is reached, since the number of readers is known at
     /// startup.
-    pub(super) fn new(space: Arc<Space>) -> Reader {
+    pub(super) fn new(space: Arc<AddressSpace>) -> Reader {
         let readers_max = space.limits().readers_max;
         let slot = space.publication.register();
         let slot = slot.unwrap_or_else(|| panic!("the index allows at most {readers_max} readers"));
@@ -42,12 +42,12 @@ impl Reader {
     ///
     /// Guards may be nested. The inner guard sees the same version or a newer one, and the pin of the first
     /// guard stays in effect until all of them are dropped.
-    pub fn pin(&self) -> Guard<'_> {
+    pub fn pin(&self) -> VersionGuard<'_> {
         let guards = self.guards.get();
         let version =
             if guards == 0 { self.space.publication.pin(self.slot) } else { self.space.publication.newest() };
         self.guards.set(guards + 1);
-        Guard { reader: self, version }
+        VersionGuard { reader: self, version }
     }
 }
 
@@ -72,12 +72,12 @@ impl fmt::Debug for Reader {
 
 /// A pinned version of the tree, whose pages can be read through [`ReadPages`].
 #[derive(Debug)]
-pub struct Guard<'a> {
+pub struct VersionGuard<'a> {
     reader: &'a Reader,
     version: Version,
 }
 
-impl Guard<'_> {
+impl VersionGuard<'_> {
     /// Returns the number, root and tag of the pinned version.
     pub fn version(&self) -> Version {
         self.version
@@ -89,7 +89,7 @@ impl Guard<'_> {
     }
 }
 
-impl ReadPages for Guard<'_> {
+impl ReadPages for VersionGuard<'_> {
     /// Returns page `no`, which must be the root of the pinned version or be referenced by one of its pages.
     /// The pin protects no other pages.
     fn page(&self, no: PageNo) -> Result<&Page, Miss> {
@@ -100,7 +100,7 @@ impl ReadPages for Guard<'_> {
     }
 }
 
-impl Drop for Guard<'_> {
+impl Drop for VersionGuard<'_> {
     fn drop(&mut self) {
         let guards = self.reader.guards.get() - 1;
         self.reader.guards.set(guards);

@@ -30,9 +30,9 @@ pub(super) struct Frame(pub u32);
 
 /// The location of a page in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PageLocation {
     /// The page is not in memory.
-    Nowhere,
+    NotResident,
     /// The page is in the file mapping, and has been locked and verified.
     Mapped,
     /// The page is in this frame.
@@ -41,7 +41,7 @@ pub(super) enum Place {
 
 /// The memory and page table shared by the writer, the readers and background jobs.
 #[derive(Debug)]
-pub(super) struct Space {
+pub(super) struct AddressSpace {
     range: ReservedRange,
     /// The page table, indexed by page number. Readers only clear the cold bit; all other changes are made by
     /// the writer.
@@ -56,22 +56,22 @@ pub(super) struct Space {
     pub publication: Publication,
 }
 
-const NOWHERE: u32 = 0;
+const NOT_RESIDENT: u32 = 0;
 const COLD: u32 = 1 << 31;
 
 // Unit numbers must never overlap the cold bit.
 const _: () = assert!((super::layout::SLOT_COUNT_MAX as u64) * 2 + (CHUNK_UNITS as u64) < COLD as u64);
 
-impl Space {
+impl AddressSpace {
     /// Reserves address space for the file mapping and all frames that `limits` allows.
-    pub fn reserve(limits: Limits, publication: Publication) -> std::io::Result<Space> {
+    pub fn reserve(limits: Limits, publication: Publication) -> std::io::Result<AddressSpace> {
         limits.check();
         // Frames start at a chunk boundary, so that each chunk can be backed by a huge page.
         let first_frame = limits.page_count_max.next_multiple_of(CHUNK_UNITS);
         let units = first_frame as usize + limits.frame_count_max as usize;
         let range = ReservedRange::reserve(units)?;
         let table = zeroed_table(limits.page_count_max as usize);
-        Ok(Space {
+        Ok(AddressSpace {
             range,
             table,
             first_frame,
@@ -98,11 +98,11 @@ impl Space {
     }
 
     /// Returns the current location of page `no`.
-    pub fn place(&self, no: PageNo) -> Place {
+    pub fn location(&self, no: PageNo) -> PageLocation {
         match self.entry(no) & !COLD {
-            NOWHERE => Place::Nowhere,
-            unit if unit < self.first_frame => Place::Mapped,
-            unit => Place::Frame(Frame(unit - self.first_frame)),
+            NOT_RESIDENT => PageLocation::NotResident,
+            unit if unit < self.first_frame => PageLocation::Mapped,
+            unit => PageLocation::Frame(Frame(unit - self.first_frame)),
         }
     }
 
@@ -110,26 +110,26 @@ impl Space {
     ///
     /// A reader that has already looked up the page may keep using the old location, so that memory must stay
     /// unchanged until no reader can be using it.
-    pub fn put(&self, no: PageNo, place: Place) {
-        let unit = match place {
-            Place::Nowhere => NOWHERE,
-            Place::Mapped => {
+    pub fn set_location(&self, no: PageNo, location: PageLocation) {
+        let unit = match location {
+            PageLocation::NotResident => NOT_RESIDENT,
+            PageLocation::Mapped => {
                 assert!(self.mapped, "cannot map {no:?}: the file is not mapped");
                 no.0
             }
-            Place::Frame(frame) => self.first_frame + frame.0,
+            PageLocation::Frame(frame) => self.first_frame + frame.0,
         };
-        let was_somewhere = self.entry(no) != NOWHERE;
+        let was_resident = self.entry(no) != NOT_RESIDENT;
         // Release ordering publishes the contents of the page. A reader acquires them when it loads this
         // entry or the root.
         self.table[no.0 as usize].store(unit, Ordering::Release);
-        self.count(was_somewhere, unit != NOWHERE);
+        self.update_resident_count(was_resident, unit != NOT_RESIDENT);
     }
 
     /// Marks a resident page as cold. Only the writer may call this.
-    pub fn cool(&self, no: PageNo) {
+    pub fn mark_cold(&self, no: PageNo) {
         let before = self.table[no.0 as usize].fetch_or(COLD, Ordering::Relaxed);
-        assert_ne!(before, NOWHERE, "cannot mark {no:?} as cold: it is not resident");
+        assert_ne!(before, NOT_RESIDENT, "cannot mark {no:?} as cold: it is not resident");
     }
 
     /// Returns whether the page was marked as cold and has not been accessed since.
@@ -143,9 +143,9 @@ impl Space {
         let entry = self.entry(no);
         let evicted = entry & COLD != 0
             && self.table[no.0 as usize]
-                .compare_exchange(entry, NOWHERE, Ordering::Release, Ordering::Relaxed)
+                .compare_exchange(entry, NOT_RESIDENT, Ordering::Release, Ordering::Relaxed)
                 .is_ok();
-        self.count(evicted, false);
+        self.update_resident_count(evicted, false);
         evicted
     }
 
@@ -154,9 +154,8 @@ impl Space {
         self.resident.load(Ordering::Relaxed)
     }
 
-    fn count(&self, was_somewhere: bool, is_somewhere: bool) {
-        let count =
-            self.resident.load(Ordering::Relaxed) + u32::from(is_somewhere) - u32::from(was_somewhere);
+    fn update_resident_count(&self, was_resident: bool, is_resident: bool) {
+        let count = self.resident.load(Ordering::Relaxed) + u32::from(is_resident) - u32::from(was_resident);
         self.resident.store(count, Ordering::Relaxed);
     }
 
@@ -171,7 +170,7 @@ impl Space {
         let mut unit = self.entry(no);
         // One comparison detects both an entry of 0 and an entry with the cold bit.
         if unit.wrapping_sub(1) >= COLD - 1 {
-            unit = self.warm(no, unit)?;
+            unit = self.clear_cold_mark(no, unit)?;
         }
         // SAFETY: A table entry is a page-aligned unit inside the range that has been prefaulted or
         // populated. The caller guarantees that its contents do not change.
@@ -180,8 +179,8 @@ impl Space {
 
     /// Clears the cold bit of a page and returns its unit, or `None` if the page is not resident.
     #[cold]
-    fn warm(&self, no: PageNo, entry: u32) -> Option<u32> {
-        if entry == NOWHERE {
+    fn clear_cold_mark(&self, no: PageNo, entry: u32) -> Option<u32> {
+        if entry == NOT_RESIDENT {
             return None;
         }
         // If the writer has evicted the page in the meantime, the exchange fails, but the old location stays
@@ -215,7 +214,7 @@ impl Space {
 
     /// Makes the chunk of frames that starts at `first` accessible and faults in its memory. This can take
     /// milliseconds.
-    pub fn open_chunk(&self, first: Frame) -> std::io::Result<()> {
+    pub fn prefault_chunk(&self, first: Frame) -> std::io::Result<()> {
         assert!(first.0.is_multiple_of(CHUNK_UNITS), "{first:?} does not start a chunk");
         assert!(first.0 + CHUNK_UNITS <= self.limits.frame_count_max, "{first:?} is out of range");
         self.range.prefault(self.first_frame + first.0, CHUNK_UNITS)
@@ -226,14 +225,14 @@ impl Space {
     /// # Safety
     ///
     /// All frames of the chunk must be free.
-    pub unsafe fn close_chunk(&self, first: Frame) {
+    pub unsafe fn release_chunk(&self, first: Frame) {
         // SAFETY: The caller guarantees that the frames are free, so nothing accesses them.
         unsafe { self.range.release(self.first_frame + first.0, CHUNK_UNITS) };
     }
 
     /// Releases the memory of mapped slots that hold no page of the tree, even if they are in a locked
     /// window.
-    pub fn vacate(&self, first: PageNo, count: u32) {
+    pub fn release_slots(&self, first: PageNo, count: u32) {
         assert!(
             self.mapped && first.0 + count <= self.limits.page_count_max,
             "{first:?} is not in a mapping"
@@ -284,7 +283,7 @@ impl Space {
     fn entry(&self, no: PageNo) -> u32 {
         match self.table.get(no.0 as usize) {
             Some(entry) => entry.load(Ordering::Acquire),
-            None => NOWHERE,
+            None => NOT_RESIDENT,
         }
     }
 }

@@ -6,17 +6,17 @@
 
 use std::sync::Arc;
 
-use super::alloc::Slots;
-use super::arena::{Frames, Prefault, Prefaulted};
+use super::alloc::SlotAllocator;
+use super::arena::{FrameArena, Prefault, Prefaulted};
 use super::checkpoint::Checkpoint;
 use super::epoch::{Tag, Version};
 use super::evict::Eviction;
 use super::layout::{self, SLOTS_PER_BITMAP_PAGE};
-use super::limbo::{Free, Limbo, What};
-use super::load::Reading;
+use super::limbo::{FreedItem, Limbo, LimboItems};
+use super::load::InflightLoads;
 use super::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use super::reader::Reader;
-use super::space::{Locator, Place, Space};
+use super::space::{AddressSpace, Locator, PageLocation};
 
 /// The number of limbo items reclaimed in one step, which keeps the end of a checkpoint from stalling the
 /// event loop.
@@ -27,7 +27,7 @@ const RECLAIM_STEP_MAX: usize = 4096;
 
 /// Each call to `trim_memory` reduces the estimated checkpoint size by one part in this many, which halves it
 /// in about 90 calls.
-const FADING_PART: u32 = 128;
+const ESTIMATE_DECAY_DIVISOR: u32 = 128;
 
 /// The single writer of the index's pages. It runs on the replica thread.
 ///
@@ -35,36 +35,36 @@ const FADING_PART: u32 = 128;
 /// visible to readers, and [`Writer::begin_checkpoint`] starts making them durable.
 #[derive(Debug)]
 pub struct Writer {
-    pub(super) space: Arc<Space>,
-    pub(super) slots: Slots,
-    pub(super) frames: Frames,
+    pub(super) space: Arc<AddressSpace>,
+    pub(super) slots: SlotAllocator,
+    pub(super) frames: FrameArena,
     pub(super) limbo: Limbo,
     pub(super) published: Version,
-    durable: Durable,
+    checkpoints: CheckpointState,
     pub(super) eviction: Eviction,
     /// The loads in flight. Their slots must not be reused until they end.
-    pub(super) reading: Reading,
+    pub(super) loads: InflightLoads,
 }
 
 /// The writer's record of checkpoints.
 #[derive(Debug)]
-struct Durable {
+struct CheckpointState {
     /// The generation of the newest durable checkpoint.
     generation: u64,
     /// The tree version of the most recently started checkpoint.
-    begun: u64,
+    started_version: u64,
     /// Whether that checkpoint is still in progress, and may therefore read the pages of its version.
-    out: bool,
+    in_progress: bool,
     /// Retired pages that the checkpoint in progress may still read.
     parked: Vec<PageNo>,
     /// An estimate of the number of dirty pages in the next checkpoint. It starts as the number in the
     /// previous one and decays with each call to `trim_memory`.
-    page_count: u32,
+    dirty_estimate: u32,
 }
 
 /// The memory and file space used by the index. All values are counts of 4 KiB pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage {
+pub struct PageUsage {
     /// The pages in the newest version. Multiplied by the page size, this is the index's share of `dbSize`.
     pub live: u32,
     /// The pages in the newest version that are not in any checkpoint yet.
@@ -74,7 +74,7 @@ pub struct Usage {
     /// The slots that are in use only because a checkpoint contains them.
     pub held: usize,
     /// The pages, slots and frames in limbo, waiting for readers of old versions to finish.
-    pub waiting: usize,
+    pub in_limbo: usize,
     /// The pages of any version that are in memory, either in frames or in the mapping.
     pub resident: u32,
     /// The frames that are backed by anonymous memory, whether in use or free.
@@ -84,19 +84,29 @@ pub struct Usage {
 }
 
 impl Writer {
-    pub(super) fn new(space: Arc<Space>, slots: Slots, published: Version, generation: u64) -> Writer {
-        let durable =
-            Durable { generation, begun: published.number, out: false, parked: Vec::new(), page_count: 0 };
-        let frames = Frames::new(Arc::clone(&space));
+    pub(super) fn new(
+        space: Arc<AddressSpace>,
+        slots: SlotAllocator,
+        published: Version,
+        generation: u64,
+    ) -> Writer {
+        let checkpoints = CheckpointState {
+            generation,
+            started_version: published.number,
+            in_progress: false,
+            parked: Vec::new(),
+            dirty_estimate: 0,
+        };
+        let frames = FrameArena::new(Arc::clone(&space));
         Writer {
             space,
             slots,
             frames,
             limbo: Limbo::default(),
             published,
-            durable,
+            checkpoints,
             eviction: Eviction::default(),
-            reading: Reading::default(),
+            loads: InflightLoads::default(),
         }
     }
 
@@ -132,18 +142,18 @@ impl Writer {
         self.space.publication.publish(self.published);
         // The pages retired by this batch were last part of version `old`, so they enter limbo with that
         // number. This must happen after the new version has been published.
-        let departed = self.slots.publish(self.durable.begun);
-        let count = departed.young.len() + departed.held.len();
+        let retired = self.slots.publish(self.checkpoints.started_version);
+        let count = retired.uncheckpointed.len() + retired.held.len();
         assert!(self.slots.is_live(root), "root {root:?} was retired in its own batch");
-        if !departed.young.is_empty() {
-            self.limbo.push(old, What::Pages(departed.young));
+        if !retired.uncheckpointed.is_empty() {
+            self.limbo.push(old, LimboItems::Pages(retired.uncheckpointed));
         }
-        if self.durable.out {
-            self.durable.parked.extend(departed.held);
-        } else if !departed.held.is_empty() {
-            self.limbo.push(old, What::Memory(departed.held));
+        if self.checkpoints.in_progress {
+            self.checkpoints.parked.extend(retired.held);
+        } else if !retired.held.is_empty() {
+            self.limbo.push(old, LimboItems::Memory(retired.held));
         }
-        self.take_back(RECLAIM_STEP_MAX.max(3 * count));
+        self.reclaim_up_to(RECLAIM_STEP_MAX.max(3 * count));
         old + 1
     }
 
@@ -152,20 +162,20 @@ impl Writer {
     ///
     /// Every publication does this too. An additional call is useful when the store is idle.
     pub fn reclaim(&mut self) -> bool {
-        self.take_back(RECLAIM_STEP_MAX)
+        self.reclaim_up_to(RECLAIM_STEP_MAX)
     }
 
-    fn take_back(&mut self, count_max: usize) -> bool {
+    fn reclaim_up_to(&mut self, count_max: usize) -> bool {
         let oldest = self.space.publication.oldest_pinned();
         for _ in 0..count_max {
             match self.limbo.pop(oldest) {
                 None => return false,
-                Some(Free::Frame(frame)) => self.frames.give_back(frame),
-                Some(Free::Memory(no)) => self.release_memory(no),
-                Some(Free::Window(first)) => self.release_window(first),
-                Some(Free::Page(no)) => {
+                Some(FreedItem::Frame(frame)) => self.frames.release(frame),
+                Some(FreedItem::Memory(no)) => self.release_memory(no),
+                Some(FreedItem::Window(first)) => self.release_window(first),
+                Some(FreedItem::Page(no)) => {
                     self.release_memory(no);
-                    if !self.reading.defer(no) {
+                    if !self.loads.defer(no) {
                         self.slots.free(no);
                     }
                 }
@@ -177,8 +187,8 @@ impl Writer {
     /// Returns the number of pages that can still be allocated before slots or frames run out.
     ///
     /// Allocating more than this panics, so admission control must keep a reserve.
-    pub fn room(&self) -> u32 {
-        self.slots.room().min(self.frames.room())
+    pub fn available_pages(&self) -> u32 {
+        self.slots.available().min(self.frames.available())
     }
 
     /// Starts a checkpoint of the newest published version. `payload` is stored with it and is returned by
@@ -192,22 +202,26 @@ impl Writer {
     /// Panics if a checkpoint is already in progress or no tree has been published. If `payload` is longer
     /// than [`layout::PAYLOAD_SIZE_MAX`], the checkpoint panics when it encodes its meta page.
     pub fn begin_checkpoint(&mut self, payload: &[u8]) -> Checkpoint {
-        assert!(!self.durable.out, "checkpoint of version {} is still in progress", self.durable.begun);
+        assert!(
+            !self.checkpoints.in_progress,
+            "checkpoint of version {} is still in progress",
+            self.checkpoints.started_version
+        );
         let root = self.published.root.expect("cannot checkpoint before a tree is published");
-        let generation = self.durable.generation + 1;
-        let census = self.slots.begin_checkpoint(generation, SLOTS_PER_BITMAP_PAGE);
-        self.durable.out = true;
-        self.durable.begun = self.published.number;
-        self.durable.page_count = census.dirty.count();
+        let generation = self.checkpoints.generation + 1;
+        let dirty_pages = self.slots.begin_checkpoint(generation, SLOTS_PER_BITMAP_PAGE);
+        self.checkpoints.in_progress = true;
+        self.checkpoints.started_version = self.published.number;
+        self.checkpoints.dirty_estimate = dirty_pages.dirty.count();
         let meta = layout::Meta {
             generation,
             version: self.published.number,
             root: Some(root),
-            page_count: census.page_count,
+            page_count: dirty_pages.page_count,
             payload: payload.to_vec(),
-            bitmap_pages: census.bitmap_pages,
+            bitmap_pages: dirty_pages.bitmap_pages,
         };
-        Checkpoint::new(Arc::clone(&self.space), meta, census.dirty, census.in_use)
+        Checkpoint::new(Arc::clone(&self.space), meta, dirty_pages.dirty, dirty_pages.in_use)
     }
 
     /// Completes a durable checkpoint and returns its generation.
@@ -222,48 +236,49 @@ impl Writer {
     ///
     /// Panics if `checkpoint` is not durable or is not this writer's checkpoint in progress.
     pub fn finish_checkpoint(&mut self, checkpoint: Checkpoint) -> u64 {
-        let (generation, settled) = checkpoint.into_durable(&self.space);
+        let (generation, mapped) = checkpoint.into_durable(&self.space);
         assert!(
-            self.durable.out && generation == self.durable.generation + 1,
+            self.checkpoints.in_progress && generation == self.checkpoints.generation + 1,
             "checkpoint {generation} is not the one in progress"
         );
-        self.durable.generation = generation;
-        self.durable.out = false;
+        self.checkpoints.generation = generation;
+        self.checkpoints.in_progress = false;
         let now = self.published.number;
-        let parked = std::mem::take(&mut self.durable.parked);
-        self.limbo.push(now, What::Memory(parked));
+        let parked = std::mem::take(&mut self.checkpoints.parked);
+        self.limbo.push(now, LimboItems::Memory(parked));
         let mut frames = Vec::new();
-        for no in settled.iter().map(PageNo).filter(|no| self.slots.is_live(*no)) {
-            if let Place::Frame(frame) = self.space.place(no) {
-                self.space.put(no, Place::Mapped);
+        for no in mapped.iter().map(PageNo).filter(|no| self.slots.is_live(*no)) {
+            if let PageLocation::Frame(frame) = self.space.location(no) {
+                self.space.set_location(no, PageLocation::Mapped);
                 frames.push(frame);
             }
         }
-        self.limbo.push(now, What::Frames(frames));
+        self.limbo.push(now, LimboItems::Frames(frames));
         self.retry_windows();
         let released = self.slots.finish_checkpoint(generation);
-        self.limbo.push(now, What::Pages(released));
+        self.limbo.push(now, LimboItems::Pages(released));
         generation
     }
 
     /// Returns a job for a background thread, if more frames should be faulted in before they are needed.
     pub fn poll_prefault(&mut self) -> Option<Prefault> {
-        self.frames.poll_prefault(self.expected_count())
+        self.frames.poll_prefault(self.expected_dirty_count())
     }
 
     /// Reclaims retired pages and returns up to 2 MiB of surplus frames to the operating system. Call this
     /// periodically, so that memory use shrinks after a burst of writes.
-    pub fn sweep(&mut self) {
+    pub fn trim_memory(&mut self) {
         self.reclaim();
-        if !self.durable.out {
-            self.durable.page_count -= self.durable.page_count.div_ceil(FADING_PART);
-            self.frames.shrink(self.expected_count());
+        if !self.checkpoints.in_progress {
+            self.checkpoints.dirty_estimate -=
+                self.checkpoints.dirty_estimate.div_ceil(ESTIMATE_DECAY_DIVISOR);
+            self.frames.shrink(self.expected_dirty_count());
         }
     }
 
     /// Returns the expected number of dirty pages in the next checkpoint.
-    fn expected_count(&self) -> u32 {
-        self.durable.page_count.max(self.slots.dirty_count())
+    fn expected_dirty_count(&self) -> u32 {
+        self.checkpoints.dirty_estimate.max(self.slots.dirty_count())
     }
 
     /// Makes the frames of a completed [`Prefault`] job available.
@@ -273,19 +288,19 @@ impl Writer {
 
     /// Returns whether a checkpoint is in progress.
     pub(super) fn is_checkpointing(&self) -> bool {
-        self.durable.out
+        self.checkpoints.in_progress
     }
 
     /// Returns the current memory and file usage.
-    pub fn usage(&self) -> Usage {
-        Usage {
+    pub fn usage(&self) -> PageUsage {
+        PageUsage {
             live: self.slots.live().count(),
             dirty: self.slots.dirty_count(),
             file: self.slots.page_count(),
             held: self.slots.held_count(),
-            waiting: self.limbo.len(),
+            in_limbo: self.limbo.len(),
             resident: self.space.resident(),
-            frames: self.frames.open_count(),
+            frames: self.frames.backed_count(),
             frames_free: self.frames.free_count(),
         }
     }
@@ -303,35 +318,38 @@ impl Writer {
     /// # Errors
     ///
     /// Returns [`Miss`] if a reachable page is not in memory.
-    pub fn walk(&self, children: &mut dyn FnMut(&Page, &mut Vec<PageNo>)) -> Result<Walk, Miss> {
-        let mut walk = Walk::default();
+    pub fn check_reachability(
+        &self,
+        children: &mut dyn FnMut(&Page, &mut Vec<PageNo>),
+    ) -> Result<ReachabilityReport, Miss> {
+        let mut report = ReachabilityReport::default();
         let mut seen = super::bitmap::Bitmap::default();
         let mut next: Vec<PageNo> = self.published.root.into_iter().collect();
         while let Some(no) = next.pop() {
             if !self.slots.is_live(no) {
-                walk.not_live.push(no);
+                report.not_live.push(no);
             } else if seen.set(no.0) {
                 children(self.page(no)?, &mut next);
             } else {
-                walk.shared.push(no);
+                report.shared.push(no);
             }
         }
-        walk.unreachable = self.slots.live().iter().filter(|no| !seen.get(*no)).map(PageNo).collect();
-        Ok(walk)
+        report.unreachable = self.slots.live().iter().filter(|no| !seen.get(*no)).map(PageNo).collect();
+        Ok(report)
     }
 
     /// Puts slots that were held back during a load into limbo again.
-    pub(super) fn let_go(&mut self, deferred: Vec<PageNo>) {
-        self.limbo.push(self.published.number, What::Pages(deferred));
+    pub(super) fn requeue_deferred(&mut self, deferred: Vec<PageNo>) {
+        self.limbo.push(self.published.number, LimboItems::Pages(deferred));
     }
 
     fn release_memory(&mut self, no: PageNo) {
-        match self.space.place(no) {
-            Place::Nowhere => {}
-            Place::Mapped => self.space.put(no, Place::Nowhere),
-            Place::Frame(frame) => {
-                self.space.put(no, Place::Nowhere);
-                self.frames.give_back(frame);
+        match self.space.location(no) {
+            PageLocation::NotResident => {}
+            PageLocation::Mapped => self.space.set_location(no, PageLocation::NotResident),
+            PageLocation::Frame(frame) => {
+                self.space.set_location(no, PageLocation::NotResident);
+                self.frames.release(frame);
             }
         }
     }
@@ -340,7 +358,7 @@ impl Writer {
 /// The inconsistencies found by [`Writer::check_reachability`]. All lists are empty if the tree and the
 /// allocator agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Walk {
+pub struct ReachabilityReport {
     /// Pages that the tree refers to but the allocator does not consider live. They could be overwritten.
     pub not_live: Vec<PageNo>,
     /// Pages that the tree refers to more than once.
@@ -360,14 +378,14 @@ impl ReadPages for Writer {
 impl WritePages for Writer {
     fn allocate(&mut self) -> PageNo {
         let no = self.slots.allocate();
-        let frame = self.frames.take();
-        debug_assert_eq!(self.space.place(no), Place::Nowhere, "{no:?} was free but in memory");
+        let frame = self.frames.allocate();
+        debug_assert_eq!(self.space.location(no), PageLocation::NotResident, "{no:?} was free but in memory");
         // SAFETY: The frame was just allocated, so nothing else refers to it, and the writer is borrowed
         // exclusively.
         let page = unsafe { self.space.frame_mut(frame) };
         *page = [0; PAGE_SIZE];
         layout::start_page(page, no, self.published.number + 1);
-        self.space.put(no, Place::Frame(frame));
+        self.space.set_location(no, PageLocation::Frame(frame));
         no
     }
 
@@ -377,7 +395,7 @@ impl WritePages for Writer {
 
     fn page_mut(&mut self, no: PageNo) -> &mut Page {
         assert!(self.slots.is_private(no), "{no:?} is not private to the batch");
-        let Place::Frame(frame) = self.space.place(no) else {
+        let PageLocation::Frame(frame) = self.space.location(no) else {
             unreachable!("private page {no:?} is not in a frame");
         };
         // SAFETY: A private page is in no published version, so no reader or checkpoint accesses its frame.

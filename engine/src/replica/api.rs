@@ -6,14 +6,14 @@ use raft::{MemberId, Raft};
 
 use super::cluster::leader_transfer;
 use super::lease::Authority;
-use super::view::Standing;
-use super::{CallId, Event, Haste, Replica, Shown, tokens};
+use super::view::MemberStatus;
+use super::{CallId, Event, Replica, TokenLookup, Urgency, tokens};
 use crate::auth::Auth;
 use crate::error::ApiError;
-use crate::lease::lessor::{Later, Lessor, Renewal};
-use crate::membership::Roster;
+use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
+use crate::membership::ClusterMembers;
 use crate::mvcc::hash::KvHash;
-use crate::mvcc::history::buffer_pool::Spare;
+use crate::mvcc::history::buffer_pool::BufferPool;
 use crate::mvcc::store::Store;
 use crate::mvcc::view::View;
 use crate::pager;
@@ -54,35 +54,35 @@ impl Replica {
     }
 
     /// Returns the member's IDs, term, leader and role, and whether authentication is enabled.
-    pub fn standing(&self) -> Standing {
-        Standing {
+    pub fn status(&self) -> MemberStatus {
+        MemberStatus {
             cluster: self.config.cluster,
             member: self.config.member,
             term: self.raft.term().0,
             leader: self.raft.leader().map(|leader| leader.0),
             is_learner: self.is_learner(),
-            asks_who: self.auth().enabled,
+            auth_enabled: self.auth().enabled,
         }
     }
 
     /// Returns the number of admitted writes that have no response yet.
-    pub fn pending(&self) -> usize {
+    pub fn pending_proposals(&self) -> usize {
         self.proposals.pending_count()
     }
 
     /// Returns how many admitted writes have timed out or been rejected before they were applied.
-    pub fn failed(&self) -> u64 {
+    pub fn failed_proposals(&self) -> u64 {
         self.proposals.failed_count()
     }
 
     /// Returns how many linearizable reads waited more than 500 ms for their read index, and how many timed
     /// out waiting for it.
-    pub fn reads_late(&self) -> (u64, u64) {
+    pub fn slow_and_failed_reads(&self) -> (u64, u64) {
         self.reads.slow_and_failed()
     }
 
     /// Returns how many heartbeats this member has sent late as leader, counting one per peer as etcd does.
-    pub fn heartbeats_late(&self) -> u64 {
+    pub fn late_heartbeats(&self) -> u64 {
         self.cluster.leader.late_heartbeat_count()
     }
 
@@ -95,7 +95,7 @@ impl Replica {
 
     /// Returns etcd's `dbSizeInUse`: [`Replica::db_size`] minus the bytes of records known to be obsolete.
     pub fn db_size_in_use(&self) -> u64 {
-        self.db_size() - self.store.history().dead_bytes()
+        self.db_size() - self.store.history().obsolete_bytes()
     }
 
     /// Returns the published users and roles, and whether authentication is enabled.
@@ -108,19 +108,19 @@ impl Replica {
     /// # Errors
     ///
     /// Returns [`ApiError::InvalidAuthToken`] if the token is unknown, expired or invalidated.
-    pub fn show_token(&mut self, now: Instant, text: &str) -> Result<Shown, ApiError> {
+    pub fn lookup_token(&mut self, now: Instant, text: &str) -> Result<TokenLookup, ApiError> {
         tokens::lookup(&mut self.tokens, now, text, self.applies.published().index)
     }
 
     /// Returns the next read view whose thread must be woken. Views are numbered from zero in the order in
     /// which they were added.
-    pub fn poll_called(&mut self) -> Option<usize> {
+    pub fn poll_view_wakeup(&mut self) -> Option<usize> {
         self.views.poll_wakeup()
     }
 
     /// Returns whether a snapshot from the leader is ready to be installed. The driver must then let the
     /// operations in flight complete, drop this replica, and open the data directory again.
-    pub fn wants_reopening(&self) -> bool {
+    pub fn needs_reopen(&self) -> bool {
         self.snapshot_receiver.is_committed()
     }
 }
@@ -128,8 +128,8 @@ impl Replica {
 /// Membership and leadership.
 impl Replica {
     /// Returns the members of the cluster as of the last applied entry.
-    pub fn roster(&self) -> &Roster {
-        self.store.roster()
+    pub fn members(&self) -> &ClusterMembers {
+        self.store.members()
     }
 
     /// Returns the index of the newest configuration change that is in effect.
@@ -141,7 +141,7 @@ impl Replica {
     ///
     /// The count includes changes that are replayed from the WAL, although Raft uses the newest configuration
     /// from the start.
-    pub fn roster_changes(&self) -> u64 {
+    pub fn membership_change_count(&self) -> u64 {
         self.cluster.active_conf.applied_count()
     }
 
@@ -154,18 +154,18 @@ impl Replica {
     }
 
     /// Reports that a peer has rejected this member's connection because this member was removed.
-    pub fn on_told_removed(&mut self) {
+    pub fn mark_removed(&mut self) {
         self.cluster.local_member.mark_removed();
     }
 
     /// Returns whether this member is a learner as of the last applied entry.
     pub fn is_learner(&self) -> bool {
-        self.store.roster().get(self.config.member).is_some_and(|local| local.is_learner)
+        self.store.members().get(self.config.member).is_some_and(|local| local.is_learner)
     }
 
     /// Returns whether the cluster's membership records this member's current name and client URLs.
     pub fn is_self_published(&self) -> bool {
-        self.cluster.local_member.is_published(self.store.roster())
+        self.cluster.local_member.is_published(self.store.members())
     }
 
     /// Transfers leadership to the member `to`. Writes wait during the transfer, for at most one election
@@ -187,7 +187,7 @@ impl Replica {
     ///
     /// As in etcd, the transferee is the voter that has been active for longest. The driver lets the transfer
     /// finish before it calls [`Replica::stop`].
-    pub fn hand_over(&mut self, now: Instant) -> Option<u64> {
+    pub fn transfer_leadership(&mut self, now: Instant) -> Option<u64> {
         let to = leader_transfer::choose_transferee(now, &self.raft, &self.cluster.liveness, &[])?;
         self.raft.transfer(to).ok().map(|()| to.0)
     }
@@ -208,14 +208,15 @@ impl Replica {
     }
 
     /// Returns why this member cannot report the remaining TTL of leases, or `None` if it can.
-    pub fn lease_times_later(&self) -> Option<Later> {
-        let blocker = if self.raft.is_leader() { Later::Primary } else { Later::Leader };
+    pub fn lease_ttl_blocker(&self) -> Option<RenewalBlocker> {
+        let blocker =
+            if self.raft.is_leader() { RenewalBlocker::Promotion } else { RenewalBlocker::ForwardToLeader };
         (!self.lessor().is_primary()).then_some(blocker)
     }
 
     /// Requests the remaining TTL of a lease from the leader, without renewing the lease. `call` receives the
     /// same events as for [`Replica::lease_wait`].
-    pub fn lease_ask(&mut self, now: Instant, id: LeaseId, call: CallId) {
+    pub fn lease_query_leader(&mut self, now: Instant, id: LeaseId, call: CallId) {
         self.lease_forwarder.forward(now, call.into(), id, false);
     }
 
@@ -223,7 +224,7 @@ impl Replica {
     ///
     /// `call` receives [`Event::Resume`] when it should try again, [`Event::Lease`] with the leader's result,
     /// or [`Event::Failed`].
-    pub fn lease_wait(&mut self, now: Instant, id: LeaseId, blocker: Later, call: CallId) {
+    pub fn lease_wait(&mut self, now: Instant, id: LeaseId, blocker: RenewalBlocker, call: CallId) {
         let check = self.lease_forwarder.wait(now, id, blocker, call.into(), &mut self.leases);
         self.confirm_leadership(now, check);
     }
@@ -247,25 +248,25 @@ impl Replica {
 impl Replica {
     /// Sets the oldest revision that an unfinished response or a watcher still needs. Reclaim keeps every
     /// record that is visible from that revision on. The driver calls this before each iteration.
-    pub fn pin(&mut self, oldest: Option<Revision>) {
+    pub fn set_oldest_pin(&mut self, oldest: Option<Revision>) {
         self.maintenance.reclaim.set_pin(oldest);
     }
 
     /// Returns whether compacted data is waiting to be reclaimed. If not, the driver can skip computing the
     /// argument of [`Replica::set_oldest_pin`].
-    pub fn wants_pin(&self) -> bool {
-        !self.store.reclaimed().is_done(self.store.published().1.compacted)
+    pub fn needs_oldest_pin(&self) -> bool {
+        !self.store.reclaim_state().is_done(self.store.published().1.compacted)
     }
 
     /// Returns the reclaim watermark. Revisions from here on are complete, and no read may begin below it.
-    pub fn floor(&self) -> Revision {
-        self.store.reclaimed().floor()
+    pub fn reclaim_watermark(&self) -> Revision {
+        self.store.reclaim_state().watermark()
     }
 
     /// Returns whether all pages, records and files that the compactions up to `revision` made obsolete have
     /// been freed.
     pub fn is_reclaimed(&self, revision: Revision) -> bool {
-        self.store.reclaimed().is_done(revision) && !self.store.history().is_releasing()
+        self.store.reclaim_state().is_done(revision) && !self.store.history().is_releasing()
     }
 
     /// Returns the hash of the compaction at `revision`, if it has been computed and is still retained.
@@ -289,27 +290,27 @@ impl Replica {
     ///
     /// `call` receives [`Event::Failed`] with [`ApiError::Corrupt`] if they differ. Otherwise it receives
     /// [`Event::Resume`], even if no peer could provide a comparable hash.
-    pub fn compare_at_start(&mut self, call: CallId) {
-        if self.roster().members().all(|member| member.id == self.config.member) {
-            return self.events.push_back(Event::Go { call: call.into() });
+    pub fn begin_initial_corruption_check(&mut self, call: CallId) {
+        if self.members().members().all(|member| member.id == self.config.member) {
+            return self.events.push_back(Event::Resume { call: call.into() });
         }
         let revision = self.store.published().1.revision;
         self.maintenance.corruption_checker.begin_initial_check(call.into(), revision);
     }
 
     /// Returns how urgently the running checkpoint should be written.
-    pub fn haste(&self) -> Haste {
+    pub fn checkpoint_urgency(&self) -> Urgency {
         self.maintenance.checkpointer.urgency(self.stopping, self.write_totals())
     }
 
     /// Returns whether the WAL, the history or a checkpoint is waiting for disk space, or was within the last
     /// second.
-    pub fn lacks_room(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.maintenance.disk_space.full_since().is_some()
     }
 
     /// Returns the pool of history buffers, which a driver with background threads may fill in advance.
-    pub fn spare_mut(&mut self) -> &mut Spare {
-        self.store.history_mut().spare_mut()
+    pub fn buffer_pool_mut(&mut self) -> &mut BufferPool {
+        self.store.history_mut().buffer_pool_mut()
     }
 }

@@ -11,13 +11,13 @@ use raft::{ConfChange, Entry, EntryKind, LogIndex, Raft};
 
 use super::cache_miss::CacheLoader;
 use super::cluster::conf_change::ActiveConf;
-use super::view::Outpost;
+use super::view::ReadView;
 use super::{Fatal, Replica, WritableStore, tokens};
-use crate::apply::{Answer, Applying};
-use crate::auth::AuthAnswer;
+use crate::apply::{ApplyResult, ApplyTask};
+use crate::auth::AuthResponse;
 use crate::command::RequestId;
-use crate::membership::change::Proposed;
-use crate::mvcc::Cold;
+use crate::membership::change::MemberProposal;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
 use crate::request::AlarmKind;
@@ -34,11 +34,11 @@ const REPLAY_BATCH_ENTRIES: u64 = 1 << 17;
 pub struct ApplyQueue {
     entries: VecDeque<Entry>,
     /// The partly applied command of the first entry.
-    current: Option<Applying>,
+    current: Option<ApplyTask>,
     /// Whether applying waits for a load after a cache miss.
     blocked: bool,
     /// The results of the commands that are applied but not yet published.
-    results: Vec<(RequestId, Answer)>,
+    results: Vec<(RequestId, ApplyResult)>,
     /// The last entry applied, whether or not it is published.
     applied: EntryId,
     published: EntryId,
@@ -57,7 +57,7 @@ enum EntryProgress {
     AppliedCommand,
     /// The budget ran out in the middle of the command.
     OutOfBudget,
-    Missed(Cold),
+    Missed(CacheMiss),
 }
 
 impl ApplyQueue {
@@ -129,7 +129,7 @@ impl ApplyQueue {
         match entry.kind {
             EntryKind::ConfChange => {
                 let change = ConfChange::decode(&entry.data).map_err(|_| undecodable(id.index))?;
-                let proposed = Proposed::decode(&change).ok_or_else(|| undecodable(id.index))?;
+                let proposed = MemberProposal::decode(&change).ok_or_else(|| undecodable(id.index))?;
                 match active_conf.apply(id.index, &change, &proposed, store, raft) {
                     Ok(result) => self.results.extend(proposed.request.map(|request| (request, result))),
                     Err(miss) => return Ok(EntryProgress::Missed(miss)),
@@ -139,12 +139,13 @@ impl ApplyQueue {
             EntryKind::Normal => {
                 if self.current.is_none() {
                     self.current =
-                        Some(Applying::new(entry.data.clone()).map_err(|_| undecodable(id.index))?);
+                        Some(ApplyTask::new(entry.data.clone()).map_err(|_| undecodable(id.index))?);
                 }
                 let current = self.current.as_mut().expect("the command was just decoded");
                 match current.advance(store, budget) {
                     Ok(Progress::Done(mut result)) => {
-                        if let Ok(Response::Auth { answer: AuthAnswer::Token(token, _), .. }) = &mut result
+                        if let Ok(Response::Auth { response: AuthResponse::Token(token, _), .. }) =
+                            &mut result
                             && !seeded::is(Bug::AnswerBeforePublish)
                         {
                             // The suffix lets a member that is behind know which entry it has to wait for.
@@ -167,7 +168,7 @@ impl ApplyQueue {
     /// Requests the data behind `miss`, and pauses applying until it is loaded.
     fn wait_for(
         &mut self,
-        miss: &Cold,
+        miss: &CacheMiss,
         store: &mut WritableStore,
         loader: &mut CacheLoader,
     ) -> Result<(), Fatal> {
@@ -176,7 +177,7 @@ impl ApplyQueue {
     }
 
     /// Records that all applied entries are published, and returns their results.
-    fn on_published(&mut self, now: Instant) -> Vec<(RequestId, Answer)> {
+    fn on_published(&mut self, now: Instant) -> Vec<(RequestId, ApplyResult)> {
         self.published = self.applied;
         self.published_at = Some(now);
         std::mem::take(&mut self.results)
@@ -186,7 +187,7 @@ impl ApplyQueue {
 impl Replica {
     /// Applies committed entries until the iteration's budget is used up, and publishes the result.
     pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
-        let mut budget = self.config.apply_slice;
+        let mut budget = self.config.apply_budget;
         while self.can_apply() && budget.0 > 0 {
             let was_partly_applied = self.applies.current.is_some();
             let Replica { applies, store, cluster, raft, loader, .. } = self;
@@ -259,14 +260,14 @@ impl Replica {
             self.deliver(now, id, result);
         }
         self.handle_lost_proposals(published.term);
-        if self.store.roster().is_removed(self.config.member) {
+        if self.store.members().is_removed(self.config.member) {
             self.cluster.local_member.mark_removed();
         }
         Ok(())
     }
 
     /// Updates the in-memory state that depends on a published command, and responds to the command's caller.
-    fn deliver(&mut self, now: Instant, id: RequestId, result: Answer) {
+    fn deliver(&mut self, now: Instant, id: RequestId, result: ApplyResult) {
         if let Ok(response) = &result {
             self.leases.on_applied(now, response, &mut self.events);
             tokens::on_applied(&mut self.tokens, now, response);
@@ -287,13 +288,13 @@ impl Replica {
     /// # Errors
     ///
     /// Returns [`Fatal::Damaged`] if publishing finds corrupt data.
-    pub fn add_outpost(&mut self) -> Result<Option<Outpost>, Fatal> {
+    pub fn add_read_view(&mut self) -> Result<Option<ReadView>, Fatal> {
         if !self.applies.is_fully_published() || !self.publish_version()? {
             return Ok(None);
         }
         let view = self.views.add(self.store.pages().reader());
         // The view must know whether authentication is enabled before it serves any client.
-        self.views.set_status(self.standing());
+        self.views.set_status(self.status());
         let published = self.publish_version()?;
         assert!(published, "publishing the same version again cannot miss the cache");
         Ok(Some(view))

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use super::event::EventQueue;
 use super::{Caller, Event, Fatal, Work, WritableStore};
 use crate::disk::{Outcome, Token};
-use crate::mvcc::Cold;
-use crate::mvcc::history::cold::Wanted;
+use crate::mvcc::CacheMiss;
+use crate::mvcc::history::cold::LoadRequest;
 use crate::pager;
 
 /// The state of the data behind a cache miss after its load has been requested.
@@ -24,7 +24,7 @@ pub enum LoadState {
     /// Index pages are being loaded.
     LoadingPage,
     /// The given part of the history is being loaded.
-    LoadingHistory(Wanted),
+    LoadingHistory(LoadRequest),
 }
 
 impl LoadState {
@@ -41,7 +41,7 @@ pub struct CacheLoader {
     page_waiters: Vec<Caller>,
     /// Calls that wait for the history, by the part that they need. If a thousand calls wait for a thousand
     /// different records, each completed load must not retry all of them.
-    history_waiters: BTreeMap<Wanted, Vec<Caller>>,
+    history_waiters: BTreeMap<LoadRequest, Vec<Caller>>,
 }
 
 impl CacheLoader {
@@ -54,18 +54,18 @@ impl CacheLoader {
     /// # Errors
     ///
     /// Returns [`Fatal::Damaged`] if `miss` reports corruption or names an index page that does not exist.
-    pub fn request_load(&mut self, store: &mut WritableStore, miss: &Cold) -> Result<LoadState, Fatal> {
+    pub fn request_load(&mut self, store: &mut WritableStore, miss: &CacheMiss) -> Result<LoadState, Fatal> {
         match miss {
-            Cold::Damaged(description) => Err(Fatal::Damaged(description.clone())),
-            Cold::Page(page) => match self.pages.want(store.pages(), *page) {
-                pager::Wanted::Ready => Ok(LoadState::Ready),
-                pager::Wanted::Coming => Ok(LoadState::LoadingPage),
-                pager::Wanted::Gone => Err(Fatal::Damaged(format!(
+            CacheMiss::Corrupt(description) => Err(Fatal::Damaged(description.clone())),
+            CacheMiss::Page(page) => match self.pages.request(store.pages(), *page) {
+                pager::LoadStatus::Ready => Ok(LoadState::Ready),
+                pager::LoadStatus::Pending => Ok(LoadState::LoadingPage),
+                pager::LoadStatus::NotLive => Err(Fatal::Damaged(format!(
                     "the index is corrupt: it refers to page {}, which does not exist",
                     page.0
                 ))),
             },
-            Cold::Record(_) | Cold::Table(_) | Cold::Run(_) | Cold::Chunk(_) => {
+            CacheMiss::Record(_) | CacheMiss::Table(_) | CacheMiss::Run(_) | CacheMiss::Chunk(_) => {
                 Ok(LoadState::LoadingHistory(store.history_mut().fetch(miss)))
             }
         }
@@ -73,9 +73,13 @@ impl CacheLoader {
 
     /// Requests data like [`CacheLoader::request_load`], but for a read view. The view may have read an older
     /// version, so a page that has been freed since is not a sign of corruption. The view simply retries.
-    pub fn request_view_load(&mut self, store: &mut WritableStore, miss: &Cold) -> Result<LoadState, Fatal> {
-        if let Cold::Page(page) = miss
-            && self.pages.want(store.pages(), *page) == pager::Wanted::Gone
+    pub fn request_view_load(
+        &mut self,
+        store: &mut WritableStore,
+        miss: &CacheMiss,
+    ) -> Result<LoadState, Fatal> {
+        if let CacheMiss::Page(page) = miss
+            && self.pages.request(store.pages(), *page) == pager::LoadStatus::NotLive
         {
             return Ok(LoadState::Ready);
         }
@@ -85,7 +89,7 @@ impl CacheLoader {
     /// Arranges for `call` to be resumed when `load` has completed, which may be at once.
     pub fn resume_after(&mut self, load: LoadState, call: Caller, events: &mut EventQueue) {
         match load {
-            LoadState::Ready => events.push_back(Event::Go { call }),
+            LoadState::Ready => events.push_back(Event::Resume { call }),
             LoadState::LoadingPage => self.page_waiters.push(call),
             LoadState::LoadingHistory(part) => self.history_waiters.entry(part).or_default().push(call),
         }
@@ -93,13 +97,13 @@ impl CacheLoader {
 
     /// Resumes every call that waits for an index page.
     pub fn resume_page_waiters(&mut self, events: &mut EventQueue) {
-        events.extend(self.page_waiters.drain(..).map(|call| Event::Go { call }));
+        events.extend(self.page_waiters.drain(..).map(|call| Event::Resume { call }));
     }
 
     /// Resumes the calls that wait for `part` of the history.
-    pub fn resume_history_waiters(&mut self, part: Wanted, events: &mut EventQueue) {
+    pub fn resume_history_waiters(&mut self, part: LoadRequest, events: &mut EventQueue) {
         let calls = self.history_waiters.remove(&part).unwrap_or_default();
-        events.extend(calls.into_iter().map(|call| Event::Go { call }));
+        events.extend(calls.into_iter().map(|call| Event::Resume { call }));
     }
 
     /// Returns whether a requested load of pages or history has not been handed to the driver yet.
@@ -156,12 +160,12 @@ mod tests {
     fn completed_load_resumes_only_the_calls_that_wait_for_it() {
         let (mut loader, mut events) = (CacheLoader::new(pager::Loader::new()), EventQueue::new());
         for call in 0..4 {
-            let load = LoadState::LoadingHistory(Wanted::Record(Seq(call % 2)));
+            let load = LoadState::LoadingHistory(LoadRequest::Record(Seq(call % 2)));
             loader.resume_after(load, client(call), &mut events);
         }
-        loader.resume_after(LoadState::LoadingHistory(Wanted::Table(Seq(0))), client(4), &mut events);
+        loader.resume_after(LoadState::LoadingHistory(LoadRequest::Table(Seq(0))), client(4), &mut events);
         loader.resume_after(LoadState::LoadingPage, client(5), &mut events);
-        let mut check = |loaded: Option<Wanted>, resumed: &[u64]| {
+        let mut check = |loaded: Option<LoadRequest>, resumed: &[u64]| {
             match loaded {
                 Some(part) => loader.resume_history_waiters(part, &mut events),
                 None => loader.resume_page_waiters(&mut events),
@@ -169,10 +173,10 @@ mod tests {
             let expected: Vec<_> = resumed.iter().map(|call| (client(*call), Ok(()))).collect();
             assert_eq!(take_outcomes(&mut events), expected, "after loading {loaded:?}");
         };
-        check(Some(Wanted::Record(Seq(0))), &[0, 2]);
-        check(Some(Wanted::Record(Seq(0))), &[]);
+        check(Some(LoadRequest::Record(Seq(0))), &[0, 2]);
+        check(Some(LoadRequest::Record(Seq(0))), &[]);
         check(None, &[5]);
-        check(Some(Wanted::Table(Seq(0))), &[4]);
-        check(Some(Wanted::Record(Seq(1))), &[1, 3]);
+        check(Some(LoadRequest::Table(Seq(0))), &[4]);
+        check(Some(LoadRequest::Record(Seq(1))), &[1, 3]);
     }
 }

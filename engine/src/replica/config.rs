@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raft::MemberId;
 
-use super::maintenance::corruption_check::Schedule;
-use super::maintenance::reclaim::Pace;
+use super::maintenance::corruption_check::CheckSchedule;
+use super::maintenance::reclaim::ReclaimRate;
 use crate::mvcc::history;
 use crate::mvcc::scan::Budget;
 use crate::types::Member;
@@ -23,7 +23,7 @@ pub struct Config {
     ///
     /// The list is empty for a member that joins an existing cluster and waits for the leader to contact it.
     /// It has no effect once the data directory records a membership.
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
     /// Whether this member may have served from this data directory before. If so, a missing WAL is an error.
     pub has_served: bool,
     /// The name of this member, which it publishes to the cluster after it has started.
@@ -36,7 +36,7 @@ pub struct Config {
     /// Maximum number of learners in the cluster (etcd's `--max-learners`).
     pub learners_max: u16,
     /// How often the leader compares the members' hashes to detect corruption.
-    pub comparisons: Schedule,
+    pub corruption_checks: CheckSchedule,
     /// The configuration of Raft.
     pub raft: raft::Config,
     /// The duration of one Raft tick.
@@ -49,7 +49,7 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
     /// How much work one iteration may spend on applying entries before the driver returns to its sockets and
     /// the WAL.
-    pub apply_slice: Budget,
+    pub apply_budget: Budget,
     /// The configuration of the WAL.
     pub wal: wal::Config,
     /// The configuration of the history files.
@@ -57,7 +57,7 @@ pub struct Config {
     /// Maximum bytes of history that may wait to be written. Above this limit, proposing and applying pause.
     pub history_unwritten_max: usize,
     /// The memory and file size limits of the index.
-    pub map: pager::Limits,
+    pub index_limits: pager::Limits,
     /// A checkpoint is due after this many bytes have been appended to the WAL or put into the store.
     pub checkpoint_log_bytes: u64,
     /// A checkpoint is due after this many entries have been applied.
@@ -66,9 +66,9 @@ pub struct Config {
     /// checkpoint if the last one is out of date, and frees cached history.
     pub checkpoint_idle: Duration,
     /// The rate limit for reclaiming compacted data.
-    pub reclaim: Pace,
+    pub reclaim: ReclaimRate,
     /// The time between two steps of returning unused memory to the operating system.
-    pub sweep_interval: Duration,
+    pub trim_interval: Duration,
     /// Size in bytes of the reserve file, which is deleted to make space when the disk is full. Zero disables
     /// it.
     pub reserve_bytes: u64,
@@ -76,7 +76,7 @@ pub struct Config {
     pub token_ttl: Duration,
     /// How often the remaining TTL of a lease is recorded in the Raft log (etcd's `LeaseCheckpoint` feature
     /// gate). `None` disables lease checkpoints.
-    pub lease_notes: Option<Duration>,
+    pub lease_checkpoint_interval: Option<Duration>,
 }
 
 impl Config {
@@ -86,31 +86,31 @@ impl Config {
         Config {
             cluster,
             member,
-            founders: vec![Member { id: member, ..Member::default() }],
+            initial_members: vec![Member { id: member, ..Member::default() }],
             has_served: false,
             name: String::new(),
             client_urls: Vec::new(),
             strict_reconfig: true,
             learners_max: 1,
-            comparisons: Schedule::default(),
+            corruption_checks: CheckSchedule::default(),
             raft: raft::Config::new(MemberId(member), seed),
             heartbeat: Duration::from_millis(100),
             request_timeout: Duration::from_secs(7),
             request_bytes_max: 1536 << 10,
             quota_bytes: Some(2 << 30),
-            apply_slice: Budget::SLICE,
+            apply_budget: Budget::SLICE,
             wal: wal::Config::default(),
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,
-            map: pager::Limits::default(),
+            index_limits: pager::Limits::default(),
             checkpoint_log_bytes: 64 << 20,
             checkpoint_entries: 300_000,
             checkpoint_idle: Duration::from_secs(5),
-            reclaim: Pace::default(),
-            sweep_interval: Duration::from_millis(100),
+            reclaim: ReclaimRate::default(),
+            trim_interval: Duration::from_millis(100),
             reserve_bytes: 16 << 20,
             token_ttl: Duration::from_secs(300),
-            lease_notes: None,
+            lease_checkpoint_interval: None,
         }
     }
 

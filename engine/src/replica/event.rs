@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 
 use super::CheckpointJob;
 use super::message::LeaseTimes;
-use super::write_timings::Passage;
-use crate::apply::Answer;
+use super::write_timings::WriteTimings;
+use crate::apply::ApplyResult;
 use crate::disk::{Op, Token};
 use crate::error::ApiError;
-use crate::mvcc::history::OpenError;
+use crate::mvcc::history::HistoryError;
 use crate::pager;
 use crate::wal::WalFailure;
 
@@ -24,7 +24,7 @@ impl CallId {
     /// returns no event for it.
     ///
     /// [`Replica::poll_event`]: super::Replica::poll_event
-    pub const NOBODY: CallId = CallId(u64::MAX);
+    pub const DETACHED: CallId = CallId(u64::MAX);
 }
 
 /// The origin of a request inside the replica, which determines where its outcome is delivered.
@@ -59,7 +59,7 @@ pub enum InternalCall {
 
 impl From<CallId> for Caller {
     fn from(call: CallId) -> Caller {
-        if call == CallId::NOBODY { Caller::Internal(InternalCall::Detached) } else { Caller::Client(call) }
+        if call == CallId::DETACHED { Caller::Internal(InternalCall::Detached) } else { Caller::Client(call) }
     }
 }
 
@@ -69,17 +69,17 @@ impl From<CallId> for Caller {
 #[derive(Debug)]
 pub enum Event<C = CallId> {
     /// A write has completed or failed. Each admitted write produces exactly one such event.
-    Answer {
+    Applied {
         /// The call that proposed the write.
         call: C,
         /// The response to the write, or its error.
-        answer: Answer,
+        result: ApplyResult,
         /// When the write was submitted to the WAL and when it became durable.
-        passage: Passage,
+        timings: WriteTimings,
     },
     /// A waiting call may continue: its read index is published, the data that it missed may now be in
     /// memory, or another condition that it waited for holds.
-    Go {
+    Resume {
         /// The waiting call.
         call: C,
     },
@@ -91,7 +91,7 @@ pub enum Event<C = CallId> {
         times: Option<LeaseTimes>,
     },
     /// A waiting call other than a write has failed.
-    Refused {
+    Failed {
         /// The waiting call.
         call: C,
         /// The error to return to the client.
@@ -124,13 +124,13 @@ pub enum Work {
 pub enum Fatal {
     /// An operation on the WAL failed.
     #[error("{0}")]
-    Log(WalFailure),
+    Wal(WalFailure),
     /// An operation on the history files or the reserve file failed, or the history is corrupt.
     #[error("{0}")]
-    History(OpenError),
+    History(HistoryError),
     /// An operation on the index file or an incoming snapshot failed, or the index is corrupt.
     #[error("{0}")]
-    Index(pager::MapError),
+    Index(pager::PagerError),
     /// Stored data is corrupt or cannot be decoded. The text describes which data.
     #[error("{0}")]
     Damaged(String),
@@ -145,6 +145,6 @@ mod tests {
         for number in [0, 1 << 63, 3 << 62, u64::MAX - 1] {
             assert_eq!(Caller::from(CallId(number)), Caller::Client(CallId(number)));
         }
-        assert_eq!(Caller::from(CallId::NOBODY), Caller::Internal(InternalCall::Detached));
+        assert_eq!(Caller::from(CallId::DETACHED), Caller::Internal(InternalCall::Detached));
     }
 }

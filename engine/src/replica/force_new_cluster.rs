@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use raft::{AppendOutcome, MemberId, Payload, Term};
 
 use super::message::Message;
-use super::open::{self, Opened, open};
+use super::open::{self, OpenedReplica, open};
 use super::{CallId, Config, Event, Fatal, Replica, Work};
 use crate::disk::Disk;
 use crate::error::ApiError;
@@ -41,7 +41,7 @@ pub enum Error {
     CannotLead(&'static str),
     /// The member with this ID could not be removed.
     #[error("cannot force a new cluster: removing member {0:x} failed: {1}")]
-    Refused(u64, ApiError),
+    RemoveFailed(u64, ApiError),
 }
 
 /// Makes the member on `disk` the only member of its cluster, and returns the IDs of the removed members.
@@ -53,10 +53,15 @@ pub enum Error {
 ///
 /// Returns an error if the directory cannot be opened or written, or if the member cannot become the leader
 /// because it is not a voter or has lost acknowledged entries.
-pub fn make_alone(config: Config, disk: &mut dyn Disk, nonce: u64, now: Instant) -> Result<Vec<u64>, Error> {
+pub fn force_new_cluster(
+    config: Config,
+    disk: &mut dyn Disk,
+    nonce: u64,
+    now: Instant,
+) -> Result<Vec<u64>, Error> {
     let config = Config { strict_reconfig: false, ..config };
     let local_id = config.member;
-    let Opened { replica, .. } = open(config, disk, None, nonce, now).map_err(Error::Open)?;
+    let OpenedReplica { replica, .. } = open(config, disk, None, nonce, now).map_err(Error::Open)?;
     let mut driver = OfflineDriver { replica, disk, now, outcome: None };
     let deadline = now + SIMULATED_TIMEOUT;
     driver.run_until(deadline, |replica| replica.raft().is_leader())?;
@@ -68,13 +73,13 @@ pub fn make_alone(config: Config, disk: &mut dyn Disk, nonce: u64, now: Instant)
         driver
             .replica
             .change_member(driver.now, call, MemberChange::Remove(other))
-            .map_err(|error| Error::Refused(other, error))?;
+            .map_err(|error| Error::RemoveFailed(other, error))?;
         driver.run_until(deadline, |_| false)?;
         driver
             .outcome
             .take()
             .unwrap_or(Err(ApiError::Timeout))
-            .map_err(|error| Error::Refused(other, error))?;
+            .map_err(|error| Error::RemoveFailed(other, error))?;
         removed.push(other);
     }
     driver.replica.stop();
@@ -118,8 +123,8 @@ impl OfflineDriver<'_> {
     /// happen until time advances.
     fn run_once(&mut self) -> Result<bool, Fatal> {
         let replica = &mut self.replica;
-        replica.turn(self.now)?;
-        let mut made_progress = replica.has_more();
+        replica.advance(self.now)?;
+        let mut made_progress = replica.has_more_work();
         while let Some(work) = replica.poll_work() {
             made_progress = true;
             match work {
@@ -133,7 +138,7 @@ impl OfflineDriver<'_> {
                 }
                 Work::Prefault(prefault) => {
                     let done =
-                        prefault.run().map_err(|e| Fatal::Index(pager::MapError::Memory(e.to_string())))?;
+                        prefault.run().map_err(|e| Fatal::Index(pager::PagerError::Memory(e.to_string())))?;
                     replica.on_prefaulted(done);
                 }
                 Work::Populate(populate) => replica.on_populated(populate.run())?,
@@ -148,7 +153,7 @@ impl OfflineDriver<'_> {
             }
         }
         while let Some(event) = replica.poll_event() {
-            if let Event::Answer { answer: result, .. } = event {
+            if let Event::Applied { result, .. } = event {
                 self.outcome = Some(result.map(|_| ()));
             }
         }
@@ -185,7 +190,7 @@ mod tests {
 
     fn config(member_ids: &[u64]) -> Config {
         let mut config = Config::new(0xc1, 1, 7);
-        config.founders = member_ids
+        config.initial_members = member_ids
             .iter()
             .map(|id| Member { id: *id, name: format!("m{id}"), ..Member::default() })
             .collect();
@@ -195,7 +200,7 @@ mod tests {
     /// Returns the disk of member 1 of three after one put, as if the process had been killed.
     fn member_of_three(now: Instant) -> MemDisk {
         let mut disk = MemDisk::new();
-        let Opened { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 40, now).unwrap();
+        let OpenedReplica { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 40, now).unwrap();
         let mut driver = OfflineDriver { replica, disk: &mut disk, now, outcome: None };
         let deadline = now + SIMULATED_TIMEOUT;
         driver.run_until(deadline, |replica| replica.raft().is_leader()).unwrap();
@@ -211,14 +216,14 @@ mod tests {
     fn forced_cluster_has_one_member_and_keeps_its_data() {
         let now = Clock::new().at(0);
         let mut disk = member_of_three(now);
-        assert_eq!(make_alone(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap(), [2, 3]);
+        assert_eq!(force_new_cluster(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap(), [2, 3]);
         // A second call changes nothing.
-        assert_eq!(make_alone(config(&[1, 2, 3]), &mut disk, 1 << 42, now).unwrap(), [0; 0]);
+        assert_eq!(force_new_cluster(config(&[1, 2, 3]), &mut disk, 1 << 42, now).unwrap(), [0; 0]);
 
-        let Opened { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 43, now).unwrap();
+        let OpenedReplica { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 43, now).unwrap();
         assert_eq!(replica.raft().conf_state().voters, [MemberId(1)]);
-        assert_eq!(replica.roster().members().map(|member| member.id).collect::<Vec<_>>(), [1]);
-        assert!(replica.roster().is_removed(2) && replica.roster().is_removed(3));
+        assert_eq!(replica.members().members().map(|member| member.id).collect::<Vec<_>>(), [1]);
+        assert!(replica.members().is_removed(2) && replica.members().is_removed(3));
         assert_eq!(replica.store().published().1.revision.0, 2);
     }
 
@@ -226,8 +231,8 @@ mod tests {
     fn find_voters_reports_a_single_voter_after_forcing_a_new_cluster() {
         let now = Clock::new().at(0);
         let mut disk = member_of_three(now);
-        assert_eq!(find_voters(&config(&[1, 2, 3]), &mut disk), Ok(Voters::Group));
-        make_alone(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap();
+        assert_eq!(find_voters(&config(&[1, 2, 3]), &mut disk), Ok(Voters::Multiple));
+        force_new_cluster(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap();
         assert_eq!(find_voters(&config(&[1, 2, 3]), &mut disk), Ok(Voters::Single));
     }
 }

@@ -8,13 +8,13 @@ use std::time::Instant;
 use raft::{LogIndex, MemberId, StepError};
 
 use super::lease::forward::PeerRequest;
-use super::message::{LeaseBody, MemberBody, Message, TransferBody};
+use super::message::{LeaseBody, MembershipBody, Message, SnapshotBody};
 use super::{Caller, CheckpointJob, Event, Fatal, InternalCall, Maintenance, Replica, Work};
 use crate::command::RequestId;
 use crate::disk::{Outcome, Owner, Token};
 use crate::error::ApiError;
-use crate::mvcc::history::cold::Wanted;
-use crate::pager::{self, MapError};
+use crate::mvcc::history::cold::LoadRequest;
+use crate::pager::{self, PagerError};
 
 impl Replica {
     /// Returns the next item of work for the driver, most urgent first. The driver drains this after every
@@ -34,7 +34,7 @@ impl Replica {
             return Some(Work::Disk(token, op));
         }
         let history_op = self.store.history_mut().poll_disk();
-        for part in self.store.history_mut().take_settled() {
+        for part in self.store.history_mut().take_skipped_loads() {
             self.on_loaded(Some(part));
         }
         if let Some((token, op)) = history_op {
@@ -64,8 +64,8 @@ impl Replica {
     /// Panics if `token` does not belong to an operation that [`Replica::poll_work`] returned.
     pub fn on_disk(&mut self, token: Token, outcome: Outcome) -> Result<(), Fatal> {
         match token.owner {
-            Owner::Log => {
-                self.log.wal_mut().on_completed(token, outcome).map_err(Fatal::Log)?;
+            Owner::Wal => {
+                self.log.wal_mut().on_completed(token, outcome).map_err(Fatal::Wal)?;
                 self.raft.persisted(self.snapshot_receiver.limit_persisted(self.log.durable()));
             }
             Owner::History => {
@@ -103,7 +103,7 @@ impl Replica {
 
     /// Resumes the calls and background tasks that wait for a load. `history_part` is the part of the history
     /// that was loaded or no longer exists, or `None` if index pages were loaded.
-    fn on_loaded(&mut self, history_part: Option<Wanted>) {
+    fn on_loaded(&mut self, history_part: Option<LoadRequest>) {
         match history_part {
             Some(part) => self.loader.resume_history_waiters(part, &mut self.events),
             None => self.loader.resume_page_waiters(&mut self.events),
@@ -123,7 +123,11 @@ impl Replica {
     /// # Panics
     ///
     /// Panics if the job has neither run to completion nor found the disk full.
-    pub fn on_checkpoint(&mut self, job: CheckpointJob, outcome: Result<(), MapError>) -> Result<(), Fatal> {
+    pub fn on_checkpoint(
+        &mut self,
+        job: CheckpointJob,
+        outcome: Result<(), PagerError>,
+    ) -> Result<(), Fatal> {
         outcome.map_err(Fatal::Index)?;
         let Some(applied) = self.maintenance.checkpointer.on_job_returned(job, &mut self.store) else {
             return Ok(());
@@ -136,7 +140,7 @@ impl Replica {
         self.log.wal_mut().release(applied.index, self.maintenance.reserve.is_space_scarce());
         let applied = LogIndex(applied.index);
         match self.snapshot_sender.retain_log_after(self.next_tick, |member| self.raft.matched(member)) {
-            Some(index) => self.raft.compact_behind(applied, index),
+            Some(index) => self.raft.compact_during_snapshot(applied, index),
             None => self.raft.compact(applied),
         }
         Ok(())
@@ -149,19 +153,21 @@ impl Replica {
         use Caller::{Client, Internal, View};
         loop {
             match self.events.pop_front()? {
-                Event::Answer { call: Client(call), answer, passage } => {
-                    return Some(Event::Answer { call, answer, passage });
+                Event::Applied { call: Client(call), result, timings } => {
+                    return Some(Event::Applied { call, result, timings });
                 }
-                Event::Go { call: Client(call) } => return Some(Event::Go { call }),
+                Event::Resume { call: Client(call) } => return Some(Event::Resume { call }),
                 Event::Lease { call: Client(call), times } => return Some(Event::Lease { call, times }),
-                Event::Refused { call: Client(call), error } => return Some(Event::Refused { call, error }),
-                Event::Go { call: View(request) } => self.views.reply(request, Ok(()), self.store.history()),
-                Event::Refused { call: View(request), error } => {
+                Event::Failed { call: Client(call), error } => return Some(Event::Failed { call, error }),
+                Event::Resume { call: View(request) } => {
+                    self.views.reply(request, Ok(()), self.store.history())
+                }
+                Event::Failed { call: View(request), error } => {
                     self.views.reply(request, Err(error), self.store.history());
                 }
-                Event::Answer { call: Internal(InternalCall::Detached), .. } => {}
-                Event::Answer { call, .. } | Event::Go { call } => self.lease_forwarder.wake(call),
-                Event::Refused { call, .. } => self.lease_forwarder.on_failed(call),
+                Event::Applied { call: Internal(InternalCall::Detached), .. } => {}
+                Event::Applied { call, .. } | Event::Resume { call } => self.lease_forwarder.wake(call),
+                Event::Failed { call, .. } => self.lease_forwarder.on_failed(call),
                 Event::Lease { call, times } => self.lease_forwarder.complete(call, times, &mut self.outbox),
             }
         }
@@ -181,8 +187,8 @@ impl Replica {
     /// dropped and the replica remains usable.
     pub fn step(&mut self, now: Instant, message: Message) -> Result<(), StepError> {
         let from = message.from();
-        if self.store.roster().is_removed(from) {
-            self.outbox.send_membership(from, MemberBody::Removed);
+        if self.store.members().is_removed(from) {
+            self.outbox.send_membership(from, MembershipBody::Removed);
             return Ok(());
         }
         self.cluster.liveness.on_message(now, from);
@@ -191,28 +197,28 @@ impl Replica {
         match message {
             Message::Raft(message) => return self.step_raft(message),
             _ if !is_for_this_member => return Err(StepError::Misdelivered),
-            Message::Member { body, .. } => return self.step_membership(now, from, body),
-            Message::Lease { number, body, .. } => {
+            Message::Membership { body, .. } => return self.step_membership(now, from, body),
+            Message::Lease { request_id, body, .. } => {
                 if !self.raft.conf_state().members().any(|member| member.0 == from) {
                     return Err(StepError::Misdelivered);
                 }
-                self.step_lease(now, from, number, body);
+                self.step_lease(now, from, request_id, body);
             }
-            Message::Hash { number, body, .. } => {
-                if self.store.roster().get(from).is_none() {
+            Message::Hash { request_id, body, .. } => {
+                if self.store.members().get(from).is_none() {
                     return Err(StepError::Misdelivered);
                 }
                 let Maintenance { corruption_checker, hasher, .. } = &mut self.maintenance;
-                corruption_checker.on_message(from, number, body, &self.store, hasher, &mut self.outbox);
+                corruption_checker.on_message(from, request_id, body, &self.store, hasher, &mut self.outbox);
             }
-            Message::Transfer { number, body: TransferBody::Piece { meta, bytes }, .. } => {
+            Message::Snapshot { request_id, body: SnapshotBody::Chunk { meta, bytes }, .. } => {
                 let Replica { snapshot_receiver, raft, store, outbox, next_tick, .. } = self;
                 if snapshot_receiver.accepts(*next_tick, from, &meta) {
-                    snapshot_receiver.on_chunk(number, meta, &bytes, raft, store.history(), outbox);
+                    snapshot_receiver.on_chunk(request_id, meta, &bytes, raft, store.history(), outbox);
                 }
             }
-            Message::Transfer { number, body: TransferBody::Taken(next), .. } => {
-                self.snapshot_sender.on_ack(now, MemberId(from), number, next, &mut self.raft);
+            Message::Snapshot { request_id, body: SnapshotBody::Ack(next), .. } => {
+                self.snapshot_sender.on_ack(now, MemberId(from), request_id, next, &mut self.raft);
             }
         }
         Ok(())
@@ -227,36 +233,36 @@ impl Replica {
                 Err(StepError::Malformed)
             }
             // A member whose disk is full declines a leader transfer.
-            raft::Payload::TimeoutNow if self.lacks_room() => Ok(()),
+            raft::Payload::TimeoutNow if self.is_disk_full() => Ok(()),
             _ => self.raft.step(message),
         }
     }
 
-    fn step_membership(&mut self, now: Instant, from: u64, body: MemberBody) -> Result<(), StepError> {
+    fn step_membership(&mut self, now: Instant, from: u64, body: MembershipBody) -> Result<(), StepError> {
         match body {
-            MemberBody::Change { term, number, change } => {
-                let (changes, request) = (&mut self.cluster.conf_changes, (from, RequestId(number)));
+            MembershipBody::Change { term, request_id, change } => {
+                let (changes, request) = (&mut self.cluster.conf_changes, (from, RequestId(request_id)));
                 return changes.on_forwarded(now, request, term, &change, &self.raft, &mut self.outbox);
             }
-            // This is a report of a full disk, not a rejection; see `MemberBody::DISK_FULL`.
-            MemberBody::Refused { number: 0, error: ApiError::NoSpace } => {
+            // This is a report of a full disk, not a rejection; see `MembershipBody::DISK_FULL`.
+            MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace } => {
                 self.maintenance.disk_space.on_peer_full(now, from);
             }
-            MemberBody::Refused { number, error } => {
-                if self.cluster.conf_changes.was_sent(RequestId(number)) {
-                    self.fail_proposal(RequestId(number), error);
+            MembershipBody::Rejected { request_id, error } => {
+                if self.cluster.conf_changes.was_sent(RequestId(request_id)) {
+                    self.fail_proposal(RequestId(request_id), error);
                 }
             }
             // Only a removed member gets a response to its probe, and `step` has already handled that case.
-            MemberBody::Question => {}
-            MemberBody::Removed => self.cluster.local_member.mark_removed(),
+            MembershipBody::Probe => {}
+            MembershipBody::Removed => self.cluster.local_member.mark_removed(),
         }
         Ok(())
     }
 
     fn step_lease(&mut self, now: Instant, from: u64, request_id: u64, body: LeaseBody) {
         match body {
-            LeaseBody::Question { id, renew } => {
+            LeaseBody::Request { id, renew } => {
                 let request = PeerRequest { from, request_id, lease: id, renew };
                 let authority = self.lease_authority(now);
                 let check = self.lease_forwarder.on_request(
@@ -268,7 +274,9 @@ impl Replica {
                 );
                 self.confirm_leadership(now, check);
             }
-            LeaseBody::Answer(times) => self.lease_forwarder.on_response(request_id, times, &mut self.events),
+            LeaseBody::Response(times) => {
+                self.lease_forwarder.on_response(request_id, times, &mut self.events)
+            }
         }
     }
 
@@ -286,6 +294,6 @@ impl Replica {
     /// starts without waiting for the election timeout.
     pub fn on_disconnected(&mut self, member: u64) {
         self.cluster.liveness.on_disconnected(member);
-        self.raft.suspect(MemberId(member));
+        self.raft.report_disconnected(MemberId(member));
     }
 }

@@ -5,7 +5,7 @@
 
 use raft::{LogPosition, Raft};
 
-use super::maintenance::checkpoint_meta::{self, Members};
+use super::maintenance::checkpoint_meta::{self, IndexedConfState};
 use crate::seeded::{self, Bug};
 use crate::wal::{self, EntryId};
 
@@ -73,7 +73,7 @@ impl RaftLog {
             self.term_and_vote = term_and_vote;
         } else {
             // The commit index is only a hint, so it does not need a write of its own.
-            self.wal.note_commit(hard_state.commit);
+            self.wal.record_commit(hard_state.commit);
         }
         if let Some(snapshot) = &append.snapshot {
             let mark = EntryId { index: snapshot.index.0, term: snapshot.term.0 };
@@ -87,7 +87,7 @@ impl RaftLog {
         let entries: Vec<wal::Entry> = append.entries.into_iter().map(wal_entry).collect();
         self.appended_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
         if let Some(conf_state) = &append.conf_state {
-            let members = Members { conf_state: conf_state.clone(), index: conf_index };
+            let members = IndexedConfState { conf_state: conf_state.clone(), index: conf_index };
             self.wal.push_conf_state(position, members.encode());
         }
         // This call comes last because `entries` may be empty. The position then becomes durable together
@@ -110,7 +110,7 @@ impl RaftLog {
 
     /// Appends the record that marks a graceful shutdown.
     pub fn append_stop(&mut self) {
-        self.wal.push_stop(self.position.0);
+        self.wal.push_shutdown(self.position.0);
     }
 }
 

@@ -24,18 +24,18 @@ pub enum Message {
         /// The member ID of the recipient.
         to: u64,
         /// The ID that the requesting member chose. The response repeats it.
-        number: u64,
+        request_id: u64,
         /// The request or response.
         body: LeaseBody,
     },
     /// A message about cluster membership.
-    Member {
+    Membership {
         /// The member ID of the sender.
         from: u64,
         /// The member ID of the recipient.
         to: u64,
         /// The content of the message.
-        body: MemberBody,
+        body: MembershipBody,
     },
     /// A request or response of the corruption check.
     Hash {
@@ -45,28 +45,28 @@ pub enum Message {
         to: u64,
         /// The ID that the requesting member chose. An odd ID requests the hash of a compaction, and an even
         /// ID the hash of a revision. The response repeats it.
-        number: u64,
+        request_id: u64,
         /// The request or response.
         body: HashBody,
     },
     /// Part of the transfer of a Raft snapshot to a member that is too far behind to catch up from the log.
-    Transfer {
+    Snapshot {
         /// The member ID of the sender.
         from: u64,
         /// The member ID of the recipient.
         to: u64,
         /// The ID that the leader chose for the transfer.
-        number: u64,
+        request_id: u64,
         /// A chunk or an acknowledgement.
-        body: TransferBody,
+        body: SnapshotBody,
     },
 }
 
 /// The content of a snapshot transfer message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TransferBody {
+pub enum SnapshotBody {
     /// One chunk of the snapshot, from the leader.
-    Piece {
+    Chunk {
         /// Raft's snapshot message, which the recipient passes to its Raft once it has every chunk.
         meta: raft::Message,
         /// An encoded [`SnapshotChunk`](crate::snapshot::transfer::SnapshotChunk).
@@ -74,18 +74,18 @@ pub enum TransferBody {
     },
     /// Acknowledges the header and all records before this sequence number. Zero means that the recipient
     /// does not have the header.
-    Taken(Seq),
+    Ack(Seq),
 }
 
 /// The content of a membership message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberBody {
+pub enum MembershipBody {
     /// Forwards a membership change to the leader. The leader responds only if it rejects the change.
     Change {
         /// The term of the intended leader. A leader of any other term ignores the message.
         term: Term,
         /// The request ID, which the sender never uses for another request.
-        number: u64,
+        request_id: u64,
         /// The change, with names and URLs encoded in its context.
         change: ConfChange,
     },
@@ -93,56 +93,57 @@ pub enum MemberBody {
     ///
     /// With request ID zero and [`ApiError::NoSpace`], it instead reports to the leader that the sender's
     /// disk is full.
-    Refused {
+    Rejected {
         /// The request ID of the change.
-        number: u64,
+        request_id: u64,
         /// The error to return to the client.
         error: ApiError,
     },
     /// Checks whether the sender is still a member. The recipient responds only if it is not.
-    Question,
+    Probe,
     /// Informs the recipient that it has been removed. It is the response to any message from a removed
     /// member.
     Removed,
 }
 
-impl MemberBody {
+impl MembershipBody {
     /// Reports to the leader that the sender's disk is full. No request has ID zero, so older versions ignore
     /// it.
-    pub(super) const DISK_FULL: MemberBody = MemberBody::Refused { number: 0, error: ApiError::NoSpace };
+    pub(super) const DISK_FULL: MembershipBody =
+        MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace };
 }
 
 /// The content of a corruption check message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashBody {
     /// Requests the recipient's hash at this revision. The recipient responds once it has computed the hash.
-    Question(Revision),
+    Request(Revision),
     /// The requested hash, or `None` if the revision has been compacted.
-    Answer(Option<KvHash>),
+    Response(Option<KvHash>),
 }
 
 /// The content of a lease message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseBody {
     /// Requests the TTLs of a lease from the leader.
-    Question {
+    Request {
         /// The ID of the lease.
         id: LeaseId,
         /// Whether to renew the lease first.
         renew: bool,
     },
     /// The TTLs of the lease, or `None` if the lease does not exist.
-    Answer(Option<LeaseTimes>),
+    Response(Option<LeaseTimes>),
 }
 
 /// The granted and remaining TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
     /// The TTL with which the lease was granted, in seconds.
-    pub granted: i64,
+    pub granted_ttl: i64,
     /// The remaining TTL in seconds. It is zero or negative for a lease that has expired and is not revoked
     /// yet.
-    pub left: i64,
+    pub remaining_ttl: i64,
 }
 
 impl Message {
@@ -151,9 +152,9 @@ impl Message {
         match self {
             Message::Raft(message) => message.from.0,
             Message::Lease { from, .. }
-            | Message::Member { from, .. }
+            | Message::Membership { from, .. }
             | Message::Hash { from, .. }
-            | Message::Transfer { from, .. } => *from,
+            | Message::Snapshot { from, .. } => *from,
         }
     }
 
@@ -162,9 +163,9 @@ impl Message {
         match self {
             Message::Raft(message) => message.to.0,
             Message::Lease { to, .. }
-            | Message::Member { to, .. }
+            | Message::Membership { to, .. }
             | Message::Hash { to, .. }
-            | Message::Transfer { to, .. } => *to,
+            | Message::Snapshot { to, .. } => *to,
         }
     }
 
@@ -174,14 +175,14 @@ impl Message {
             Message::Raft(message) => {
                 matches!(message.payload, raft::Payload::Append { .. } | raft::Payload::Heartbeat { .. })
             }
-            Message::Transfer { body, .. } => matches!(body, TransferBody::Piece { .. }),
-            Message::Lease { .. } | Message::Member { .. } | Message::Hash { .. } => false,
+            Message::Snapshot { body, .. } => matches!(body, SnapshotBody::Chunk { .. }),
+            Message::Lease { .. } | Message::Membership { .. } | Message::Hash { .. } => false,
         }
     }
 
     /// Returns the number of entries if this is a Raft append. An append without entries only updates the
     /// commit index.
-    pub fn appended(&self) -> Option<usize> {
+    pub fn appended_entry_count(&self) -> Option<usize> {
         match self {
             Message::Raft(raft::Message { payload: raft::Payload::Append { entries, .. }, .. }) => {
                 Some(entries.len())
@@ -195,8 +196,8 @@ impl Message {
     pub fn is_urgent(&self) -> bool {
         match self {
             Message::Raft(message) => message.payload.is_urgent(),
-            Message::Lease { .. } | Message::Member { .. } | Message::Hash { .. } => true,
-            Message::Transfer { .. } => false,
+            Message::Lease { .. } | Message::Membership { .. } | Message::Hash { .. } => true,
+            Message::Snapshot { .. } => false,
         }
     }
 }
@@ -217,19 +218,19 @@ impl Outbox {
     }
 
     pub fn send_lease(&mut self, to: u64, request_id: u64, body: LeaseBody) {
-        self.lease.push_back(Message::Lease { from: self.local_id, to, number: request_id, body });
+        self.lease.push_back(Message::Lease { from: self.local_id, to, request_id, body });
     }
 
-    pub fn send_membership(&mut self, to: u64, body: MemberBody) {
-        self.membership.push_back(Message::Member { from: self.local_id, to, body });
+    pub fn send_membership(&mut self, to: u64, body: MembershipBody) {
+        self.membership.push_back(Message::Membership { from: self.local_id, to, body });
     }
 
     pub fn send_hash(&mut self, to: u64, request_id: u64, body: HashBody) {
-        self.hash.push_back(Message::Hash { from: self.local_id, to, number: request_id, body });
+        self.hash.push_back(Message::Hash { from: self.local_id, to, request_id, body });
     }
 
-    pub fn send_snapshot(&mut self, to: u64, transfer_id: u64, body: TransferBody) {
-        self.snapshot.push_back(Message::Transfer { from: self.local_id, to, number: transfer_id, body });
+    pub fn send_snapshot(&mut self, to: u64, transfer_id: u64, body: SnapshotBody) {
+        self.snapshot.push_back(Message::Snapshot { from: self.local_id, to, request_id: transfer_id, body });
     }
 
     /// Queues a Raft message that the snapshot sender had to take out of Raft to reach the one behind it.

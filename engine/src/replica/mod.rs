@@ -104,10 +104,10 @@ use view::ViewPublisher;
 
 pub use config::Config;
 pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
-pub use maintenance::checkpoint::{CheckpointJob, Haste};
-pub use maintenance::reclaim::Pace;
+pub use maintenance::checkpoint::{CheckpointJob, Urgency};
+pub use maintenance::reclaim::ReclaimRate;
 pub use read_index::ReadStart;
-pub use tokens::Shown;
+pub use tokens::TokenLookup;
 
 /// Maximum bytes of committed entries to take from Raft in one batch.
 const APPLY_BYTES_MAX: u64 = 16 << 20;
@@ -151,7 +151,7 @@ impl Replica {
     /// # Errors
     ///
     /// Returns [`Fatal::Damaged`] if stored data is corrupt or a committed entry cannot be decoded.
-    pub fn turn(&mut self, now: Instant) -> Result<(), Fatal> {
+    pub fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
         if self.snapshot_receiver.is_installing() {
             // The store is about to be replaced. Only the WAL and the peers matter until the replica is
             // reopened.
@@ -191,7 +191,7 @@ impl Replica {
     ///
     /// That is the case when a budget ran out, when leases are due to be revoked, or when a request that was
     /// served after the outputs were drained has started a load or produced an event.
-    pub fn has_more(&self) -> bool {
+    pub fn has_more_work(&self) -> bool {
         if self.snapshot_receiver.is_installing() {
             return !self.events.is_empty();
         }
@@ -200,7 +200,11 @@ impl Replica {
             || self.lease_forwarder.has_work()
             || self.snapshot_sender.has_work()
             || self.can_apply()
-            || self.maintenance.can_continue(self.pending(), self.applies.is_fully_published(), &self.store)
+            || self.maintenance.can_continue(
+                self.pending_proposals(),
+                self.applies.is_fully_published(),
+                &self.store,
+            )
             || self.maintenance.corruption_checker.has_work()
             || self.loader.has_work(&self.store)
     }
@@ -301,7 +305,7 @@ impl Replica {
         if self.views.is_empty() {
             return;
         }
-        self.views.set_status(self.standing());
+        self.views.set_status(self.status());
         // If the only voter is a caught-up leader, no other member can have committed anything.
         let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()];
         let is_linearizable = self.is_caught_up_leader() && (is_sole_voter || seeded::is(Bug::SureOfOthers));
@@ -354,7 +358,7 @@ impl Replica {
         // The driver cannot pin the revisions of a response that it has not taken yet. A read that is about
         // to resume needs no such care, because it either holds a pin or starts again. Waiting for those too
         // would starve reclaim, since nearly every iteration has one while cold data is being read.
-        let has_responses = self.events.iter().any(|event| matches!(event, Event::Answer { .. }));
+        let has_responses = self.events.iter().any(|event| matches!(event, Event::Applied { .. }));
         let is_quiescent = !has_responses && self.applies.is_fully_published();
         let input = ReclaimInput {
             stopping: self.stopping,
@@ -378,9 +382,9 @@ impl Replica {
         let (is_leader, liveness) = (self.raft.is_leader(), &self.cluster.liveness);
         match corruption_checker.poll(now, is_leader, &self.store, hasher, liveness, &mut self.outbox) {
             None => {}
-            Some(CheckOutcome::InitialCheckPassed(call)) => self.events.push_back(Event::Go { call }),
+            Some(CheckOutcome::InitialCheckPassed(call)) => self.events.push_back(Event::Resume { call }),
             Some(CheckOutcome::InitialCheckFailed(call)) => {
-                self.events.push_back(Event::Refused { call, error: ApiError::Corrupt });
+                self.events.push_back(Event::Failed { call, error: ApiError::Corrupt });
             }
             Some(CheckOutcome::Corrupt(members)) => {
                 members.into_iter().for_each(|member| self.raise_corrupt_alarm(now, member));
@@ -401,13 +405,13 @@ impl Replica {
     fn advance_checkpoint(&mut self, now: Instant) -> Result<(), Fatal> {
         let may_begin = self.maintenance.checkpointer.is_idle() && self.store.history().is_stable();
         if may_begin && self.applies.is_fully_published() {
-            let is_reclaim_done = !self.stopping && self.store.reclaimed().is_done(self.reclaim_limit());
+            let is_reclaim_done = !self.stopping && self.store.reclaim_state().is_done(self.reclaim_limit());
             let status = CheckpointStatus {
                 published: self.applies.published(),
                 totals: self.write_totals(),
-                wal_file_bytes: self.log.wal().behind_bytes(),
+                wal_file_bytes: self.log.wal().retained_bytes(),
                 is_idle: self.applies.is_idle(now),
-                is_drained: self.stopping && self.pending() == 0 && !self.applies.has_work(),
+                is_drained: self.stopping && self.pending_proposals() == 0 && !self.applies.has_work(),
                 frees_space: reclaim::needs_checkpoint(
                     is_reclaim_done,
                     &self.maintenance.reserve,
@@ -459,10 +463,10 @@ impl Replica {
         if is_blocked {
             if self.maintenance.reserve.release(now) {
                 self.log.wal_mut().retry_space();
-                self.store.history_mut().retry_space();
+                self.store.history_mut().retry_writes();
                 self.maintenance.checkpointer.retry_space();
             }
-        } else if !self.lacks_room() && !self.stopping && !self.store.has_alarm(AlarmKind::NoSpace) {
+        } else if !self.is_disk_full() && !self.stopping && !self.store.has_alarm(AlarmKind::NoSpace) {
             self.maintenance.reserve.restore(now);
         }
     }

@@ -22,10 +22,10 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use raft::{EntryKind, LogPosition, ProposeError, Term};
 
-use super::write_timings::{BatchTimings, Passage};
+use super::write_timings::{BatchTimings, WriteTimings};
 use super::{CallId, Caller, Event, InternalCall, Replica};
-use crate::apply::{Answer, quota};
-use crate::auth::By;
+use crate::apply::{ApplyResult, quota};
+use crate::auth::Principal;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
@@ -142,7 +142,7 @@ impl Proposals {
     }
 
     /// Removes a pending request, and returns its caller and its timings.
-    fn remove(&mut self, id: RequestId) -> Option<(Caller, Passage)> {
+    fn remove(&mut self, id: RequestId) -> Option<(Caller, WriteTimings)> {
         self.pending.remove(&id).map(|caller| (caller, self.timings.get(id)))
     }
 
@@ -265,7 +265,7 @@ impl Replica {
         write: &Write<'_>,
         message_len: usize,
     ) -> Result<(), ApiError> {
-        self.admit(now, call.into(), By::Member, write, message_len)
+        self.admit(now, call.into(), Principal::Member, write, message_len)
     }
 
     /// Admits a write on behalf of `principal`, whose permissions are checked when the write is applied.
@@ -278,11 +278,11 @@ impl Replica {
     /// Returns [`ApiError::Stopped`] if the member is stopping or removed, [`ApiError::RequestTooLarge`], or
     /// [`ApiError::TooManyRequests`] if too many bytes are waiting to be proposed. The write has no effect in
     /// these cases, and no event follows.
-    pub fn propose_by(
+    pub fn propose_as(
         &mut self,
         now: Instant,
         call: CallId,
-        principal: By<'_>,
+        principal: Principal<'_>,
         write: &Write<'_>,
         message_len: usize,
     ) -> Result<(), ApiError> {
@@ -293,7 +293,7 @@ impl Replica {
         &mut self,
         now: Instant,
         caller: Caller,
-        principal: By<'_>,
+        principal: Principal<'_>,
         write: &Write<'_>,
         message_len: usize,
     ) -> Result<(), ApiError> {
@@ -316,7 +316,7 @@ impl Replica {
 
     /// Admits a write that the replica makes itself, and returns whether it was admitted.
     fn admit_internal(&mut self, now: Instant, purpose: InternalCall, write: &Write<'_>) -> bool {
-        self.admit(now, Caller::Internal(purpose), By::Member, write, 0).is_ok()
+        self.admit(now, Caller::Internal(purpose), Principal::Member, write, 0).is_ok()
     }
 
     /// Admits a membership change. Once this member has applied it, `call` receives one [`Event::Applied`]
@@ -388,7 +388,7 @@ impl Replica {
 
     /// Proposes the lost requests and then the current batch, if Raft and the history can take them.
     pub(super) fn propose_batch(&mut self, now: Instant) {
-        if self.raft.takes_proposals() && !self.is_history_behind() {
+        if self.raft.accepts_proposals() && !self.is_history_behind() {
             let lost = self.proposals.take_lost();
             self.propose_requests(lost);
             let requests = self.proposals.take_batch();
@@ -435,12 +435,13 @@ impl Replica {
     pub(super) fn propose_conf_changes(&mut self, now: Instant) {
         let (local_member, conf_changes) = (&mut self.cluster.local_member, &self.cluster.conf_changes);
         let can_publish = self.raft.leader().is_some() && !conf_changes.is_publishing();
-        if can_publish && let Some(change) = local_member.poll_publish(now, self.store.roster()) {
+        if can_publish && let Some(change) = local_member.poll_publish(now, self.store.members()) {
             // The member tries again later if the change is not admitted.
-            let _ = self.change_member(now, CallId::NOBODY, change);
+            let _ = self.change_member(now, CallId::DETACHED, change);
         }
         let (conf_changes, liveness) = (&mut self.cluster.conf_changes, &self.cluster.liveness);
-        let outcome = conf_changes.poll(now, &mut self.raft, self.store.roster(), liveness, &mut self.outbox);
+        let outcome =
+            conf_changes.poll(now, &mut self.raft, self.store.members(), liveness, &mut self.outbox);
         if outcome.proposed {
             self.proposals.set_recently_proposed(true);
         }
@@ -473,7 +474,7 @@ impl Replica {
     /// unwritten history is held in memory.
     ///
     /// A leader with a full disk keeps reading, since the requests that free space may be among them.
-    pub fn is_overfull(&self) -> bool {
+    pub fn needs_backpressure(&self) -> bool {
         self.exceeds_unwritten_limit() && !(self.store.history().is_full() && self.raft.is_leader())
     }
 
@@ -505,7 +506,7 @@ impl Replica {
 
     /// Delivers the result of a request to its caller. Returns false if the request is not pending here,
     /// because it came from another member, is being replayed, or has timed out.
-    pub(super) fn complete_proposal(&mut self, id: RequestId, result: Answer) -> bool {
+    pub(super) fn complete_proposal(&mut self, id: RequestId, result: ApplyResult) -> bool {
         self.cluster.conf_changes.on_completed(id);
         let Some((caller, timings)) = self.proposals.remove(id) else { return false };
         match caller {
@@ -514,7 +515,7 @@ impl Replica {
                 self.leases.on_checkpoint_completed(result.is_ok())
             }
             Caller::Internal(InternalCall::NoSpaceAlarm) => self.maintenance.quota.set_alarm_proposed(false),
-            call => self.events.push_back(Event::Answer { call, answer: result, passage: timings }),
+            call => self.events.push_back(Event::Applied { call, result, timings }),
         }
         true
     }

@@ -14,7 +14,7 @@ use super::event::EventQueue;
 use super::lease::forward::LeadershipCheck;
 use super::{CallId, Caller, Event, Fatal, Replica};
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::seeded::{self, Bug};
 
 /// How long a round may remain unconfirmed before another is started (etcd's `readIndexRetryTime`).
@@ -99,7 +99,7 @@ impl Reads {
     /// Resumes the reads whose read index is at most `published_index`.
     pub fn release(&mut self, published_index: u64, events: &mut EventQueue) {
         while let Some((_, call)) = self.awaiting_apply.pop_front_if(|(index, _)| *index <= published_index) {
-            events.push_back(Event::Go { call });
+            events.push_back(Event::Resume { call });
         }
     }
 
@@ -113,7 +113,7 @@ impl Reads {
         let (internal, external): (Vec<_>, Vec<_>) =
             self.take_unconfirmed().partition(|(caller, _)| matches!(caller, Caller::Internal(_)));
         let error = ApiError::LeaderChanged;
-        events.extend(internal.into_iter().map(|(call, _)| Event::Refused { call, error }));
+        events.extend(internal.into_iter().map(|(call, _)| Event::Failed { call, error }));
         if external.is_empty() {
             return;
         }
@@ -155,18 +155,18 @@ impl Reads {
         let error = ApiError::Timeout;
         while let Some((_, call, _)) = self.awaiting_round.pop_front_if(|(_, _, deadline)| *deadline <= now) {
             self.failed_count += 1;
-            events.push_back(Event::Refused { call, error });
+            events.push_back(Event::Failed { call, error });
         }
         while let Some((call, _)) = self.awaiting_leader.pop_front_if(|(_, deadline)| *deadline <= now) {
             self.failed_count += 1;
-            events.push_back(Event::Refused { call, error });
+            events.push_back(Event::Failed { call, error });
         }
     }
 
     /// Fails every waiting read with `error`.
     pub fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
-        events.extend(self.take_unconfirmed().map(|(call, _)| Event::Refused { call, error }));
-        events.extend(self.awaiting_apply.drain(..).map(|(_, call)| Event::Refused { call, error }));
+        events.extend(self.take_unconfirmed().map(|(call, _)| Event::Failed { call, error }));
+        events.extend(self.awaiting_apply.drain(..).map(|(_, call)| Event::Failed { call, error }));
     }
 
     /// Returns how many reads were slow to get their read index, and how many timed out.
@@ -196,7 +196,7 @@ impl Replica {
 
     fn begin_read(&mut self, now: Instant, call: Caller) -> ReadStart {
         if self.is_removed() {
-            self.events.push_back(Event::Refused { call, error: ApiError::Stopped });
+            self.events.push_back(Event::Failed { call, error: ApiError::Stopped });
             return ReadStart::Waiting;
         }
         self.reads.begin(now, call, &mut self.raft, self.applies.published().index)
@@ -208,7 +208,7 @@ impl Replica {
     /// # Errors
     ///
     /// Returns [`Fatal::Damaged`] if the data is corrupt.
-    pub fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+    pub fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {
         let load = self.loader.request_load(&mut self.store, miss)?;
         self.loader.resume_after(load, call.into(), &mut self.events);
         Ok(())
@@ -221,7 +221,7 @@ impl Replica {
                 let load = self.loader.request_view_load(&mut self.store, &miss)?;
                 self.loader.resume_after(load, call, &mut self.events);
             } else if self.begin_read(now, call) == ReadStart::Ready {
-                self.events.push_back(Event::Go { call });
+                self.events.push_back(Event::Resume { call });
             }
         }
         Ok(())

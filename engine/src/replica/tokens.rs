@@ -6,19 +6,19 @@
 
 use std::time::Instant;
 
-use crate::auth::AuthAnswer;
-use crate::auth::tokens::{Tokens, entry_of};
+use crate::auth::AuthResponse;
+use crate::auth::tokens::{Tokens, log_index_of};
 use crate::error::ApiError;
 use crate::response::Response;
 
 /// The result of looking up a simple auth token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum TokenLookup {
     /// The token belongs to the user with this name.
     User(String),
     /// The token names an entry that this member has not applied yet. The caller should wait for a read index
     /// and then look the token up again.
-    Later,
+    NotYetApplied,
 }
 
 /// Looks up `token` on a member that has published the entries up to `published_index`.
@@ -27,21 +27,21 @@ pub(super) fn lookup(
     now: Instant,
     token: &str,
     published_index: u64,
-) -> Result<Shown, ApiError> {
-    if let Some(user) = tokens.show(now, token) {
-        return Ok(Shown::User(user.to_owned()));
+) -> Result<TokenLookup, ApiError> {
+    if let Some(user) = tokens.authenticate(now, token) {
+        return Ok(TokenLookup::User(user.to_owned()));
     }
-    match entry_of(token) {
-        Some(index) if index > published_index => Ok(Shown::Later),
+    match log_index_of(token) {
+        Some(index) if index > published_index => Ok(TokenLookup::NotYetApplied),
         _ => Err(ApiError::InvalidAuthToken),
     }
 }
 
 /// Adds the token that a published command issued, and removes the tokens that it invalidated.
 pub(super) fn on_applied(tokens: &mut Tokens, now: Instant, response: &Response) {
-    let Response::Auth { answer: result, forgotten: invalidated, .. } = response else { return };
-    tokens.forget(invalidated);
-    if let AuthAnswer::Token(token, user) = result {
+    let Response::Auth { response: result, invalidated, .. } = response else { return };
+    tokens.invalidate(invalidated);
+    if let AuthResponse::Token(token, user) = result {
         tokens.add(now, token.clone(), user.clone());
     }
 }

@@ -11,11 +11,11 @@ use crate::command::RequestId;
 /// The times at which a write passed through this member's WAL. Both are `None` for a write that was
 /// forwarded to another leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Passage {
+pub struct WriteTimings {
     /// When the write's batch was submitted to the WAL.
-    pub logged: Option<Instant>,
+    pub submitted_at: Option<Instant>,
     /// When the write's batch was first seen to be durable.
-    pub durable: Option<Instant>,
+    pub durable_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ struct Batch {
     last: RequestId,
     /// The WAL position at which the batch ends.
     position: u64,
-    timings: Passage,
+    timings: WriteTimings,
 }
 
 /// The timings of the batches that may still have pending requests, oldest first. Raft's limit on uncommitted
@@ -39,7 +39,7 @@ pub(super) struct BatchTimings {
 impl BatchTimings {
     /// Records that the requests from `first` to `last` were submitted to the WAL, ending at `position`.
     pub fn record_submitted(&mut self, now: Instant, first: RequestId, last: RequestId, position: u64) {
-        let timings = Passage { logged: Some(now), durable: None };
+        let timings = WriteTimings { submitted_at: Some(now), durable_at: None };
         self.batches.push_back(Batch { first, last, position, timings });
     }
 
@@ -48,16 +48,16 @@ impl BatchTimings {
         while let Some(batch) = self.batches.get_mut(self.durable_count)
             && batch.position <= position
         {
-            batch.timings.durable = Some(now);
+            batch.timings.durable_at = Some(now);
             self.durable_count += 1;
         }
     }
 
     /// Returns the timings of a request. They are empty if this member did not submit its batch as leader.
-    pub fn get(&self, id: RequestId) -> Passage {
+    pub fn get(&self, id: RequestId) -> WriteTimings {
         let at = self.batches.partition_point(|batch| batch.last < id);
         let batch = self.batches.get(at).filter(|batch| batch.first <= id);
-        batch.map_or(Passage::default(), |batch| batch.timings)
+        batch.map_or(WriteTimings::default(), |batch| batch.timings)
     }
 
     /// Discards the batches that end before the request `id`.
@@ -84,11 +84,7 @@ mod tests {
         timings.record_submitted(start + Duration::from_secs(1), RequestId(7), RequestId(7), 11);
         timings.record_durable(start + Duration::from_secs(2), 10);
         let check = |timings: &BatchTimings, id, submitted_at, durable_at| {
-            assert_eq!(
-                timings.get(RequestId(id)),
-                Passage { logged: submitted_at, durable: durable_at },
-                "request {id}"
-            );
+            assert_eq!(timings.get(RequestId(id)), WriteTimings { submitted_at, durable_at }, "request {id}");
         };
         check(&timings, 1, after(0), after(2));
         check(&timings, 4, after(0), after(2));

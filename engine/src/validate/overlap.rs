@@ -28,18 +28,18 @@ pub fn check(ops: &[Op<'_>]) -> Result<(), ApiError> {
     if let [] | [Op::Range(_) | Op::Put(_) | Op::DeleteRange(_)] = ops {
         return Ok(());
     }
-    written(ops).map(drop)
+    collect_writes(ops).map(drop)
 }
 
 /// The keys that a list of operations might put or delete.
 #[derive(Default)]
-struct Written<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Deletes<'a>,
+    deletes: DeleteSet<'a>,
 }
 
-fn written<'a>(ops: &[Op<'a>]) -> Result<Written<'a>, ApiError> {
-    let mut all = Written::default();
+fn collect_writes<'a>(ops: &[Op<'a>]) -> Result<WriteSet<'a>, ApiError> {
+    let mut all = WriteSet::default();
     for op in ops {
         if let Op::DeleteRange(delete) = op {
             all.deletes.add(delete.keys);
@@ -47,29 +47,29 @@ fn written<'a>(ops: &[Op<'a>]) -> Result<Written<'a>, ApiError> {
     }
     for op in ops {
         if let Op::Txn(txn) = op {
-            all.nest(written(&txn.success)?, written(&txn.failure)?)?;
+            all.add_nested(collect_writes(&txn.success)?, collect_writes(&txn.failure)?)?;
         }
     }
     for op in ops {
         if let Op::Put(put) = op {
-            all.put(put.key)?;
+            all.add_put(put.key)?;
         }
     }
     Ok(all)
 }
 
-impl<'a> Written<'a> {
-    fn put(&mut self, key: &'a [u8]) -> Result<(), ApiError> {
-        if self.deletes.cover(key) || !self.puts.insert(key) { Err(ApiError::DuplicateKey) } else { Ok(()) }
+impl<'a> WriteSet<'a> {
+    fn add_put(&mut self, key: &'a [u8]) -> Result<(), ApiError> {
+        if self.deletes.covers(key) || !self.puts.insert(key) { Err(ApiError::DuplicateKey) } else { Ok(()) }
     }
 
     /// Adds the writes of both branches of a nested transaction. Only one will run, so they may share keys.
-    fn nest(&mut self, success: Written<'a>, failure: Written<'a>) -> Result<(), ApiError> {
+    fn add_nested(&mut self, success: WriteSet<'a>, failure: WriteSet<'a>) -> Result<(), ApiError> {
         for key in &success.puts {
-            self.put(key)?;
+            self.add_put(key)?;
         }
         for key in failure.puts.difference(&success.puts) {
-            self.put(key)?;
+            self.add_put(key)?;
         }
         self.deletes.extend(success.deletes);
         self.deletes.extend(failure.deletes);
@@ -79,13 +79,13 @@ impl<'a> Written<'a> {
 
 /// A union of deleted ranges.
 #[derive(Default)]
-struct Deletes<'a> {
+struct DeleteSet<'a> {
     points: BTreeSet<&'a [u8]>,
     /// Disjoint intervals, as a map from the first key to the exclusive end.
     spans: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
-impl<'a> Deletes<'a> {
+impl<'a> DeleteSet<'a> {
     fn add(&mut self, keys: KeyRange<'a>) {
         match keys.end {
             RangeEnd::Single => {
@@ -108,12 +108,12 @@ impl<'a> Deletes<'a> {
         self.spans.insert(first, bound);
     }
 
-    fn cover(&self, key: &[u8]) -> bool {
+    fn covers(&self, key: &[u8]) -> bool {
         self.points.contains(key)
             || self.spans.range(..=key).next_back().is_some_and(|(_, bound)| key < *bound)
     }
 
-    fn extend(&mut self, other: Deletes<'a>) {
+    fn extend(&mut self, other: DeleteSet<'a>) {
         self.points.extend(other.points);
         for (first, bound) in other.spans {
             self.add_span(first, bound);
@@ -144,52 +144,52 @@ mod tests {
 
     #[test]
     fn duplicate_key_check_follows_the_overlap_rules() {
-        let fine = |ops: &[Op<'_>]| assert_eq!(check(ops), Ok(()), "{ops:?}");
-        let refused = |ops: &[Op<'_>]| assert_eq!(check(ops), Err(ApiError::DuplicateKey), "{ops:?}");
+        let accepted = |ops: &[Op<'_>]| assert_eq!(check(ops), Ok(()), "{ops:?}");
+        let rejected = |ops: &[Op<'_>]| assert_eq!(check(ops), Err(ApiError::DuplicateKey), "{ops:?}");
 
-        fine(&[]);
-        fine(&[put("a")]);
-        fine(&[put("a"), put("b")]);
-        refused(&[put("a"), put("b"), put("a")]);
-        fine(&[put("a"), get("a", ""), get("a", "z")]);
+        accepted(&[]);
+        accepted(&[put("a")]);
+        accepted(&[put("a"), put("b")]);
+        rejected(&[put("a"), put("b"), put("a")]);
+        accepted(&[put("a"), get("a", ""), get("a", "z")]);
 
         // Deletes and puts at the same level conflict in either order.
-        refused(&[delete("a", ""), put("a")]);
-        refused(&[put("a"), delete("a", "")]);
-        refused(&[put("b"), delete("a", "c")]);
-        fine(&[put("c"), delete("a", "c")]);
-        fine(&[put("aa"), delete("a", "")]);
-        fine(&[delete("a", ""), delete("a", ""), delete("a", "c"), delete("b", "d")]);
-        refused(&[delete("a", "c"), delete("b", "d"), put("cc")]);
-        refused(&[delete("a", "b"), delete("b", "c"), put("b")]);
-        refused(&[delete("c", "d"), delete("a", "b"), delete("a", "z"), put("f")]);
+        rejected(&[delete("a", ""), put("a")]);
+        rejected(&[put("a"), delete("a", "")]);
+        rejected(&[put("b"), delete("a", "c")]);
+        accepted(&[put("c"), delete("a", "c")]);
+        accepted(&[put("aa"), delete("a", "")]);
+        accepted(&[delete("a", ""), delete("a", ""), delete("a", "c"), delete("b", "d")]);
+        rejected(&[delete("a", "c"), delete("b", "d"), put("cc")]);
+        rejected(&[delete("a", "b"), delete("b", "c"), put("b")]);
+        rejected(&[delete("c", "d"), delete("a", "b"), delete("a", "z"), put("f")]);
 
         // Only single keys and non-empty bounded intervals count as conflicts.
-        fine(&[put("b"), delete("a", "\0")]);
-        fine(&[put("a"), delete("a", "\0")]);
-        fine(&[put("b"), delete("c", "a")]);
-        fine(&[put("a"), delete("a", "a")]);
+        accepted(&[put("b"), delete("a", "\0")]);
+        accepted(&[put("a"), delete("a", "\0")]);
+        accepted(&[put("b"), delete("c", "a")]);
+        accepted(&[put("a"), delete("a", "a")]);
 
         // The two branches of a nested transaction may share a key. Siblings and the parent may not.
-        fine(&[txn(&[put("a")], &[put("a")])]);
-        refused(&[txn(&[put("a"), put("a")], &[])]);
-        refused(&[txn(&[], &[put("a"), delete("a", "")])]);
-        fine(&[txn(&[put("a")], &[delete("a", "")])]);
-        refused(&[txn(&[put("a")], &[put("b")]), put("a")]);
-        refused(&[put("b"), txn(&[put("a")], &[put("b")])]);
-        refused(&[txn(&[put("a")], &[]), txn(&[], &[put("a")])]);
-        fine(&[txn(&[put("a")], &[]), txn(&[put("b")], &[put("b")]), put("c")]);
-        refused(&[txn(&[put("a")], &[]), delete("a", "b")]);
-        refused(&[txn(&[], &[delete("a", "")]), put("a")]);
-        refused(&[put("a"), txn(&[], &[delete("a", "b")])]);
+        accepted(&[txn(&[put("a")], &[put("a")])]);
+        rejected(&[txn(&[put("a"), put("a")], &[])]);
+        rejected(&[txn(&[], &[put("a"), delete("a", "")])]);
+        accepted(&[txn(&[put("a")], &[delete("a", "")])]);
+        rejected(&[txn(&[put("a")], &[put("b")]), put("a")]);
+        rejected(&[put("b"), txn(&[put("a")], &[put("b")])]);
+        rejected(&[txn(&[put("a")], &[]), txn(&[], &[put("a")])]);
+        accepted(&[txn(&[put("a")], &[]), txn(&[put("b")], &[put("b")]), put("c")]);
+        rejected(&[txn(&[put("a")], &[]), delete("a", "b")]);
+        rejected(&[txn(&[], &[delete("a", "")]), put("a")]);
+        rejected(&[put("a"), txn(&[], &[delete("a", "b")])]);
         // Between siblings, a delete followed by a put is rejected, but the reverse is accepted.
-        refused(&[txn(&[delete("a", "")], &[]), txn(&[put("a")], &[])]);
-        fine(&[txn(&[put("a")], &[]), txn(&[delete("a", "")], &[])]);
-        refused(&[txn(&[], &[delete("a", "b")]), txn(&[], &[put("aa")])]);
+        rejected(&[txn(&[delete("a", "")], &[]), txn(&[put("a")], &[])]);
+        accepted(&[txn(&[put("a")], &[]), txn(&[delete("a", "")], &[])]);
+        rejected(&[txn(&[], &[delete("a", "b")]), txn(&[], &[put("aa")])]);
 
         // Writes at deeper levels count as writes of their parent.
-        refused(&[txn(&[txn(&[put("a")], &[])], &[]), put("a")]);
-        refused(&[txn(&[txn(&[], &[delete("a", "")])], &[]), put("a")]);
-        fine(&[txn(&[txn(&[put("a")], &[put("a")])], &[txn(&[put("a")], &[])])]);
+        rejected(&[txn(&[txn(&[put("a")], &[])], &[]), put("a")]);
+        rejected(&[txn(&[txn(&[], &[delete("a", "")])], &[]), put("a")]);
+        accepted(&[txn(&[txn(&[put("a")], &[put("a")])], &[txn(&[put("a")], &[])])]);
     }
 }

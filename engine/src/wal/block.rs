@@ -19,14 +19,14 @@ pub(super) struct Block {
     /// The configuration stored in this block, if any. Later head blocks repeat it.
     pub conf_state: Option<Bytes>,
     /// See [`super::frame::SegmentStart::recovery_target`].
-    pub promised: Option<EntryId>,
+    pub recovery_target: Option<EntryId>,
     /// The highest position that is durable once this block and all earlier ones are.
     pub position: u64,
     /// Header flags, in addition to those that [`super::tail::Tail::finish_block`] derives.
     pub flags: u32,
     /// Whether this is a head block or an idle seal. No caller waits for such a block, so it does not count
     /// toward the limit on writes in flight and does not delay the submission of other blocks.
-    pub light: bool,
+    pub auxiliary: bool,
 }
 
 impl Block {
@@ -41,10 +41,10 @@ impl Block {
             first_index: last.index + 1,
             last,
             conf_state: None,
-            promised: None,
+            recovery_target: None,
             position,
             flags: 0,
-            light: false,
+            auxiliary: false,
         }
     }
 
@@ -65,14 +65,14 @@ impl Block {
 
     /// Fills in the lengths and checksums of `header`, encodes it, and pads the block with zeroes. Returns
     /// the encoded block and its header CRC.
-    pub fn seal(self, mut header: Header) -> (Bytes, u32) {
+    pub fn finish(self, mut header: Header) -> (Bytes, u32) {
         let mut bytes = self.bytes;
         header.body_length =
             u32::try_from(bytes.len() - HEADER_BYTES).expect("a block is smaller than 4 GiB");
         header.body_crc = crc32fast::hash(&bytes[HEADER_BYTES..]);
-        let whole = padded(bytes.len());
-        header.length = u32::try_from(whole).expect("a block is smaller than 4 GiB");
-        bytes.resize(whole, 0);
+        let total_len = padded(bytes.len());
+        header.length = u32::try_from(total_len).expect("a block is smaller than 4 GiB");
+        bytes.resize(total_len, 0);
         let crc = header.encode(&mut bytes[..HEADER_BYTES]);
         (bytes.freeze(), crc)
     }

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use super::scan::{Found, Survey};
+use super::scan::{FullScan, ValidBlock};
 use crate::disk::FileName;
 
 /// The result of following the chain of blocks.
 pub(super) struct Chain {
     /// The blocks that make up the WAL, in order.
-    pub accepted: Vec<Found>,
+    pub accepted: Vec<ValidBlock>,
     /// The file, offset and number of the first missing block, if acknowledged data above the applied entry
     /// may have been lost.
-    pub damage: Option<(FileName, u64, u64)>,
+    pub corruption: Option<(FileName, u64, u64)>,
     /// Messages for the operator about problems that recovery can tolerate.
     pub warnings: Vec<String>,
 }
@@ -24,9 +24,9 @@ pub(super) struct Chain {
 ///
 /// `applied` is the index of the applied entry. Corruption at or below it only causes the earlier part of the
 /// WAL to be dropped.
-pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
-    let mut chain = Chain { accepted: Vec::new(), damage: None, warnings: Vec::new() };
-    for &(file, offset) in &survey.orphans {
+pub(super) fn follow(scan: &FullScan, applied: u64) -> Chain {
+    let mut chain = Chain { accepted: Vec::new(), corruption: None, warnings: Vec::new() };
+    for &(file, offset) in &scan.orphans {
         chain.warnings.push(format!(
             "ignoring the block at offset {offset} of {file}: the segment's head block and its copy are \
              both unreadable"
@@ -34,27 +34,27 @@ pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
     }
     // The first segment of a new WAL is zero-filled, so an orphan cannot be stale data. If nothing but
     // orphans is left, a WAL existed and its head blocks have been lost.
-    if let (true, Some(&(file, offset))) = (survey.live.is_empty(), survey.orphans.first()) {
-        chain.damage = Some((file, offset, 1));
+    if let (true, Some(&(file, offset))) = (scan.live.is_empty(), scan.orphans.first()) {
+        chain.corruption = Some((file, offset, 1));
         return chain;
     }
-    let links = Links::new(survey);
-    let proven = survey.proven();
+    let links = BlockIndex::new(scan);
+    let watermark = scan.durable_watermark();
     // The location at which the next block is expected.
-    let mut end = (survey.first_segment, 0);
-    let mut astray: Vec<&Found> = Vec::new();
+    let mut end = (scan.first_segment, 0);
+    let mut misdirected: Vec<&ValidBlock> = Vec::new();
     loop {
         let last = chain.accepted.last();
         if let Some(next) = links.next(last, end) {
             // The WAL starts too late: entries between the applied entry and its first block are missing.
             if last.is_none() && next.header.first_index > applied.saturating_add(1) {
-                chain.damage = Some((next.file(), 0, next.header.number - 1));
+                chain.corruption = Some((next.file(), 0, next.header.number - 1));
                 return chain;
             }
             if next.read_at != next.offset {
                 chain.warnings.push(format!("the head block of {} is corrupt; using its copy", next.file()));
             }
-            if last.is_none() || stands_behind(next, last, end) {
+            if last.is_none() || is_at_expected_location(next, last, end) {
                 end = (next.segment, next.end());
             } else {
                 chain.warnings.push(format!(
@@ -64,9 +64,9 @@ pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
                     next.offset,
                     next.file(),
                     end.1,
-                    FileName::Log(end.0)
+                    FileName::Wal(end.0)
                 ));
-                astray.push(next);
+                misdirected.push(next);
                 end.1 += u64::from(next.header.length);
             }
             chain.accepted.push(next.clone());
@@ -76,22 +76,22 @@ pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
         // no misdirected block overwrote it. The very first head block cannot be torn, because it was durable
         // before any other block was written.
         let missing = last.map_or(1, |last| last.header.number + 1);
-        let torn = last.is_some() && missing > proven && !is_overwritten(survey, &astray, end);
+        let torn = last.is_some() && missing > watermark && !is_overwritten(scan, &misdirected, end);
         let Some(resume) = links.resume(last, end).filter(|_| !torn) else {
             // There is no block to resume at. If the gap is not a torn write, then either a misdirected block
             // overwrote a block above the watermark, which may have been acknowledged, or the header that
             // reports the missing block as durable is located before it.
-            let lost = missing > proven || survey.promised(last, 0).index > applied;
+            let lost = missing > watermark || scan.highest_acknowledged(last, 0).index > applied;
             if last.is_some() && !torn && lost {
-                chain.damage = Some((FileName::Log(end.0), end.1, missing));
+                chain.corruption = Some((FileName::Wal(end.0), end.1, missing));
             } else {
-                note_tail(survey, last, end, &mut chain.warnings);
+                warn_about_torn_tail(scan, last, end, &mut chain.warnings);
             }
             return chain;
         };
-        let (file, offset) = first_broken(survey, last, end, resume);
+        let (file, offset) = first_corrupt_location(scan, last, end, resume);
         if resume.header.first_index > applied.saturating_add(1) {
-            chain.damage = Some((file, offset, missing));
+            chain.corruption = Some((file, offset, missing));
             return chain;
         }
         chain.warnings.push(format!(
@@ -107,44 +107,46 @@ pub(super) fn follow(survey: &Survey, applied: u64) -> Chain {
 }
 
 /// A location in the WAL: a segment number and a byte offset in that segment.
-type Place = (u64, u64);
+type Location = (u64, u64);
 
 /// Returns whether `next` is at a correct location for the block that follows `last`.
 ///
 /// A head block always is. Any other block may be at the expected location `end`, or directly after `last`.
 /// The two differ when `last` was misdirected, or when it was the first correctly placed block after a
 /// misdirected one.
-fn stands_behind(next: &Found, last: Option<&Found>, end: Place) -> bool {
-    next.start.is_some()
-        || next.place() == end
-        || last.is_some_and(|last| next.place() == (last.segment, last.end()))
+fn is_at_expected_location(next: &ValidBlock, last: Option<&ValidBlock>, end: Location) -> bool {
+    next.segment_start.is_some()
+        || next.location() == end
+        || last.is_some_and(|last| next.location() == (last.segment, last.end()))
 }
 
 /// Returns whether a misdirected block occupies space where a block starting at `end` may have been.
-fn is_overwritten(survey: &Survey, astray: &[&Found], end: Place) -> bool {
-    let is_broken =
-        survey.broken.iter().any(|broken| (broken.file, broken.offset) == (FileName::Log(end.0), end.1));
-    astray
+fn is_overwritten(scan: &FullScan, misdirected: &[&ValidBlock], end: Location) -> bool {
+    let is_corrupt = scan
+        .corrupt_blocks
         .iter()
-        .any(|block| block.segment == end.0 && block.end() > end.1 && (block.offset <= end.1 || is_broken))
+        .any(|corrupt| (corrupt.file, corrupt.offset) == (FileName::Wal(end.0), end.1));
+    misdirected
+        .iter()
+        .any(|block| block.segment == end.0 && block.end() > end.1 && (block.offset <= end.1 || is_corrupt))
 }
 
 /// An index of the valid blocks, used to find the successor of a block.
-struct Links<'a> {
+struct BlockIndex<'a> {
     /// The blocks by number. A number can occur more than once after a misdirected write.
-    by_number: BTreeMap<u64, Vec<&'a Found>>,
-    heads: Vec<&'a Found>,
+    by_number: BTreeMap<u64, Vec<&'a ValidBlock>>,
+    heads: Vec<&'a ValidBlock>,
     first_segment: u64,
 }
 
-impl<'a> Links<'a> {
-    fn new(survey: &'a Survey) -> Links<'a> {
-        let mut by_number: BTreeMap<u64, Vec<&Found>> = BTreeMap::new();
-        for found in &survey.live {
-            by_number.entry(found.header.number).or_default().push(found);
+impl<'a> BlockIndex<'a> {
+    fn new(scan: &'a FullScan) -> BlockIndex<'a> {
+        let mut by_number: BTreeMap<u64, Vec<&ValidBlock>> = BTreeMap::new();
+        for block in &scan.live {
+            by_number.entry(block.header.number).or_default().push(block);
         }
-        let heads = survey.live.iter().filter(|found| found.start.is_some()).collect();
-        Links { by_number, heads, first_segment: survey.first_segment }
+        let heads = scan.live.iter().filter(|block| block.segment_start.is_some()).collect();
+        BlockIndex { by_number, heads, first_segment: scan.first_segment }
     }
 
     /// Returns the block that follows `last`, or the first block of the WAL if `last` is `None`.
@@ -153,61 +155,75 @@ impl<'a> Links<'a> {
     /// incarnation that cut the WAL at this point. The incarnation, the block number and the CRC of the
     /// previous header identify a block uniquely, regardless of its location. A block that is not at the
     /// expected location `end` was misdirected, but its contents are still valid.
-    fn next(&self, last: Option<&Found>, end: Place) -> Option<&'a Found> {
+    fn next(&self, last: Option<&ValidBlock>, end: Location) -> Option<&'a ValidBlock> {
         let Some(last) = last else {
             // An interrupted first startup may have left a segment without a head block in front of the one
             // that holds the very first block.
-            let begins = |found: &&&Found| found.segment == self.first_segment || found.header.previous == 0;
-            return self.heads.iter().find(begins).copied();
+            let is_first =
+                |block: &&&ValidBlock| block.segment == self.first_segment || block.header.previous == 0;
+            return self.heads.iter().find(is_first).copied();
         };
         let number = last.header.number + 1;
-        let follows = |found: &&&Found| found.header.previous == last.header_crc;
-        let beside = self.by_number.get(&number).into_iter().flatten();
-        let beside = beside.filter(follows).filter(|found| found.header.start == last.header.start);
-        let cuts_here = |found: &&&Found| {
-            found.header.start > last.header.start && found.start.is_some_and(|start| start.cut == number)
+        let follows = |block: &&&ValidBlock| block.header.previous == last.header_crc;
+        let same_incarnation = self.by_number.get(&number).into_iter().flatten();
+        let same_incarnation = same_incarnation
+            .filter(follows)
+            .filter(|block| block.header.incarnation == last.header.incarnation);
+        let cuts_here = |block: &&&ValidBlock| {
+            block.header.incarnation > last.header.incarnation
+                && block.segment_start.is_some_and(|start| start.cut == number)
         };
-        beside
-            .max_by_key(|found| stands_behind(found, Some(last), end))
+        same_incarnation
+            .max_by_key(|block| is_at_expected_location(block, Some(last), end))
             .or_else(|| {
                 let cuts = self.heads.iter().filter(follows).filter(cuts_here);
-                cuts.max_by_key(|found| found.header.start)
+                cuts.max_by_key(|block| block.header.incarnation)
             })
             .copied()
     }
 
     /// Returns the first valid block after the gap that follows `last`. The gap starts at `end`.
-    fn resume(&self, last: Option<&Found>, end: Place) -> Option<&'a Found> {
+    fn resume(&self, last: Option<&ValidBlock>, end: Location) -> Option<&'a ValidBlock> {
         let number = last.map_or(0, |last| last.header.number);
-        let later = self.by_number.range(number + 1..).flat_map(|(_, found)| found);
-        later.copied().find(|found| last.is_none() || found.place() >= end)
+        let later = self.by_number.range(number + 1..).flat_map(|(_, block)| block);
+        later.copied().find(|block| last.is_none() || block.location() >= end)
     }
 }
 
 /// Returns the file and offset to report for the gap between `last` and `resume`. This is the first corrupt
 /// block in the gap or, if there is none, the expected location of the missing block.
-fn first_broken(survey: &Survey, last: Option<&Found>, end: Place, resume: &Found) -> (FileName, u64) {
+fn first_corrupt_location(
+    scan: &FullScan,
+    last: Option<&ValidBlock>,
+    end: Location,
+    resume: &ValidBlock,
+) -> (FileName, u64) {
     let from = last.map_or((0, 0), |_| end);
-    let expected = last.map_or((FileName::Log(resume.segment), 0), |_| (FileName::Log(end.0), end.1));
-    let between = survey.broken.iter().find(|broken| {
-        let FileName::Log(segment) = broken.file else { return false };
-        let place = (segment, broken.offset);
-        place >= from && place < resume.place()
+    let expected = last.map_or((FileName::Wal(resume.segment), 0), |_| (FileName::Wal(end.0), end.1));
+    let between = scan.corrupt_blocks.iter().find(|corrupt| {
+        let FileName::Wal(segment) = corrupt.file else { return false };
+        let location = (segment, corrupt.offset);
+        location >= from && location < resume.location()
     });
-    between.map_or(expected, |broken| (broken.file, broken.offset))
+    between.map_or(expected, |corrupt| (corrupt.file, corrupt.offset))
 }
 
 /// Adds a warning if the chain ends in a torn write or if valid blocks after its end are discarded.
-fn note_tail(survey: &Survey, last: Option<&Found>, end: Place, warnings: &mut Vec<String>) {
+fn warn_about_torn_tail(
+    scan: &FullScan,
+    last: Option<&ValidBlock>,
+    end: Location,
+    warnings: &mut Vec<String>,
+) {
     if last.is_none() {
         return;
     }
-    let beyond = survey.end(last).count() - 1;
-    let (file, offset) = (FileName::Log(end.0), end.1);
-    let torn = survey.broken.iter().any(|broken| broken.file == file && broken.offset == offset);
-    if torn || beyond > 0 {
+    let discarded = scan.tail_headers(last).count() - 1;
+    let (file, offset) = (FileName::Wal(end.0), end.1);
+    let torn = scan.corrupt_blocks.iter().any(|corrupt| corrupt.file == file && corrupt.offset == offset);
+    if torn || discarded > 0 {
         warnings.push(format!(
-            "WAL segment {file} ends in a torn write at offset {offset}; discarding it and {beyond} later \
+            "WAL segment {file} ends in a torn write at offset {offset}; discarding it and {discarded} later \
              blocks, which were never acknowledged"
         ));
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::layout::{FRAME_BYTES, HEAD_BYTES, HEADER_BYTES, SEGMENT_BYTES_MAX, padded};
+use super::layout::{FRAME_HEADER_BYTES, HEAD_BLOCK_BYTES, HEADER_BYTES, SEGMENT_BYTES_MAX, padded};
 
 /// Specifies how WAL blocks are made durable. The mode is fixed while the WAL is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Config {
     /// `segment_bytes`.
     pub segment_bytes_first: u64,
     /// The minimum amount of preallocated space to keep ahead of the write position, in bytes.
-    pub ahead_bytes_min: u64,
+    pub preallocated_bytes_min: u64,
     /// The idle time after which a seal is written. A seal is an empty block that records the preceding
     /// blocks as durable, so that recovery cannot mistake corruption in them for a torn write.
     pub seal_after: Duration,
@@ -56,7 +56,7 @@ impl Default for Config {
             entry_bytes_max: (1536 << 10) + (512 << 10),
             segment_bytes: 64 << 20,
             segment_bytes_first: 4 << 20,
-            ahead_bytes_min: 8 << 20,
+            preallocated_bytes_min: 8 << 20,
             seal_after: Duration::from_millis(100),
         }
     }
@@ -67,7 +67,7 @@ impl Config {
     /// bytes, which must not exceed [`ENTRY_BYTES_MAX`].
     pub fn for_entries(self, entry_bytes_max: usize) -> Config {
         let mut config = Config { entry_bytes_max, ..self };
-        let shortest = config.shortest_segment();
+        let shortest = config.min_segment_bytes();
         let at_least = |bytes: u64| bytes.min(SEGMENT_BYTES_MAX).max(shortest);
         config.segment_bytes_first = config.segment_bytes_first.max(at_least(2 * shortest));
         config.segment_bytes = config.segment_bytes.max(at_least(4 * shortest));
@@ -76,13 +76,13 @@ impl Config {
 
     /// Returns the size of the largest block, in bytes. This is `block_bytes_max` or the size of a block that
     /// holds one entry of the maximum size, whichever is greater.
-    pub fn longest_block(&self) -> usize {
-        padded(HEADER_BYTES + FRAME_BYTES + self.entry_bytes_max).max(self.block_bytes_max)
+    pub fn largest_block_bytes(&self) -> usize {
+        padded(HEADER_BYTES + FRAME_HEADER_BYTES + self.entry_bytes_max).max(self.block_bytes_max)
     }
 
     /// Returns the size of the smallest segment that can hold the largest block, in bytes.
-    pub fn shortest_segment(&self) -> u64 {
-        segment_for(self.longest_block())
+    pub fn min_segment_bytes(&self) -> u64 {
+        segment_bytes_for_block(self.largest_block_bytes())
     }
 
     /// Panics if the depth is out of range or the sizes are inconsistent.
@@ -90,12 +90,12 @@ impl Config {
         let depth = self.depth();
         assert!((1..=DEPTH_MAX).contains(&depth), "WAL depth {depth} is out of range");
         assert!(
-            self.segment_bytes_first >= self.shortest_segment()
+            self.segment_bytes_first >= self.min_segment_bytes()
                 && self.segment_bytes >= self.segment_bytes_first,
             "WAL segments of {} (first) and {} bytes must not shrink and must hold a block of {} bytes",
             self.segment_bytes_first,
             self.segment_bytes,
-            self.longest_block()
+            self.largest_block_bytes()
         );
         assert!(
             self.segment_bytes <= SEGMENT_BYTES_MAX,
@@ -105,7 +105,7 @@ impl Config {
     }
 
     /// Returns whether writes are never synced, so that a completion does not prove durability.
-    pub(super) fn is_unsafe(&self) -> bool {
+    pub(super) fn is_no_fsync(&self) -> bool {
         matches!(self.mode, Mode::NoFsync { .. })
     }
 
@@ -120,12 +120,12 @@ impl Config {
 
 /// Returns the size of the smallest segment that holds a head block, a block of `block_bytes` bytes, and the
 /// copy of the head block.
-pub(super) fn segment_for(block_bytes: usize) -> u64 {
-    (2 * HEAD_BYTES + padded(block_bytes)) as u64
+pub(super) fn segment_bytes_for_block(block_bytes: usize) -> u64 {
+    (2 * HEAD_BLOCK_BYTES + padded(block_bytes)) as u64
 }
 
 /// The size of the largest entry that the WAL supports, in bytes. It is limited by the maximum segment size.
-pub const ENTRY_BYTES_MAX: usize = SEGMENT_BYTES_MAX as usize - 4 * HEAD_BYTES;
+pub const ENTRY_BYTES_MAX: usize = SEGMENT_BYTES_MAX as usize - 4 * HEAD_BLOCK_BYTES;
 
 /// The maximum depth. A greater depth would only widen the range of blocks in which recovery cannot tell
 /// corruption from a torn write.

@@ -1,6 +1,6 @@
 //! The errors that prevent a WAL from being recovered or opened. Their messages are meant for operators.
 
-use super::frame::BadFrame;
+use super::frame::MalformedFrame;
 use super::layout::FORMAT;
 use super::{EntryId, Identity};
 use crate::disk::{DiskError, FileName};
@@ -134,7 +134,7 @@ pub enum ReplayError {
     Changed,
     /// A frame cannot be decoded.
     #[error(transparent)]
-    Frame(BadFrame),
+    Frame(MalformedFrame),
     /// An entry does not have the next index, or has a lower term than its predecessor.
     #[error("entry {entry:?} cannot follow {previous:?}")]
     EntryOrder {

@@ -6,7 +6,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::layout::FRAME_BYTES;
+use super::layout::FRAME_HEADER_BYTES;
 use super::{Entry, EntryId};
 
 /// The payload size of a segment start frame: the cut block number, and the index and term of the recovery
@@ -35,14 +35,14 @@ pub enum Frame {
     /// continues after the given entry.
     SnapshotMark(EntryId),
     /// The first frame of a segment's head block.
-    Start(Start),
+    SegmentStart(SegmentStart),
     /// An empty frame, in a block that is written only for the information in its header.
     Seal,
 }
 
 /// Describes the state of the WAL at the beginning of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct SegmentStart {
     /// The first block number that is cut off. Blocks of earlier incarnations with this number or a higher
     /// one are superseded and are ignored by recovery.
     pub cut: u64,
@@ -50,13 +50,13 @@ pub struct Start {
     pub last: EntryId,
     /// If the member is recovering from data loss, the highest index and term that it may have acknowledged.
     /// See [`super::recover::RecoveryStatus::Recovering`].
-    pub promised: Option<EntryId>,
+    pub recovery_target: Option<EntryId>,
 }
 
 /// A frame that cannot be decoded although the checksum of its block is correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the frame at offset {offset} {reason}")]
-pub struct BadFrame {
+pub struct MalformedFrame {
     /// The offset of the frame within the block's body, in bytes.
     pub offset: usize,
     /// A description of the problem.
@@ -65,48 +65,48 @@ pub struct BadFrame {
 
 /// Returns the encoded size of an entry with `data_len` bytes of data.
 pub(super) const fn entry_bytes(data_len: usize) -> usize {
-    FRAME_BYTES + data_len
+    FRAME_HEADER_BYTES + data_len
 }
 
 pub(super) fn put_entry(body: &mut BytesMut, entry: &Entry) {
     let id = EntryId { index: entry.index, term: entry.term };
-    put_head(body, kind::ENTRY, entry.kind, entry.data.len(), id);
+    put_frame_header(body, kind::ENTRY, entry.kind, entry.data.len(), id);
     body.extend_from_slice(&entry.data);
 }
 
 pub(super) fn put_conf_state(body: &mut BytesMut, conf_state: &[u8]) {
-    put_head(body, kind::CONF_STATE, 0, conf_state.len(), EntryId::default());
+    put_frame_header(body, kind::CONF_STATE, 0, conf_state.len(), EntryId::default());
     body.extend_from_slice(conf_state);
 }
 
 pub(super) fn put_truncate(body: &mut BytesMut, keep: EntryId) {
-    put_head(body, kind::TRUNCATE, 0, 0, keep);
+    put_frame_header(body, kind::TRUNCATE, 0, 0, keep);
 }
 
 pub(super) fn put_snapshot_mark(body: &mut BytesMut, mark: EntryId) {
-    put_head(body, kind::SNAPSHOT_MARK, 0, 0, mark);
+    put_frame_header(body, kind::SNAPSHOT_MARK, 0, 0, mark);
 }
 
-pub(super) fn put_start(body: &mut BytesMut, start: &Start) {
-    put_head(body, kind::START, 0, START_PAYLOAD_BYTES, start.last);
-    let promised = start.promised.unwrap_or_default();
+pub(super) fn put_segment_start(body: &mut BytesMut, start: &SegmentStart) {
+    put_frame_header(body, kind::START, 0, START_PAYLOAD_BYTES, start.last);
+    let recovery_target = start.recovery_target.unwrap_or_default();
     body.put_u64_le(start.cut);
-    body.put_u64_le(promised.index);
-    body.put_u64_le(promised.term);
+    body.put_u64_le(recovery_target.index);
+    body.put_u64_le(recovery_target.term);
 }
 
 pub(super) fn put_seal(body: &mut BytesMut) {
-    put_head(body, kind::SEAL, 0, 0, EntryId::default());
+    put_frame_header(body, kind::SEAL, 0, 0, EntryId::default());
 }
 
-fn put_head(body: &mut BytesMut, kind: u8, entry_kind: u8, len: usize, id: EntryId) {
-    let mut head = [0; FRAME_BYTES];
-    head[0] = kind;
-    head[1] = entry_kind;
-    head[4..8].copy_from_slice(&u32::try_from(len).expect("a frame is smaller than 4 GiB").to_le_bytes());
-    head[8..16].copy_from_slice(&id.index.to_le_bytes());
-    head[16..24].copy_from_slice(&id.term.to_le_bytes());
-    body.extend_from_slice(&head);
+fn put_frame_header(body: &mut BytesMut, kind: u8, entry_kind: u8, len: usize, id: EntryId) {
+    let mut header = [0; FRAME_HEADER_BYTES];
+    header[0] = kind;
+    header[1] = entry_kind;
+    header[4..8].copy_from_slice(&u32::try_from(len).expect("a frame is smaller than 4 GiB").to_le_bytes());
+    header[8..16].copy_from_slice(&id.index.to_le_bytes());
+    header[16..24].copy_from_slice(&id.term.to_le_bytes());
+    body.extend_from_slice(&header);
 }
 
 /// Decodes the body of a block. The payloads of the frames share the memory of `body`.
@@ -115,22 +115,25 @@ fn put_head(body: &mut BytesMut, kind: u8, entry_kind: u8, len: usize, id: Entry
 ///
 /// Returns [`MalformedFrame`] if a frame is truncated, has an unknown kind, or has the wrong length for its
 /// kind.
-pub fn decode(body: &Bytes) -> Result<Vec<Frame>, BadFrame> {
+pub fn decode(body: &Bytes) -> Result<Vec<Frame>, MalformedFrame> {
     let mut frames = Vec::new();
     let mut at = 0;
     while at < body.len() {
-        let bad = |reason| BadFrame { offset: at, reason };
-        let head = body.get(at..at + FRAME_BYTES).ok_or(bad("has a truncated header"))?;
-        let len = u32::from_le_bytes(head[4..8].try_into().expect("four bytes")) as usize;
-        let u64_at = |from: usize| u64::from_le_bytes(head[from..from + 8].try_into().expect("eight bytes"));
+        let malformed = |reason| MalformedFrame { offset: at, reason };
+        let header = body.get(at..at + FRAME_HEADER_BYTES).ok_or(malformed("has a truncated header"))?;
+        let len = u32::from_le_bytes(header[4..8].try_into().expect("four bytes")) as usize;
+        let u64_at =
+            |from: usize| u64::from_le_bytes(header[from..from + 8].try_into().expect("eight bytes"));
         let id = EntryId { index: u64_at(8), term: u64_at(16) };
-        let payload_at = at + FRAME_BYTES;
+        let payload_at = at + FRAME_HEADER_BYTES;
         if len > body.len() - payload_at {
-            return Err(bad("extends past the end of its block"));
+            return Err(malformed("extends past the end of its block"));
         }
         let payload = body.slice(payload_at..payload_at + len);
-        frames
-            .push(frame(head[0], head[1], id, payload).ok_or(bad("has an unknown kind or a wrong length"))?);
+        frames.push(
+            frame(header[0], header[1], id, payload)
+                .ok_or(malformed("has an unknown kind or a wrong length"))?,
+        );
         at = payload_at + len;
     }
     Ok(frames)
@@ -147,9 +150,9 @@ fn frame(kind: u8, entry_kind: u8, id: EntryId, payload: Bytes) -> Option<Frame>
         (kind::START, START_PAYLOAD_BYTES) => {
             let u64_at =
                 |from: usize| u64::from_le_bytes(payload[from..from + 8].try_into().expect("eight bytes"));
-            let promised = EntryId { index: u64_at(8), term: u64_at(16) };
-            let promised = (promised != EntryId::default()).then_some(promised);
-            Some(Frame::Start(Start { cut: u64_at(0), last: id, promised }))
+            let recovery_target = EntryId { index: u64_at(8), term: u64_at(16) };
+            let recovery_target = (recovery_target != EntryId::default()).then_some(recovery_target);
+            Some(Frame::SegmentStart(SegmentStart { cut: u64_at(0), last: id, recovery_target }))
         }
         (kind::SEAL, 0) => Some(Frame::Seal),
         _ => None,
@@ -168,7 +171,7 @@ mod tests {
             Frame::ConfState(conf_state) => put_conf_state(body, conf_state),
             Frame::Truncate(keep) => put_truncate(body, *keep),
             Frame::SnapshotMark(mark) => put_snapshot_mark(body, *mark),
-            Frame::Start(start) => put_start(body, start),
+            Frame::SegmentStart(start) => put_segment_start(body, start),
             Frame::Seal => put_seal(body),
         }
     }
@@ -186,8 +189,9 @@ mod tests {
             data().prop_map(Frame::ConfState),
             id.clone().prop_map(Frame::Truncate),
             id.clone().prop_map(Frame::SnapshotMark),
-            (any::<u64>(), id.clone(), proptest::option::of(id))
-                .prop_map(|(cut, last, promised)| Frame::Start(Start { cut, last, promised })),
+            (any::<u64>(), id.clone(), proptest::option::of(id)).prop_map(|(cut, last, recovery_target)| {
+                Frame::SegmentStart(SegmentStart { cut, last, recovery_target })
+            }),
             Just(Frame::Seal),
         ]
     }
@@ -217,7 +221,8 @@ mod tests {
             (Bytes::from_static(&[9; 24]).slice(..0), ""),
             (Bytes::from([&[7, 0, 0, 0], &[0; 20][..]].concat()), "has an unknown kind or a wrong length"),
         ] {
-            let expected = if reason.is_empty() { Ok(vec![]) } else { Err(BadFrame { offset: 0, reason }) };
+            let expected =
+                if reason.is_empty() { Ok(vec![]) } else { Err(MalformedFrame { offset: 0, reason }) };
             assert_eq!(decode(&bytes), expected);
         }
     }

@@ -10,8 +10,8 @@ use super::chain::follow;
 use super::config::Config;
 use super::frame::{self, Frame};
 use super::layout::HEADER_BYTES;
-use super::recover::{Policy, RecoverError, Recovered, Voters, judge};
-use super::scan::{Broken, Found, Survey, survey};
+use super::recover::{LossPolicy, RecoverError, Recovered, Voters, recover_with_policy};
+use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan};
 use super::{EntryId, Identity, open};
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 
@@ -25,28 +25,28 @@ pub struct SegmentReport {
     /// The numbers of the first and last block that recovery accepts, if there are any.
     pub blocks: Option<(u64, u64)>,
     /// The incarnations that wrote the accepted blocks.
-    pub starts: BTreeSet<u64>,
+    pub incarnations: BTreeSet<u64>,
     /// The number of entries in the accepted blocks, including entries that were truncated later.
     pub entries: u64,
     /// The lowest and highest index of those entries.
     pub indexes: Option<(u64, u64)>,
     /// The last entry of the Raft log at the end of this segment, if the segment changed it.
-    pub end: Option<EntryId>,
+    pub last_entry: Option<EntryId>,
     /// The number of valid blocks that recovery ignores because they are stale, superseded, or not reachable
     /// through the chain.
-    pub other_blocks: u64,
+    pub ignored_blocks: u64,
 }
 
 /// The overall result of checking a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum CheckResult {
     /// No acknowledged data is missing. Any blocks after the end of the chain belong to a torn write.
-    Sound {
+    Intact {
         /// The number of valid blocks after the end of the chain, which the next startup will discard.
         torn: u64,
     },
     /// Acknowledged data is missing.
-    Damaged {
+    Corrupt {
         /// The file that should contain the first missing block.
         file: FileName,
         /// The offset of that block in the file, in bytes.
@@ -70,13 +70,13 @@ pub struct Report {
     /// The number of preallocated spare files.
     pub spares: usize,
     /// The highest block number that any valid block reports as durable.
-    pub proven: u64,
+    pub durable_watermark: u64,
     /// The locations of torn or corrupt blocks. Torn blocks after the end of the chain are harmless.
-    pub broken: Vec<Broken>,
+    pub corrupt_blocks: Vec<CorruptBlock>,
     /// The warnings that recovery would log about the chain of blocks.
     pub warnings: Vec<String>,
     /// Whether acknowledged data is missing.
-    pub verdict: Verdict,
+    pub result: CheckResult,
 }
 
 /// Reads the entire WAL and reports on its condition, without modifying it.
@@ -89,63 +89,73 @@ pub struct Report {
 /// Returns an error if a read fails, or if a segment is too large, has an unsupported format, or belongs to a
 /// different member than the others. Corruption is described in the report and is not an error.
 pub fn check(disk: &mut dyn Disk, applied: u64) -> Result<Report, RecoverError> {
-    let survey = survey(disk, None)?;
-    let chain = follow(&survey, applied);
-    let mut segments = Vec::with_capacity(survey.segments.len());
-    for &(number, len) in &survey.segments {
-        segments.push(segment_report(disk, &survey, &chain.accepted, number, len)?);
+    let scan = full_scan(disk, None)?;
+    let chain = follow(&scan, applied);
+    let mut segments = Vec::with_capacity(scan.segments.len());
+    for &(number, len) in &scan.segments {
+        segments.push(segment_report(disk, &scan, &chain.accepted, number, len)?);
     }
     let last = chain.accepted.last();
-    let beyond = |found: &&Found| last.is_none_or(|last| found.header.number > last.header.number);
-    let verdict = match chain.damage {
-        None => Verdict::Sound { torn: survey.live.iter().filter(beyond).count() as u64 },
+    let is_after_chain =
+        |block: &&ValidBlock| last.is_none_or(|last| block.header.number > last.header.number);
+    let result = match chain.corruption {
+        None => CheckResult::Intact { torn: scan.live.iter().filter(is_after_chain).count() as u64 },
         Some((file, offset, block)) => {
             let from_index = last.map_or(0, |last| last.header.last_index) + 1;
-            Verdict::Damaged { file, offset, block, from_index, to_index: survey.promised(last, 0).index }
+            CheckResult::Corrupt {
+                file,
+                offset,
+                block,
+                from_index,
+                to_index: scan.highest_acknowledged(last, 0).index,
+            }
         }
     };
     Ok(Report {
-        identity: survey.identity,
+        identity: scan.identity,
         segments,
-        spares: survey.spares.len(),
-        proven: survey.proven(),
-        broken: survey.broken,
+        spares: scan.spares.len(),
+        durable_watermark: scan.durable_watermark(),
+        corrupt_blocks: scan.corrupt_blocks,
         warnings: chain.warnings,
-        verdict,
+        result,
     })
 }
 
 fn segment_report(
     disk: &mut dyn Disk,
-    survey: &Survey,
-    accepted: &[Found],
+    scan: &FullScan,
+    accepted: &[ValidBlock],
     number: u64,
     len: u64,
 ) -> Result<SegmentReport, RecoverError> {
-    let here: Vec<&Found> = accepted.iter().filter(|found| found.segment == number).collect();
-    let valid = survey.live.iter().chain(&survey.void).filter(|found| found.segment == number).count();
+    let in_segment: Vec<&ValidBlock> = accepted.iter().filter(|block| block.segment == number).collect();
+    let valid = scan.live.iter().chain(&scan.superseded).filter(|block| block.segment == number).count();
     let mut report = SegmentReport {
-        file: FileName::Log(number),
+        file: FileName::Wal(number),
         len,
-        blocks: here.first().zip(here.last()).map(|(first, last)| (first.header.number, last.header.number)),
-        starts: here.iter().map(|found| found.header.start).collect(),
+        blocks: in_segment
+            .first()
+            .zip(in_segment.last())
+            .map(|(first, last)| (first.header.number, last.header.number)),
+        incarnations: in_segment.iter().map(|block| block.header.incarnation).collect(),
         entries: 0,
         indexes: None,
-        end: None,
-        other_blocks: (valid - here.len()) as u64,
+        last_entry: None,
+        ignored_blocks: (valid - in_segment.len()) as u64,
     };
-    for found in here {
-        let at = found.read_at + HEADER_BYTES as u64;
-        let body = disk::read(disk, found.file(), at, found.header.body_length as usize)?;
+    for block in in_segment {
+        let at = block.read_at + HEADER_BYTES as u64;
+        let body = disk::read(disk, block.file(), at, block.header.body_length as usize)?;
         for frame in frame::decode(&body).unwrap_or_default() {
             match frame {
                 Frame::Entry(entry) => {
                     report.entries += 1;
                     let (low, high) = report.indexes.unwrap_or((entry.index, entry.index));
                     report.indexes = Some((low.min(entry.index), high.max(entry.index)));
-                    report.end = Some(entry.id());
+                    report.last_entry = Some(entry.id());
                 }
-                Frame::Truncate(end) | Frame::SnapshotMark(end) => report.end = Some(end),
+                Frame::Truncate(end) | Frame::SnapshotMark(end) => report.last_entry = Some(end),
                 _ => {}
             }
         }
@@ -164,17 +174,21 @@ impl fmt::Display for Report {
         for segment in &self.segments {
             writeln!(f, "{segment}")?;
         }
-        if let Some(end) = self.segments.iter().rev().find_map(|segment| segment.end) {
+        if let Some(end) = self.segments.iter().rev().find_map(|segment| segment.last_entry) {
             writeln!(f, "the last entry is {} of term {}", end.index, end.term)?;
         }
-        writeln!(f, "{} spare files; blocks up to {} are recorded as durable", self.spares, self.proven)?;
-        for Broken { file, offset, reason } in &self.broken {
+        writeln!(
+            f,
+            "{} spare files; blocks up to {} are recorded as durable",
+            self.spares, self.durable_watermark
+        )?;
+        for CorruptBlock { file, offset, reason } in &self.corrupt_blocks {
             writeln!(f, "{file} offset {offset}: {reason}")?;
         }
         for warning in &self.warnings {
             writeln!(f, "{warning}")?;
         }
-        write!(f, "{}", self.verdict)
+        write!(f, "{}", self.result)
     }
 }
 
@@ -182,27 +196,29 @@ impl fmt::Display for SegmentReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({} KiB): ", self.file, self.len >> 10)?;
         match self.blocks {
-            Some((first, last)) => write!(f, "blocks {first} to {last}, incarnations {:?}", self.starts)?,
+            Some((first, last)) => {
+                write!(f, "blocks {first} to {last}, incarnations {:?}", self.incarnations)?
+            }
             None => write!(f, "no accepted blocks")?,
         }
         if let Some((low, high)) = self.indexes {
             write!(f, ", {} entries from {low} to {high}", self.entries)?;
         }
-        if self.other_blocks > 0 {
-            write!(f, ", {} ignored blocks", self.other_blocks)?;
+        if self.ignored_blocks > 0 {
+            write!(f, ", {} ignored blocks", self.ignored_blocks)?;
         }
         Ok(())
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for CheckResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Sound { torn: 0 } => write!(f, "intact"),
-            Verdict::Sound { torn } => {
+            CheckResult::Intact { torn: 0 } => write!(f, "intact"),
+            CheckResult::Intact { torn } => {
                 write!(f, "intact; {torn} unacknowledged blocks after a torn write will be discarded")
             }
-            Verdict::Damaged { file, offset, block, from_index, to_index } => write!(
+            CheckResult::Corrupt { file, offset, block, from_index, to_index } => write!(
                 f,
                 "CORRUPT: acknowledged block {block} at offset {offset} of {file} is missing; cutting the \
                  WAL there discards entries {from_index} to {to_index} and all later ones"
@@ -222,7 +238,7 @@ pub enum CutError {
     Backup(DiskError),
     /// The backup copy was made, but the WAL could not be truncated.
     #[error("the WAL was backed up but could not be cut: {0}")]
-    Log(#[from] RecoverError),
+    Wal(#[from] RecoverError),
 }
 
 /// Copies the WAL to `backup` and then truncates it at the first corruption above the applied entry.
@@ -250,24 +266,24 @@ pub fn cut(
 ) -> Result<Recovered, CutError> {
     copy(disk, backup)?;
     let policy = match voters {
-        Voters::Single => Policy::Accept,
-        Voters::Group => Policy::Recover,
+        Voters::Single => LossPolicy::Accept,
+        Voters::Multiple => LossPolicy::Recover,
     };
-    let recovered = judge(disk, identity, applied, policy)?;
+    let recovered = recover_with_policy(disk, identity, applied, policy)?;
     for segment in &recovered.segments {
-        disk.run(Op::Sync { file: FileName::Log(segment.number) }).map_err(RecoverError::Disk)?;
+        disk.run(Op::Sync { file: FileName::Wal(segment.number) }).map_err(RecoverError::Disk)?;
     }
     open(disk, &recovered, config, nonce)?;
     Ok(recovered)
 }
 
 /// The number of bytes copied per read and write.
-const COPY_PIECE: u64 = 1 << 20;
+const COPY_CHUNK_BYTES: u64 = 1 << 20;
 
 fn copy(disk: &mut dyn Disk, backup: &mut dyn Disk) -> Result<(), CutError> {
     let segments = |disk: &mut dyn Disk| -> Result<Vec<(FileName, u64)>, CutError> {
         let files = disk.list().map_err(CutError::Backup)?;
-        Ok(files.into_iter().filter(|(file, _)| matches!(file, FileName::Log(_))).collect())
+        Ok(files.into_iter().filter(|(file, _)| matches!(file, FileName::Wal(_))).collect())
     };
     if let Some(&(file, _)) = segments(backup)?.first() {
         return Err(CutError::BackupInUse(file));
@@ -282,10 +298,10 @@ fn copy_file(disk: &mut dyn Disk, backup: &mut dyn Disk, file: FileName, len: u6
     backup.run(Op::Create { file, len })?;
     let mut offset = 0;
     while offset < len {
-        let piece = COPY_PIECE.min(len - offset);
-        let data = disk::read(disk, file, offset, piece as usize)?;
+        let chunk_len = COPY_CHUNK_BYTES.min(len - offset);
+        let data = disk::read(disk, file, offset, chunk_len as usize)?;
         backup.run(Op::Write { file, offset, data, durability: Durability::Cached })?;
-        offset += piece;
+        offset += chunk_len;
     }
     backup.run(Op::Sync { file })?;
     Ok(())

@@ -53,8 +53,8 @@ const FORMAT_AT: Range<usize> = after(&MAGIC_AT, 4);
 const FLAGS_AT: Range<usize> = after(&FORMAT_AT, 4);
 const CLUSTER_AT: Range<usize> = after(&FLAGS_AT, 8);
 const MEMBER_AT: Range<usize> = after(&CLUSTER_AT, 8);
-const START_AT: Range<usize> = after(&MEMBER_AT, 8);
-const NONCE_AT: Range<usize> = after(&START_AT, 8);
+const INCARNATION_AT: Range<usize> = after(&MEMBER_AT, 8);
+const NONCE_AT: Range<usize> = after(&INCARNATION_AT, 8);
 const NUMBER_AT: Range<usize> = after(&NONCE_AT, 8);
 const LENGTH_AT: Range<usize> = after(&NUMBER_AT, 4);
 const PREVIOUS_AT: Range<usize> = after(&LENGTH_AT, 4);
@@ -73,10 +73,10 @@ const HEADER_CRC_AT: Range<usize> = after(&RESERVED_AT, 4);
 pub const HEADER_BYTES: usize = HEADER_CRC_AT.end;
 
 /// The size of a frame header, which precedes the frame's payload, in bytes.
-pub const FRAME_BYTES: usize = 24;
+pub const FRAME_HEADER_BYTES: usize = 24;
 
 /// The size of a segment's head block, and of its copy at the end of the file, in bytes.
-pub const HEAD_BYTES: usize = BLOCK_SIZE;
+pub const HEAD_BLOCK_BYTES: usize = BLOCK_SIZE;
 
 /// The maximum size of an encoded Raft configuration, in bytes. It must fit in a head block.
 pub const CONF_STATE_BYTES_MAX: usize = 2048;
@@ -87,7 +87,8 @@ pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 const _: () = assert!(HEADER_BYTES == 128, "the header size is part of the format");
 const _: () = assert!(HEADER_CRC_AT.start == 124, "the header CRC must be the last field");
 const _: () = assert!(
-    HEADER_BYTES + 2 * FRAME_BYTES + super::frame::START_PAYLOAD_BYTES + CONF_STATE_BYTES_MAX <= HEAD_BYTES,
+    HEADER_BYTES + 2 * FRAME_HEADER_BYTES + super::frame::START_PAYLOAD_BYTES + CONF_STATE_BYTES_MAX
+        <= HEAD_BLOCK_BYTES,
     "a head block must have space for the segment start frame and the configuration"
 );
 
@@ -107,7 +108,7 @@ pub mod flags {
     /// The member lost acknowledged data and had not yet recovered it when the block was written.
     pub const RECOVERING: u32 = 1 << 1;
     /// The block is the last one written before a graceful shutdown.
-    pub const CLEAN: u32 = 1 << 2;
+    pub const CLEAN_SHUTDOWN: u32 = 1 << 2;
     /// The previous block contains a configuration, so a scan that skips frames must read that block.
     pub const AFTER_CONF_STATE: u32 = 1 << 3;
 }
@@ -120,7 +121,7 @@ pub struct Header {
     /// The cluster and member that wrote the block.
     pub identity: Identity,
     /// The number of times the WAL had been opened for writing, including the time that wrote this block.
-    pub start: u64,
+    pub incarnation: u64,
     /// A random number chosen by this incarnation. Clients do not know it, so it distinguishes real blocks
     /// from client data that looks like a block.
     pub nonce: u64,
@@ -155,7 +156,7 @@ pub enum HeaderError {
     /// The checksum is correct, but the block has this unsupported format version.
     Format(u32),
     /// The checksum is correct, but the lengths or counters are inconsistent.
-    Lengths,
+    Inconsistent,
 }
 
 impl Header {
@@ -171,7 +172,7 @@ impl Header {
         put_u32(block, FLAGS_AT, self.flags);
         put_u64(block, CLUSTER_AT, self.identity.cluster);
         put_u64(block, MEMBER_AT, self.identity.member);
-        put_u64(block, START_AT, self.start);
+        put_u64(block, INCARNATION_AT, self.incarnation);
         put_u64(block, NONCE_AT, self.nonce);
         put_u64(block, NUMBER_AT, self.number);
         put_u32(block, LENGTH_AT, self.length);
@@ -211,7 +212,7 @@ impl Header {
         let header = Header {
             flags: u32_at(bytes, FLAGS_AT),
             identity: Identity { cluster: u64_at(bytes, CLUSTER_AT), member: u64_at(bytes, MEMBER_AT) },
-            start: u64_at(bytes, START_AT),
+            incarnation: u64_at(bytes, INCARNATION_AT),
             nonce: u64_at(bytes, NONCE_AT),
             number: u64_at(bytes, NUMBER_AT),
             length: u32_at(bytes, LENGTH_AT),
@@ -227,14 +228,14 @@ impl Header {
             body_length: u32_at(bytes, BODY_LENGTH_AT),
             body_crc: u32_at(bytes, BODY_CRC_AT),
         };
-        let whole = padded(HEADER_BYTES.saturating_add(header.body_length as usize));
-        let counters = [header.start, header.number, header.first_index, header.last_index];
-        if header.length as usize != whole
+        let expected_len = padded(HEADER_BYTES.saturating_add(header.body_length as usize));
+        let counters = [header.incarnation, header.number, header.first_index, header.last_index];
+        if header.length as usize != expected_len
             || header.number == 0
             || header.durable_upto >= header.number
             || counters.contains(&u64::MAX)
         {
-            return Err(HeaderError::Lengths);
+            return Err(HeaderError::Inconsistent);
         }
         Ok((header, crc))
     }
@@ -262,9 +263,9 @@ mod tests {
 
     pub(super) fn sample() -> Header {
         Header {
-            flags: flags::CLEAN,
+            flags: flags::CLEAN_SHUTDOWN,
             identity: Identity { cluster: 0xc1, member: 0x3e },
-            start: 7,
+            incarnation: 7,
             nonce: 0x0123_4567_89ab_cdef,
             number: 42,
             length: 4096,
@@ -301,7 +302,7 @@ mod tests {
 
     #[test]
     fn inconsistent_header_with_a_valid_checksum_is_rejected() {
-        let refused = [
+        let inconsistent = [
             Header { length: 8192, ..sample() },
             Header { length: 0, ..sample() },
             Header { body_length: u32::MAX, ..sample() },
@@ -309,10 +310,10 @@ mod tests {
             Header { durable_upto: 42, ..sample() },
             Header { last_index: u64::MAX, ..sample() },
         ];
-        for header in refused {
+        for header in inconsistent {
             let mut bytes = [0; HEADER_BYTES];
             header.encode(&mut bytes);
-            assert_eq!(Header::decode(&bytes), Err(HeaderError::Lengths), "{header:?}");
+            assert_eq!(Header::decode(&bytes), Err(HeaderError::Inconsistent), "{header:?}");
         }
     }
 }

@@ -7,10 +7,10 @@
 use bytes::{Bytes, BytesMut};
 
 use super::config::Config;
-use super::layout::HEAD_BYTES;
-use super::recover::{RecoverError, Recovered, Standing};
-use super::segment::{Files, Segment, Space, Spare};
-use super::tail::{Author, Tail};
+use super::layout::HEAD_BLOCK_BYTES;
+use super::recover::{RecoverError, Recovered, RecoveryStatus};
+use super::segment::{ReusableFiles, Segment, SegmentAllocator, Spare};
+use super::tail::{Tail, WriterId};
 use super::writer::Writer;
 use crate::disk::{Disk, Durability, FileName, Op};
 
@@ -37,10 +37,10 @@ pub fn open(
 ) -> Result<Writer, RecoverError> {
     config.check();
     let mut files =
-        Files { spares: usable_spares(disk, recovered, &config)?, unused: recovered.unused.clone() };
+        ReusableFiles { spares: usable_spares(disk, recovered, &config)?, unused: recovered.unused.clone() };
     let active = fresh_segment(disk, recovered, &config, &mut files)?;
     let mut tail = Tail {
-        author: Author { identity: recovered.identity, start: recovered.start + 1, nonce },
+        writer_id: WriterId { identity: recovered.identity, incarnation: recovered.incarnation + 1, nonce },
         // `finish_block` increments this, so the head block gets the number `next_block`.
         number: recovered.next_block - 1,
         header_crc: recovered.header_crc,
@@ -48,25 +48,30 @@ pub fn open(
         last: recovered.last(),
         conf_state: recovered.conf_state.clone().unwrap_or_default(),
         after_conf_state: false,
-        promised: match recovered.standing {
-            Standing::Sound => None,
-            Standing::Recovering { promised } => Some(promised),
+        recovery_target: match recovered.status {
+            RecoveryStatus::Intact => None,
+            RecoveryStatus::Recovering { recovery_target } => Some(recovery_target),
         },
         position: 0,
     };
-    let block = tail.head_block(BytesMut::with_capacity(HEAD_BYTES), recovered.cut);
-    let kept = recovered.cut - 1;
-    let data = tail.seal(block, (!config.is_unsafe()).then_some(kept));
+    let block = tail.head_block(BytesMut::with_capacity(HEAD_BLOCK_BYTES), recovered.cut);
+    let last_kept_block = recovered.cut - 1;
+    let data = tail.finish_block(block, (!config.is_no_fsync()).then_some(last_kept_block));
     write_head(disk, active, data)?;
-    let space = Space::new(&config, active, recovered, files);
-    Ok(Writer::new(config, space, tail))
+    let allocator = SegmentAllocator::new(&config, active, recovered, files);
+    Ok(Writer::new(config, allocator, tail))
 }
 
 /// Writes a head block and its copy. The copy goes first, so that it exists whenever the head block does.
 fn write_head(disk: &mut dyn Disk, active: Segment, data: Bytes) -> Result<(), RecoverError> {
-    let file = FileName::Log(active.number);
+    let file = FileName::Wal(active.number);
     let durability = Durability::Synced;
-    disk.run(Op::Write { file, offset: active.len - HEAD_BYTES as u64, data: data.clone(), durability })?;
+    disk.run(Op::Write {
+        file,
+        offset: active.len - HEAD_BLOCK_BYTES as u64,
+        data: data.clone(),
+        durability,
+    })?;
     disk.run(Op::Write { file, offset: 0, data, durability })?;
     Ok(())
 }
@@ -80,11 +85,11 @@ fn usable_spares(
 ) -> Result<Vec<Spare>, RecoverError> {
     let mut usable = Vec::new();
     for &spare in &recovered.spares {
-        let whole = spare.len % HEAD_BYTES as u64 == 0;
-        if whole && (config.shortest_segment()..=config.segment_bytes).contains(&spare.len) {
+        let is_aligned = spare.len % HEAD_BLOCK_BYTES as u64 == 0;
+        if is_aligned && (config.min_segment_bytes()..=config.segment_bytes).contains(&spare.len) {
             usable.push(spare);
         } else {
-            disk.run(Op::Remove { file: FileName::LogSpare(spare.number) })?;
+            disk.run(Op::Remove { file: FileName::WalSpare(spare.number) })?;
         }
     }
     Ok(usable)
@@ -94,7 +99,7 @@ fn usable_spares(
 ///
 /// It is small because an incarnation may never write more than its head block. A member that restarts
 /// repeatedly without a quorum takes no checkpoints, so it cannot delete these segments.
-const START_BYTES: u64 = 64 << 10;
+const INITIAL_SEGMENT_BYTES: u64 = 64 << 10;
 
 /// Provides the first segment of the new incarnation.
 ///
@@ -108,34 +113,37 @@ fn fresh_segment(
     disk: &mut dyn Disk,
     recovered: &Recovered,
     config: &Config,
-    files: &mut Files,
+    files: &mut ReusableFiles,
 ) -> Result<Segment, RecoverError> {
     let numbers = recovered.segments.iter().chain(&recovered.unused).map(|segment| segment.number);
     let number = numbers.max().map_or(1, |highest| highest + 1);
     let spare_number = recovered.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(1);
-    let long_enough = |segment: &Segment| segment.len >= config.shortest_segment();
-    let own = Spare { number: spare_number, len: START_BYTES.min(config.segment_bytes_first) };
+    let long_enough = |segment: &Segment| segment.len >= config.min_segment_bytes();
+    let small_spare =
+        Spare { number: spare_number, len: INITIAL_SEGMENT_BYTES.min(config.segment_bytes_first) };
     let created = match recovered.fresh {
         true => false,
-        false => match disk.run(Op::Create { file: FileName::LogSpare(own.number), len: own.len }) {
+        false => match disk
+            .run(Op::Create { file: FileName::WalSpare(small_spare.number), len: small_spare.len })
+        {
             Err(error) if error.is_full() => false,
             created => created.map(|_| true)?,
         },
     };
     let spare = if created {
-        own
+        small_spare
     } else if let Some(spare) = files.spares.pop() {
         spare
-    } else if recovered.standing == Standing::Sound && files.unused.last().is_some_and(long_enough) {
+    } else if recovered.status == RecoveryStatus::Intact && files.unused.last().is_some_and(long_enough) {
         let segment = files.unused.pop().expect("an unused segment was just found");
         let spare = Spare { number: spare_number, len: segment.len };
-        disk.run(Op::Rename { from: FileName::Log(segment.number), to: FileName::LogSpare(spare.number) })?;
+        disk.run(Op::Rename { from: FileName::Wal(segment.number), to: FileName::WalSpare(spare.number) })?;
         spare
     } else {
         let spare = Spare { number: spare_number, len: config.segment_bytes_first };
-        disk.run(Op::Create { file: FileName::LogSpare(spare.number), len: spare.len })?;
+        disk.run(Op::Create { file: FileName::WalSpare(spare.number), len: spare.len })?;
         spare
     };
-    disk.run(Op::Rename { from: FileName::LogSpare(spare.number), to: FileName::Log(number) })?;
+    disk.run(Op::Rename { from: FileName::WalSpare(spare.number), to: FileName::Wal(number) })?;
     Ok(Segment { number, len: spare.len, max_index: recovered.last().index })
 }

@@ -20,11 +20,11 @@ use bytes::Bytes;
 
 use super::chain::{Chain, follow};
 pub use super::error::{RecoverError, ReplayError};
-use super::fast_scan::survey_above;
+use super::fast_scan::fast_scan;
 use super::frame;
 use super::layout::flags;
 use super::replay::{Replay, Replayed};
-use super::scan::{Body, Found, Survey, read_heads};
+use super::scan::{Body, FullScan, ValidBlock, read_heads};
 use super::segment::{Segment, Spare};
 use super::{Entry, EntryId, HardState, Identity};
 use crate::disk::{Disk, FileName, Op};
@@ -36,21 +36,21 @@ pub enum Voters {
     /// This member is the only voter, so lost entries cannot be fetched again.
     Single,
     /// Other voters exist, so lost entries can be fetched again from the leader.
-    Group,
+    Multiple,
 }
 
 /// Whether the member still has everything that it acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum RecoveryStatus {
     /// No acknowledged entry or vote is missing.
-    Sound,
+    Intact,
     /// Acknowledged entries or votes have been lost.
     ///
     /// Until its log matches the leader's beyond `recovery_target`, the member must not vote or serve reads,
     /// and its acknowledgements must not count toward a quorum.
     Recovering {
         /// The highest index and the highest term that the member is known to have acknowledged.
-        promised: EntryId,
+        recovery_target: EntryId,
     },
 }
 
@@ -72,15 +72,15 @@ pub struct Recovered {
     /// The consecutive entries after `boundary`.
     pub entries: Vec<Entry>,
     /// Whether acknowledged data is missing.
-    pub standing: Standing,
+    pub status: RecoveryStatus,
     /// Whether the previous process shut down gracefully and recovery found no problems.
-    pub clean: bool,
+    pub clean_shutdown: bool,
     /// Whether the WAL is new: there were no segments, or the first block never became durable.
     pub fresh: bool,
     /// Messages for the operator about problems that recovery tolerated.
     pub warnings: Vec<String>,
     /// The highest incarnation number found. The next incarnation uses this number plus one.
-    pub start: u64,
+    pub incarnation: u64,
     /// The number for the next block, which is higher than any block number found.
     pub next_block: u64,
     /// The block number after that of the last accepted block. The next incarnation supersedes all existing
@@ -111,8 +111,8 @@ impl Recovered {
 ///
 /// Returns an error if a read fails, or if a segment is too large or has an unsupported format.
 pub fn identity(disk: &mut dyn Disk) -> Result<Option<Identity>, RecoverError> {
-    let survey = Survey::of_files(disk.list()?);
-    let heads = read_heads(disk, &survey.segments)?;
+    let scan = FullScan::from_files(disk.list()?);
+    let heads = read_heads(disk, &scan.segments)?;
     Ok(heads.into_iter().flatten().next().map(|head| head.header.identity))
 }
 
@@ -137,24 +137,24 @@ pub fn recover(
     voters: Voters,
 ) -> Result<Recovered, RecoverError> {
     let policy = match voters {
-        Voters::Single => Policy::Refuse,
-        Voters::Group => Policy::Recover,
+        Voters::Single => LossPolicy::Fail,
+        Voters::Multiple => LossPolicy::Recover,
     };
-    let recovered = judge(disk, identity, applied, policy)?;
+    let recovered = recover_with_policy(disk, identity, applied, policy)?;
     if seeded::is(Bug::KeptIsNotDurable) {
         return Ok(recovered);
     }
     for segment in recovered.segments.iter().chain(&recovered.unused) {
-        disk.run(Op::Sync { file: FileName::Log(segment.number) })?;
+        disk.run(Op::Sync { file: FileName::Wal(segment.number) })?;
     }
     Ok(recovered)
 }
 
 /// Specifies how recovery handles the loss of acknowledged data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Policy {
+pub(super) enum LossPolicy {
     /// Return an error.
-    Refuse,
+    Fail,
     /// Continue as [`RecoveryStatus::Recovering`].
     Recover,
     /// Continue with the remaining data, because an operator has accepted the loss.
@@ -162,92 +162,99 @@ pub(super) enum Policy {
 }
 
 /// Performs all steps of recovery except the final sync, handling data loss according to `policy`.
-pub(super) fn judge(
+pub(super) fn recover_with_policy(
     disk: &mut dyn Disk,
     identity: Identity,
     applied: EntryId,
-    policy: Policy,
+    policy: LossPolicy,
 ) -> Result<Recovered, RecoverError> {
-    let survey = survey_above(disk, identity, applied.index)?;
-    let Chain { accepted, damage, mut warnings } = follow(&survey, applied.index);
+    let scan = fast_scan(disk, identity, applied.index)?;
+    let Chain { accepted, corruption, mut warnings } = follow(&scan, applied.index);
     let mut replay = Replay::new(applied);
-    let witness = holder(&accepted, applied.index);
-    for found in &accepted {
-        replay.begin(found.header.start);
-        match found.body {
-            Body::Unread => pass_block(disk, found, witness == Some(found.header.number), &mut replay)?,
-            Body::Right | Body::Here(_) => replay_block(disk, found, &mut replay)?,
+    let applied_block = block_with_applied_entry(&accepted, applied.index);
+    for block in &accepted {
+        replay.set_incarnation(block.header.incarnation);
+        match block.body {
+            Body::Skipped => {
+                replay_header(disk, block, applied_block == Some(block.header.number), &mut replay)?
+            }
+            Body::Verified | Body::Loaded(_) => replay_block(disk, block, &mut replay)?,
         }
     }
     let replayed = replay.finish(&mut warnings)?;
     let newest = accepted.last();
-    if let Some(term) = replayed.stale
-        && policy == Policy::Refuse
-        && damage.is_none()
+    if let Some(term) = replayed.stale_term
+        && policy == LossPolicy::Fail
+        && corruption.is_none()
     {
         return Err(RecoverError::Mismatch { applied, term });
     }
-    if policy == Policy::Refuse && !seeded::is(Bug::TruncateAtFirstBadBlock) {
-        refuse_loss(&survey, newest, damage, &replayed)?;
+    if policy == LossPolicy::Fail && !seeded::is(Bug::TruncateAtFirstBadBlock) {
+        check_no_loss(&scan, newest, corruption, &replayed)?;
     }
-    let loss = damage.is_some() || replayed.behind;
-    let standing = match lost_promise(&survey, newest, loss, &replayed) {
-        Some(promised) if policy == Policy::Recover => Standing::Recovering { promised },
-        _ => Standing::Sound,
+    let loss = corruption.is_some() || replayed.ends_before_applied;
+    let status = match find_recovery_target(&scan, newest, loss, &replayed) {
+        Some(recovery_target) if policy == LossPolicy::Recover => {
+            RecoveryStatus::Recovering { recovery_target }
+        }
+        _ => RecoveryStatus::Intact,
     };
-    let mut hard_state = newest.map(|found| found.header.hard_state).unwrap_or_default();
-    if loss && let Some(later) = survey.end(newest).max_by_key(|header| header.number) {
+    let mut hard_state = newest.map(|block| block.header.hard_state).unwrap_or_default();
+    if loss && let Some(later) = scan.tail_headers(newest).max_by_key(|header| header.number) {
         // Use the newest term and vote that are still readable, even if they come after the gap, so that the
         // member never casts a different vote in that term.
         hard_state = later.hard_state;
     }
     hard_state.commit = hard_state.commit.clamp(applied.index, replayed.last.index);
-    let stopped = newest.is_some_and(|found| found.header.flags & flags::CLEAN != 0);
-    if newest.is_some_and(|found| found.header.flags & flags::NO_FSYNC != 0) && !stopped {
+    let stopped = newest.is_some_and(|block| block.header.flags & flags::CLEAN_SHUTDOWN != 0);
+    if newest.is_some_and(|block| block.header.flags & flags::NO_FSYNC != 0) && !stopped {
         warnings.push(
             "the previous process ran with --unsafe-no-fsync and did not shut down gracefully; \
              acknowledged writes may be missing"
                 .into(),
         );
     }
-    let whole = newest.is_some_and(|newest| survey.end(Some(newest)).count() == 1);
-    let (segments, unused) = sort_segments(&survey, &accepted, applied.index);
+    let nothing_discarded = newest.is_some_and(|newest| scan.tail_headers(Some(newest)).count() == 1);
+    let (segments, unused) = classify_segments(&scan, &accepted, applied.index);
     Ok(Recovered {
         identity,
         hard_state,
         conf_state: replayed.conf_state,
         boundary: applied,
         entries: replayed.entries,
-        standing,
-        clean: stopped && whole && warnings.is_empty() && standing == Standing::Sound,
-        fresh: survey.live.is_empty() && survey.orphans.is_empty(),
+        status,
+        clean_shutdown: stopped
+            && nothing_discarded
+            && warnings.is_empty()
+            && status == RecoveryStatus::Intact,
+        fresh: scan.live.is_empty() && scan.orphans.is_empty(),
         warnings,
-        start: survey.start_max,
-        next_block: survey.number_max + 1,
-        cut: newest.map_or(1, |found| found.header.number + 1),
-        header_crc: newest.map_or(0, |found| found.header_crc),
+        incarnation: scan.incarnation_max,
+        next_block: scan.number_max + 1,
+        cut: newest.map_or(1, |block| block.header.number + 1),
+        header_crc: newest.map_or(0, |block| block.header_crc),
         segments,
         unused,
-        spares: survey.spares,
+        spares: scan.spares,
     })
 }
 
 /// Returns an error if there is any evidence that acknowledged entries are missing. This applies to a member
 /// that holds the only copy of the data.
-fn refuse_loss(
-    survey: &Survey,
-    newest: Option<&Found>,
-    damage: Option<(FileName, u64, u64)>,
+fn check_no_loss(
+    scan: &FullScan,
+    newest: Option<&ValidBlock>,
+    corruption: Option<(FileName, u64, u64)>,
     replayed: &Replayed,
 ) -> Result<(), RecoverError> {
     let last = replayed.last.index;
-    if let Some((file, offset, block)) = damage {
+    if let Some((file, offset, block)) = corruption {
         return Err(RecoverError::Corrupt { file, offset, block, index: last + 1 });
     }
-    if let Some(promised) = replayed.promised {
-        return Err(RecoverError::StillRecovering { acknowledged: promised });
+    if let Some(recovery_target) = replayed.recovery_target {
+        return Err(RecoverError::StillRecovering { acknowledged: recovery_target });
     }
-    let commit = survey.end(newest).map(|header| header.hard_state.commit).max().unwrap_or(0);
+    let commit = scan.tail_headers(newest).map(|header| header.hard_state.commit).max().unwrap_or(0);
     if commit > last {
         return Err(RecoverError::CommitLost { commit, last });
     }
@@ -256,22 +263,28 @@ fn refuse_loss(
 
 /// Returns the highest index and term that the member may have acknowledged, if data was lost in this
 /// recovery (`loss`) or in an earlier one that the member has not yet recovered from.
-fn lost_promise(survey: &Survey, newest: Option<&Found>, loss: bool, replayed: &Replayed) -> Option<EntryId> {
+fn find_recovery_target(
+    scan: &FullScan,
+    newest: Option<&ValidBlock>,
+    loss: bool,
+    replayed: &Replayed,
+) -> Option<EntryId> {
     if !loss {
-        return replayed.promised;
+        return replayed.recovery_target;
     }
-    let since = replayed.stale.map_or(0, |_| replayed.last.term);
-    let (proven, earlier) = (survey.promised(newest, since), replayed.promised.unwrap_or_default());
+    let min_term = replayed.stale_term.map_or(0, |_| replayed.last.term);
+    let (acknowledged, earlier) =
+        (scan.highest_acknowledged(newest, min_term), replayed.recovery_target.unwrap_or_default());
     Some(EntryId {
-        index: proven.index.max(earlier.index).max(replayed.last.index),
-        term: proven.term.max(earlier.term).max(replayed.last.term),
+        index: acknowledged.index.max(earlier.index).max(replayed.last.index),
+        term: acknowledged.term.max(earlier.term).max(replayed.last.term),
     })
 }
 
 /// Returns the number of the block that wrote the applied entry, provided that the Raft log ended at that
 /// entry after the block. A block with later entries is replayed in full anyway.
-fn holder(accepted: &[Found], applied: u64) -> Option<u64> {
-    let newest = accepted.iter().map(|found| &found.header).rfind(|header| header.first_index <= applied)?;
+fn block_with_applied_entry(accepted: &[ValidBlock], applied: u64) -> Option<u64> {
+    let newest = accepted.iter().map(|block| &block.header).rfind(|header| header.first_index <= applied)?;
     (newest.last_index == applied).then_some(newest.number)
 }
 
@@ -279,44 +292,44 @@ fn holder(accepted: &[Found], applied: u64) -> Option<u64> {
 ///
 /// If the block holds the applied entry, its body is read as well, to check that the entry has the same term
 /// as in the checkpoint. The check is skipped if that body is corrupt.
-fn pass_block(
+fn replay_header(
     disk: &mut dyn Disk,
-    found: &Found,
-    is_holder: bool,
+    block: &ValidBlock,
+    holds_applied_entry: bool,
     replay: &mut Replay,
 ) -> Result<(), RecoverError> {
-    if found.header.flags & flags::RECOVERING == 0 {
-        replay.caught_up();
+    if block.header.flags & flags::RECOVERING == 0 {
+        replay.clear_recovery_target();
     }
-    replay.end_below(found.header.first_index, found.header.last_index);
-    if is_holder && let Some(body) = found.read_body(disk)? {
-        replay.witness(&frame::decode(&body).unwrap_or_default());
+    replay.skip_block(block.header.first_index, block.header.last_index);
+    if holds_applied_entry && let Some(body) = block.read_body(disk)? {
+        replay.record_applied_term(&frame::decode(&body).unwrap_or_default());
     }
     Ok(())
 }
 
 /// Decodes the frames of a block and replays them.
-fn replay_block(disk: &mut dyn Disk, found: &Found, replay: &mut Replay) -> Result<(), RecoverError> {
-    if found.header.flags & flags::RECOVERING == 0 {
-        replay.caught_up();
+fn replay_block(disk: &mut dyn Disk, block: &ValidBlock, replay: &mut Replay) -> Result<(), RecoverError> {
+    if block.header.flags & flags::RECOVERING == 0 {
+        replay.clear_recovery_target();
     }
-    let malformed = |reason| RecoverError::Malformed { file: found.file(), offset: found.offset, reason };
-    let body = found.read_body(disk)?;
+    let malformed = |reason| RecoverError::Malformed { file: block.file(), offset: block.offset, reason };
+    let body = block.read_body(disk)?;
     let body = body.ok_or_else(|| malformed(ReplayError::Changed))?;
     let frames = frame::decode(&body).map_err(|error| malformed(ReplayError::Frame(error)))?;
     for frame in frames {
-        replay.frame(frame).map_err(malformed)?;
+        replay.apply_frame(frame).map_err(malformed)?;
     }
     Ok(())
 }
 
 /// Splits the segments into retained and unused ones. Each retained segment gets the highest entry index in
 /// it or in any earlier segment.
-fn sort_segments(survey: &Survey, accepted: &[Found], applied: u64) -> (Vec<Segment>, Vec<Segment>) {
-    let first_kept = accepted.first().map_or(0, |found| found.segment);
+fn classify_segments(scan: &FullScan, accepted: &[ValidBlock], applied: u64) -> (Vec<Segment>, Vec<Segment>) {
+    let first_kept = accepted.first().map_or(0, |block| block.segment);
     let mut max_index = 0;
     let (mut kept, mut unused) = (Vec::new(), Vec::new());
-    for &(number, len) in &survey.segments {
+    for &(number, len) in &scan.segments {
         let highest = accepted.iter().filter(|f| f.segment == number).map(|f| f.header.last_index).max();
         match highest {
             // The segment precedes the chain because it was skipped or corrupt. The checkpoint contains its

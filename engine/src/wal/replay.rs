@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::frame::{Frame, Start};
+use super::frame::{Frame, SegmentStart};
 use super::recover::{RecoverError, ReplayError};
 use super::{Entry, EntryId};
 
@@ -19,12 +19,12 @@ pub(super) struct Replay {
     /// The consecutive entries after the applied entry.
     entries: Vec<Entry>,
     conf_state: Option<Bytes>,
-    promised: Option<EntryId>,
+    recovery_target: Option<EntryId>,
     /// The incarnation that wrote the block being replayed.
-    start: u64,
+    incarnation: u64,
     /// An incarnation that wrote a snapshot mark above the applied entry. It exited before the snapshot was
     /// installed and acknowledged nothing after the mark, so its remaining frames are ignored.
-    ignored: Option<u64>,
+    ignored_incarnation: Option<u64>,
     /// The number of entries that were ignored for that reason.
     dropped_after_mark: u64,
 }
@@ -34,12 +34,12 @@ pub(super) struct Replayed {
     pub entries: Vec<Entry>,
     pub last: EntryId,
     pub conf_state: Option<Bytes>,
-    pub promised: Option<EntryId>,
+    pub recovery_target: Option<EntryId>,
     /// Whether the WAL ends before the applied entry.
-    pub behind: bool,
+    pub ends_before_applied: bool,
     /// The WAL's term for the applied index, if it is lower than the checkpoint's. The block that replaced
     /// that entry has been lost, so the WAL is treated as ending before the applied entry.
-    pub stale: Option<u64>,
+    pub stale_term: Option<u64>,
 }
 
 impl Replay {
@@ -50,28 +50,28 @@ impl Replay {
             last: None,
             entries: Vec::new(),
             conf_state: None,
-            promised: None,
-            start: 0,
-            ignored: None,
+            recovery_target: None,
+            incarnation: 0,
+            ignored_incarnation: None,
             dropped_after_mark: 0,
         }
     }
 
     /// Sets the incarnation that wrote the following blocks.
-    pub fn begin(&mut self, start: u64) {
-        self.start = start;
+    pub fn set_incarnation(&mut self, incarnation: u64) {
+        self.incarnation = incarnation;
     }
 
     /// Clears the recovery target. Called for each block that does not have the `RECOVERING` flag.
-    pub fn caught_up(&mut self) {
-        self.promised = None;
+    pub fn clear_recovery_target(&mut self) {
+        self.recovery_target = None;
     }
 
     /// Replays a block of which only the header was read.
     ///
     /// The block wrote entries from index `first` and left the Raft log ending at `last`, which must not be
     /// above the applied entry. The term of `last` is unknown, and is not needed.
-    pub fn end_below(&mut self, first: u64, last: u64) {
+    pub fn skip_block(&mut self, first: u64, last: u64) {
         assert!(
             last <= self.applied.index,
             "skipped a block that ends at entry {last}, above {:?}",
@@ -86,7 +86,7 @@ impl Replay {
 
     /// Records the term of the applied entry if it is among `frames`, which belong to a block that was passed
     /// to [`Replay::skip_block`].
-    pub fn witness(&mut self, frames: &[Frame]) {
+    pub fn record_applied_term(&mut self, frames: &[Frame]) {
         for frame in frames {
             match frame {
                 Frame::Entry(entry) if entry.index == self.applied.index => {
@@ -98,40 +98,40 @@ impl Replay {
     }
 
     /// Replays one frame. Fails if it is an entry that does not follow the previous one.
-    pub fn frame(&mut self, frame: Frame) -> Result<(), ReplayError> {
-        if self.ignored == Some(self.start) {
+    pub fn apply_frame(&mut self, frame: Frame) -> Result<(), ReplayError> {
+        if self.ignored_incarnation == Some(self.incarnation) {
             self.dropped_after_mark += u64::from(matches!(frame, Frame::Entry(_)));
             return Ok(());
         }
         match frame {
-            Frame::Entry(entry) => self.entry(entry)?,
+            Frame::Entry(entry) => self.append_entry(entry)?,
             Frame::ConfState(conf_state) => self.conf_state = (!conf_state.is_empty()).then_some(conf_state),
-            Frame::Truncate(keep) => self.end_at(keep),
+            Frame::Truncate(keep) => self.truncate_after(keep),
             Frame::SnapshotMark(mark) if mark.index <= self.applied.index => {
                 self.entries.clear();
-                self.see(mark);
+                self.set_last(mark);
             }
-            Frame::SnapshotMark(_) => self.ignored = Some(self.start),
-            Frame::Start(Start { last, promised, .. }) => {
-                self.promised = promised;
-                self.end_at(last);
+            Frame::SnapshotMark(_) => self.ignored_incarnation = Some(self.incarnation),
+            Frame::SegmentStart(SegmentStart { last, recovery_target, .. }) => {
+                self.recovery_target = recovery_target;
+                self.truncate_after(last);
             }
             Frame::Seal => {}
         }
         Ok(())
     }
 
-    fn entry(&mut self, entry: Entry) -> Result<(), ReplayError> {
+    fn append_entry(&mut self, entry: Entry) -> Result<(), ReplayError> {
         let id = entry.id();
         if let Some(last) = self.last
             && (id.index != last.index.saturating_add(1) || id.term < last.term)
         {
             return Err(ReplayError::EntryOrder { entry: id, previous: last });
         }
-        self.see(id);
+        self.set_last(id);
         if id.index > self.applied.index {
             // An entry after a gap cannot be used. `finish` reports the gap if it is still there.
-            if id.index == self.reach().saturating_add(1) {
+            if id.index == self.contiguous_end().saturating_add(1) {
                 self.entries.push(entry);
             }
         }
@@ -139,18 +139,18 @@ impl Replay {
     }
 
     /// Returns the highest index up to which the checkpoint and the WAL together contain every entry.
-    fn reach(&self) -> u64 {
+    fn contiguous_end(&self) -> u64 {
         self.entries.last().map_or(self.applied.index, |entry| entry.index)
     }
 
     /// Discards the entries after `keep` and makes it the last entry.
-    fn end_at(&mut self, keep: EntryId) {
+    fn truncate_after(&mut self, keep: EntryId) {
         let kept = self.entries.partition_point(|entry| entry.index <= keep.index);
         self.entries.truncate(kept);
-        self.see(keep);
+        self.set_last(keep);
     }
 
-    fn see(&mut self, id: EntryId) {
+    fn set_last(&mut self, id: EntryId) {
         self.last = Some(id);
         if id.index == self.applied.index {
             self.applied_term = Some(id.term);
@@ -165,8 +165,8 @@ impl Replay {
         if let Some(term) = self.applied_term.filter(|&term| term > applied.term) {
             return Err(RecoverError::Mismatch { applied, term });
         }
-        let stale = self.applied_term.filter(|&term| term < applied.term);
-        if stale.is_some() {
+        let stale_term = self.applied_term.filter(|&term| term < applied.term);
+        if stale_term.is_some() {
             self.entries.clear();
             (self.conf_state, self.last) = (None, Some(EntryId { index: applied.index - 1, term: 0 }));
         }
@@ -177,12 +177,12 @@ impl Replay {
             ));
         }
         let last = self.last.unwrap_or_default();
-        let reach = self.reach();
-        if last.index > reach {
-            return Err(RecoverError::Gap { last_available: reach, last: last.index });
+        let contiguous_end = self.contiguous_end();
+        if last.index > contiguous_end {
+            return Err(RecoverError::Gap { last_available: contiguous_end, last: last.index });
         }
-        let behind = last.index < applied.index;
-        if behind {
+        let ends_before_applied = last.index < applied.index;
+        if ends_before_applied {
             warnings.push(format!(
                 "the WAL ends at entry {} but the checkpoint contains entries up to {}; the end of the \
                  WAL was lost, and its entries are taken from the checkpoint",
@@ -193,9 +193,9 @@ impl Replay {
             entries: self.entries,
             last: if last.index <= applied.index { applied } else { last },
             conf_state: self.conf_state,
-            promised: self.promised,
-            behind,
-            stale,
+            recovery_target: self.recovery_target,
+            ends_before_applied,
+            stale_term,
         })
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 
 use super::config::{self, Config};
-use super::layout::HEAD_BYTES;
+use super::layout::HEAD_BLOCK_BYTES;
 use super::recover::Recovered;
 use crate::disk::{DiskError, FileName, Op};
 use crate::seeded::{self, Bug};
@@ -40,17 +40,17 @@ pub struct Spare {
 }
 
 /// The files found at startup that hold no needed blocks and can be reused.
-pub(super) struct Files {
+pub(super) struct ReusableFiles {
     pub spares: Vec<Spare>,
     pub unused: Vec<Segment>,
 }
 
 /// Manages the files of an open WAL. It performs no I/O itself, and returns the operations to execute from
 /// [`SegmentAllocator::poll`].
-pub(super) struct Space {
+pub(super) struct SegmentAllocator {
     segment_bytes: u64,
-    shortest_segment: u64,
-    ahead_bytes_min: u64,
+    min_segment_bytes: u64,
+    preallocated_bytes_min: u64,
     /// The segment that is being written.
     active: Segment,
     /// The offset of the next block in the active segment.
@@ -63,8 +63,8 @@ pub(super) struct Space {
     unused: VecDeque<Segment>,
     /// The segments before the active one, oldest first.
     retained: VecDeque<Segment>,
-    next_log: u64,
-    next_spare: u64,
+    next_segment_number: u64,
+    next_spare_number: u64,
     /// The applied index of the newest durable checkpoint.
     checkpoint: u64,
     /// The applied index of the previous checkpoint. Segments with no later entries can be recycled.
@@ -72,14 +72,14 @@ pub(super) struct Space {
     /// The size of the retained segments at the newest checkpoint, which estimates how much space the WAL
     /// will need before the next one. It is `None` when disk space is low, and then no extra spares are kept.
     cycle_bytes: Option<u64>,
-    underway: Option<Work>,
+    in_flight: Option<FileOp>,
     /// Whether the last attempt to create a spare failed because the disk was full.
-    full: bool,
+    disk_full: bool,
 }
 
 /// The purpose of the file operation that is in flight.
 #[derive(Clone, Copy, Debug)]
-enum Work {
+enum FileOp {
     /// Creates a new spare.
     Create(Spare),
     /// Renames a spare to become the next segment.
@@ -92,57 +92,62 @@ enum Work {
     Discard,
 }
 
-impl Space {
+impl SegmentAllocator {
     /// Creates an allocator. The `active` segment must contain only its head block, which must be durable.
-    pub fn new(config: &Config, active: Segment, recovered: &Recovered, files: Files) -> Space {
+    pub fn new(
+        config: &Config,
+        active: Segment,
+        recovered: &Recovered,
+        files: ReusableFiles,
+    ) -> SegmentAllocator {
         let retained = &recovered.segments;
         let in_order = retained.windows(2).all(|pair| pair[0].number < pair[1].number);
         assert!(in_order, "segments out of order: {retained:?}");
-        Space {
+        SegmentAllocator {
             segment_bytes: config.segment_bytes,
-            shortest_segment: config.shortest_segment(),
-            ahead_bytes_min: config.ahead_bytes_min,
+            min_segment_bytes: config.min_segment_bytes(),
+            preallocated_bytes_min: config.preallocated_bytes_min,
             active,
-            offset: HEAD_BYTES as u64,
+            offset: HEAD_BLOCK_BYTES as u64,
             next: None,
-            next_spare: files.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(1),
+            next_spare_number: files.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(1),
             spares: files.spares.into(),
             unused: files.unused.into(),
             retained: retained.clone().into(),
-            next_log: active.number + 1,
+            next_segment_number: active.number + 1,
             checkpoint: recovered.boundary.index,
             releasable: 0,
             cycle_bytes: Some(0),
-            underway: None,
-            full: false,
+            in_flight: None,
+            disk_full: false,
         }
     }
 
     /// Announces a block of `len` bytes. If it is the largest so far, future segments are made large enough
     /// to hold it.
     pub fn expect_block(&mut self, len: usize) {
-        let shortest = config::segment_for(len);
-        if shortest > self.shortest_segment {
-            self.shortest_segment = shortest;
+        let shortest = config::segment_bytes_for_block(len);
+        if shortest > self.min_segment_bytes {
+            self.min_segment_bytes = shortest;
             self.segment_bytes = self.segment_bytes.max(shortest);
-            self.ahead_bytes_min = self.ahead_bytes_min.max(shortest);
+            self.preallocated_bytes_min = self.preallocated_bytes_min.max(shortest);
         }
     }
 
     /// Allocates `len` bytes in the active segment for a block whose last entry is `max_index`. Returns the
     /// file and offset, or `None` if the block does not fit.
-    pub fn place(&mut self, len: usize, max_index: u64) -> Option<(FileName, u64)> {
+    pub fn allocate(&mut self, len: usize, max_index: u64) -> Option<(FileName, u64)> {
         let len = len as u64;
-        if self.offset + len > self.active.len - HEAD_BYTES as u64 {
+        if self.offset + len > self.active.len - HEAD_BLOCK_BYTES as u64 {
             return None;
         }
-        if seeded::is(Bug::RewriteTailBlock) && self.offset > HEAD_BYTES as u64 {
-            self.offset -= HEAD_BYTES as u64;
+        if seeded::is(Bug::RewriteTailBlock) && self.offset > HEAD_BLOCK_BYTES as u64 {
+            self.offset -= HEAD_BLOCK_BYTES as u64;
         }
         let at = self.offset;
         self.offset += len;
         self.active.max_index = self.active.max_index.max(max_index);
-        Some((FileName::Log(self.active.number), at))
+        Some((FileName::Wal(self.active.number), at))
     }
 
     /// Switches to the next segment, or returns `None` if it is not ready. The caller must write the head
@@ -151,8 +156,8 @@ impl Space {
         let next = self.next.take()?;
         self.retained.push_back(std::mem::replace(&mut self.active, next));
         self.active.max_index = self.retained.back().map_or(0, |before| before.max_index);
-        self.offset = HEAD_BYTES as u64;
-        Some((FileName::Log(next.number), next.len - HEAD_BYTES as u64))
+        self.offset = HEAD_BLOCK_BYTES as u64;
+        Some((FileName::Wal(next.number), next.len - HEAD_BLOCK_BYTES as u64))
     }
 
     /// Returns the next file operation, if one is needed and none is in flight.
@@ -160,55 +165,55 @@ impl Space {
     /// `may_recycle` must be true only if the active segment's head block is durable and no write to an older
     /// segment is in flight. Until then, an older segment may hold the only copy of the term, vote and
     /// configuration.
-    pub fn poll(&mut self, nothing_behind: bool) -> Option<Op> {
-        if self.underway.is_some() {
+    pub fn poll(&mut self, may_recycle: bool) -> Option<Op> {
+        if self.in_flight.is_some() {
             return None;
         }
-        let (work, op) = self.due(nothing_behind)?;
-        self.underway = Some(work);
+        let (file_op, op) = self.next_op(may_recycle)?;
+        self.in_flight = Some(file_op);
         Some(op)
     }
 
     /// Chooses the most urgent file operation: preparing the next segment, deleting surplus spares, recycling
     /// or deleting a free segment, or creating a spare.
-    fn due(&mut self, nothing_behind: bool) -> Option<(Work, Op)> {
+    fn next_op(&mut self, may_recycle: bool) -> Option<(FileOp, Op)> {
         if self.next.is_none()
             && let Some(spare) = self.spares.pop_front()
         {
-            if spare.len < self.shortest_segment {
-                return Some((Work::Discard, Op::Remove { file: FileName::LogSpare(spare.number) }));
+            if spare.len < self.min_segment_bytes {
+                return Some((FileOp::Discard, Op::Remove { file: FileName::WalSpare(spare.number) }));
             }
-            let segment = Segment { number: self.next_log, len: spare.len, max_index: 0 };
-            self.next_log += 1;
-            let (from, to) = (FileName::LogSpare(spare.number), FileName::Log(segment.number));
-            return Some((Work::Promote(segment), Op::Rename { from, to }));
+            let segment = Segment { number: self.next_segment_number, len: spare.len, max_index: 0 };
+            self.next_segment_number += 1;
+            let (from, to) = (FileName::WalSpare(spare.number), FileName::Wal(segment.number));
+            return Some((FileOp::Promote(segment), Op::Rename { from, to }));
         }
         if self.cycle_bytes.is_none() {
-            let needless = self.ahead().saturating_sub(self.wanted());
-            if let Some(spare) = self.spares.pop_front_if(|spare| spare.len <= needless) {
-                return Some((Work::Discard, Op::Remove { file: FileName::LogSpare(spare.number) }));
+            let surplus = self.preallocated_bytes().saturating_sub(self.preallocation_target());
+            if let Some(spare) = self.spares.pop_front_if(|spare| spare.len <= surplus) {
+                return Some((FileOp::Discard, Op::Remove { file: FileName::WalSpare(spare.number) }));
             }
         }
-        if let Some(free) = self.free_segment(nothing_behind) {
-            let file = FileName::Log(free.number);
-            if self.ahead() >= self.kept_max(free) || free.len < self.shortest_segment {
-                return Some((Work::Remove, Op::Remove { file }));
+        if let Some(free) = self.free_segment(may_recycle) {
+            let file = FileName::Wal(free.number);
+            if self.preallocated_bytes() >= self.recycle_limit(free) || free.len < self.min_segment_bytes {
+                return Some((FileOp::Remove, Op::Remove { file }));
             }
             let spare = self.new_spare(free.len);
-            let to = FileName::LogSpare(spare.number);
-            return Some((Work::Recycle(spare), Op::Rename { from: file, to }));
+            let to = FileName::WalSpare(spare.number);
+            return Some((FileOp::Recycle(spare), Op::Rename { from: file, to }));
         }
-        if self.ahead() < self.wanted() && !self.full {
+        if self.preallocated_bytes() < self.preallocation_target() && !self.disk_full {
             let spare = self.new_spare(self.len_to_create());
-            let file = FileName::LogSpare(spare.number);
-            return Some((Work::Create(spare), Op::Create { file, len: spare.len }));
+            let file = FileName::WalSpare(spare.number);
+            return Some((FileOp::Create(spare), Op::Create { file, len: spare.len }));
         }
         None
     }
 
     /// Returns the next segment that can be recycled or deleted.
-    fn free_segment(&self, nothing_behind: bool) -> Option<Segment> {
-        let released = |segment: &&Segment| nothing_behind && segment.max_index <= self.releasable;
+    fn free_segment(&self, may_recycle: bool) -> Option<Segment> {
+        let released = |segment: &&Segment| may_recycle && segment.max_index <= self.releasable;
         self.unused.front().or_else(|| self.retained.front().filter(released)).copied()
     }
 
@@ -223,18 +228,18 @@ impl Space {
     /// A full disk while creating a spare is not an error. The space that is already preallocated remains
     /// usable, and [`SegmentAllocator::needs_space`] reports the shortage.
     pub fn on_completed(&mut self, outcome: Result<(), DiskError>) -> Result<(), DiskError> {
-        let work = self.underway.take().expect("a segment operation completed, but none was in flight");
-        match (work, outcome) {
-            (Work::Create(_), Err(error)) if is_full(&error) => self.full = true,
+        let file_op = self.in_flight.take().expect("a segment operation completed, but none was in flight");
+        match (file_op, outcome) {
+            (FileOp::Create(_), Err(error)) if is_full(&error) => self.disk_full = true,
             (_, Err(error)) => return Err(error),
-            (Work::Create(spare), Ok(())) => self.spares.push_back(spare),
-            (Work::Promote(segment), Ok(())) => self.next = Some(segment),
-            (Work::Recycle(spare), Ok(())) => {
+            (FileOp::Create(spare), Ok(())) => self.spares.push_back(spare),
+            (FileOp::Promote(segment), Ok(())) => self.next = Some(segment),
+            (FileOp::Recycle(spare), Ok(())) => {
                 self.forget_free_segment();
                 self.spares.push_back(spare);
             }
-            (Work::Remove, Ok(())) => self.forget_free_segment(),
-            (Work::Discard, Ok(())) => {}
+            (FileOp::Remove, Ok(())) => self.forget_free_segment(),
+            (FileOp::Discard, Ok(())) => {}
         }
         Ok(())
     }
@@ -244,57 +249,58 @@ impl Space {
     /// Only segments covered by the *previous* checkpoint become free, so that recovery can start from either
     /// checkpoint on disk. If `low_on_space` is true, all files that are not needed immediately are deleted
     /// instead of being kept as spares.
-    pub fn release(&mut self, upto: u64, is_scarce: bool) {
+    pub fn release(&mut self, upto: u64, low_on_space: bool) {
         assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
-        self.cycle_bytes = (!is_scarce).then(|| self.retained_bytes());
+        self.cycle_bytes = (!low_on_space).then(|| self.retained_bytes());
         self.releasable = if seeded::is(Bug::ReleaseLogEarly) { upto } else { self.checkpoint };
         self.checkpoint = upto;
-        self.full = false;
+        self.disk_full = false;
     }
 
     /// Allows another attempt to create a spare after the disk was full.
     pub fn retry_space(&mut self) {
-        self.full = false;
+        self.disk_full = false;
     }
 
     /// Returns whether preallocation has stopped because the disk is full.
     pub fn needs_space(&self) -> bool {
-        self.full
+        self.disk_full
     }
 
     /// Returns the total size of all WAL files, in bytes.
     pub fn total_bytes(&self) -> u64 {
         let behind: u64 = self.unused.iter().chain(&self.retained).map(|segment| segment.len).sum();
-        behind + self.active.len + self.zeroed()
+        behind + self.active.len + self.spare_bytes()
     }
 
     /// Returns the total size of the segments before the active one that are still needed, in bytes. Each
     /// counts in full, because a nearly empty segment left by a short-lived process occupies just as much
     /// disk space.
-    pub fn behind(&self) -> u64 {
+    pub fn needed_bytes(&self) -> u64 {
         let needed = self.retained.iter().filter(|segment| segment.max_index > self.releasable);
         needed.map(|segment| segment.len).sum()
     }
 
     /// Returns the amount of preallocated space that has not been written yet, in bytes.
-    pub fn ahead(&self) -> u64 {
-        self.active.len - self.offset + self.zeroed()
+    pub fn preallocated_bytes(&self) -> u64 {
+        self.active.len - self.offset + self.spare_bytes()
     }
 
     /// Returns the total size of the spares and the next segment, in bytes.
-    fn zeroed(&self) -> u64 {
+    fn spare_bytes(&self) -> u64 {
         let spares: u64 = self.spares.iter().map(|spare| spare.len).sum();
         spares + self.next.map_or(0, |segment| segment.len)
     }
 
     /// Returns how many bytes should be preallocated. The target equals the amount of WAL that is retained,
     /// within limits, so a small WAL stays small and a busy one has two full segments in reserve.
-    fn wanted(&self) -> u64 {
-        (self.retained_bytes() + self.offset).clamp(self.ahead_bytes_min, self.wanted_max())
+    fn preallocation_target(&self) -> u64 {
+        (self.retained_bytes() + self.offset)
+            .clamp(self.preallocated_bytes_min, self.preallocation_target_max())
     }
 
-    fn wanted_max(&self) -> u64 {
-        self.ahead_bytes_min.max(2 * self.segment_bytes)
+    fn preallocation_target_max(&self) -> u64 {
+        self.preallocated_bytes_min.max(2 * self.segment_bytes)
     }
 
     /// Returns the amount of preallocated space at which the segment `free` is deleted instead of recycled.
@@ -302,8 +308,11 @@ impl Space {
     /// No other segment becomes free until the next checkpoint. By then the WAL will have used `cycle_bytes`,
     /// plus one segment if the cycle began near the end of one, and the preallocation target must still be
     /// met.
-    fn kept_max(&self, free: Segment) -> u64 {
-        self.cycle_bytes.map_or_else(|| self.wanted(), |cycle| self.wanted_max() + cycle + free.len)
+    fn recycle_limit(&self, free: Segment) -> u64 {
+        self.cycle_bytes.map_or_else(
+            || self.preallocation_target(),
+            |cycle| self.preallocation_target_max() + cycle + free.len,
+        )
     }
 
     fn retained_bytes(&self) -> u64 {
@@ -313,12 +322,12 @@ impl Space {
     /// Returns the size for a new spare: twice that of the largest segment, up to the configured size.
     fn len_to_create(&self) -> u64 {
         let largest = self.retained.iter().map(|segment| segment.len).max().unwrap_or(0).max(self.active.len);
-        (2 * largest).min(self.segment_bytes).max(self.shortest_segment)
+        (2 * largest).min(self.segment_bytes).max(self.min_segment_bytes)
     }
 
     fn new_spare(&mut self, len: u64) -> Spare {
-        let number = self.next_spare;
-        self.next_spare += 1;
+        let number = self.next_spare_number;
+        self.next_spare_number += 1;
         Spare { number, len }
     }
 }
@@ -344,46 +353,51 @@ mod tests {
             entry_bytes_max: 16 << 10,
             segment_bytes_first: 64 * KIB,
             segment_bytes: 256 * KIB,
-            ahead_bytes_min: 128 * KIB,
+            preallocated_bytes_min: 128 * KIB,
             ..Config::default()
         }
     }
 
-    fn nothing() -> Recovered {
+    fn empty_recovered() -> Recovered {
         let identity = Identity { cluster: 1, member: 1 };
         recover(&mut MemDisk::new(), identity, EntryId::default(), Voters::Single).unwrap()
     }
 
-    fn new_space() -> Space {
+    fn new_allocator() -> SegmentAllocator {
         let active = Segment { number: 1, len: 64 * KIB, max_index: 0 };
-        Space::new(&config(), active, &nothing(), Files { spares: Vec::new(), unused: Vec::new() })
+        SegmentAllocator::new(
+            &config(),
+            active,
+            &empty_recovered(),
+            ReusableFiles { spares: Vec::new(), unused: Vec::new() },
+        )
     }
 
     /// Completes all pending file operations and returns their descriptions.
-    fn settle(space: &mut Space) -> Vec<String> {
+    fn complete_all(allocator: &mut SegmentAllocator) -> Vec<String> {
         let mut done = Vec::new();
-        while let Some(op) = space.poll(true) {
+        while let Some(op) = allocator.poll(true) {
             done.push(op.to_string());
-            assert!(space.poll(true).is_none(), "only one operation may be in flight");
-            space.on_completed(Ok(())).unwrap();
+            assert!(allocator.poll(true).is_none(), "only one operation may be in flight");
+            allocator.on_completed(Ok(())).unwrap();
         }
         done
     }
 
     /// Fills the active segment with one-entry blocks and switches to the next segment.
-    fn fill(space: &mut Space, index: &mut u64) {
-        while space.place(4096, *index).is_some() {
+    fn fill(allocator: &mut SegmentAllocator, index: &mut u64) {
+        while allocator.allocate(4096, *index).is_some() {
             *index += 1;
         }
-        space.advance().expect("the next segment is ready");
+        allocator.advance().expect("the next segment is ready");
     }
 
     /// Allocates a one-entry block, switching to the next segment if the active one is full.
-    fn go_on(space: &mut Space, index: &mut u64) {
+    fn append_block(allocator: &mut SegmentAllocator, index: &mut u64) {
         *index += 1;
-        if space.place(4096, *index).is_none() {
-            space.advance().expect("the next segment is ready");
-            space.place(4096, *index).expect("an empty segment has space for a block");
+        if allocator.allocate(4096, *index).is_none() {
+            allocator.advance().expect("the next segment is ready");
+            allocator.allocate(4096, *index).expect("an empty segment has space for a block");
         }
     }
 
@@ -392,21 +406,25 @@ mod tests {
         let segments = [(1, 10), (2, 20), (3, 25)];
         let segments = segments.map(|(number, max_index)| Segment { number, len: 64 * KIB, max_index });
         let boundary = EntryId { index: 10, term: 1 };
-        let recovered = Recovered { segments: segments.into(), boundary, ..nothing() };
+        let recovered = Recovered { segments: segments.into(), boundary, ..empty_recovered() };
         let active = Segment { number: 4, len: 64 * KIB, max_index: 25 };
-        let mut space =
-            Space::new(&config(), active, &recovered, Files { spares: Vec::new(), unused: Vec::new() });
-        assert_eq!(space.behind(), 192 * KIB);
-        space.release(25, false);
-        assert_eq!(space.behind(), 128 * KIB);
-        space.release(26, false);
-        assert_eq!(space.behind(), 0);
+        let mut allocator = SegmentAllocator::new(
+            &config(),
+            active,
+            &recovered,
+            ReusableFiles { spares: Vec::new(), unused: Vec::new() },
+        );
+        assert_eq!(allocator.needed_bytes(), 192 * KIB);
+        allocator.release(25, false);
+        assert_eq!(allocator.needed_bytes(), 128 * KIB);
+        allocator.release(26, false);
+        assert_eq!(allocator.needed_bytes(), 0);
     }
 
     #[test]
     fn new_segments_double_in_size_and_are_created_on_demand() {
-        let mut space = new_space();
-        let ready = settle(&mut space);
+        let mut allocator = new_allocator();
+        let ready = complete_all(&mut allocator);
         assert_eq!(
             ready,
             [
@@ -415,53 +433,65 @@ mod tests {
             ]
         );
         let mut index = 1;
-        fill(&mut space, &mut index);
+        fill(&mut allocator, &mut index);
         assert_eq!(
-            settle(&mut space),
+            complete_all(&mut allocator),
             [
                 "create log/0000000000000002.spare with 262144 bytes",
                 "rename log/0000000000000002.spare to log/0000000000000003.log",
             ]
         );
-        assert_eq!(space.total_bytes(), (64 + 128 + 256) * KIB);
+        assert_eq!(allocator.total_bytes(), (64 + 128 + 256) * KIB);
     }
 
     #[test]
     fn segment_is_freed_one_checkpoint_after_the_checkpoint_that_covers_it() {
-        let mut space = new_space();
+        let mut allocator = new_allocator();
         let mut index = 1;
         for _ in 0..2 {
-            settle(&mut space);
-            fill(&mut space, &mut index);
+            complete_all(&mut allocator);
+            fill(&mut allocator, &mut index);
         }
-        settle(&mut space);
-        let oldest = space.retained[0];
-        space.release(oldest.max_index, false);
-        assert_eq!(settle(&mut space), Vec::<String>::new(), "the older checkpoint may still be needed");
-        space.release(oldest.max_index, false);
-        assert!(space.poll(false).is_none(), "the new head block is not durable yet");
-        assert_eq!(settle(&mut space)[0], "rename log/0000000000000001.log to log/0000000000000003.spare");
-        assert_eq!(space.retained[0].number, 2);
-        let next = space.retained[0];
-        space.release(next.max_index, true);
-        space.release(next.max_index, true);
-        assert_eq!(settle(&mut space), ["remove log/0000000000000002.log"], "disk space is low");
+        complete_all(&mut allocator);
+        let oldest = allocator.retained[0];
+        allocator.release(oldest.max_index, false);
+        assert_eq!(
+            complete_all(&mut allocator),
+            Vec::<String>::new(),
+            "the older checkpoint may still be needed"
+        );
+        allocator.release(oldest.max_index, false);
+        assert!(allocator.poll(false).is_none(), "the new head block is not durable yet");
+        assert_eq!(
+            complete_all(&mut allocator)[0],
+            "rename log/0000000000000001.log to log/0000000000000003.spare"
+        );
+        assert_eq!(allocator.retained[0].number, 2);
+        let next = allocator.retained[0];
+        allocator.release(next.max_index, true);
+        allocator.release(next.max_index, true);
+        assert_eq!(complete_all(&mut allocator), ["remove log/0000000000000002.log"], "disk space is low");
     }
 
     #[test]
     fn surplus_spares_are_deleted_when_disk_space_is_low() {
-        let (mut space, mut index) = (new_space(), 0);
+        let (mut allocator, mut index) = (new_allocator(), 0);
         for _ in 0..400 {
-            settle(&mut space);
-            go_on(&mut space, &mut index);
+            complete_all(&mut allocator);
+            append_block(&mut allocator, &mut index);
         }
-        (0..2).for_each(|_| space.release(index, false));
-        settle(&mut space);
-        let (kept, wanted) = (space.ahead(), space.wanted());
-        (0..2).for_each(|_| space.release(index, true));
-        let done = settle(&mut space);
+        (0..2).for_each(|_| allocator.release(index, false));
+        complete_all(&mut allocator);
+        let (kept, target) = (allocator.preallocated_bytes(), allocator.preallocation_target());
+        (0..2).for_each(|_| allocator.release(index, true));
+        let done = complete_all(&mut allocator);
         assert!(done.iter().all(|op| op.starts_with("remove ") && op.contains(".spare")), "{done:?}");
-        assert!(!done.is_empty() && space.ahead() < kept && space.ahead() >= wanted, "{kept} of {wanted}");
+        assert!(
+            !done.is_empty()
+                && allocator.preallocated_bytes() < kept
+                && allocator.preallocated_bytes() >= target,
+            "{kept} of {target}"
+        );
     }
 
     /// Regression test: under a steady load, the WAL used to delete one segment and create another every
@@ -469,41 +499,53 @@ mod tests {
     #[test]
     fn steady_load_creates_and_deletes_no_files() {
         for per_checkpoint in [10, 60, 100, 300] {
-            let (mut space, mut index, mut late) = (new_space(), 0, Vec::new());
+            let (mut allocator, mut index, mut late) = (new_allocator(), 0, Vec::new());
             for cycle in 0..200 {
                 for _ in 0..per_checkpoint {
-                    go_on(&mut space, &mut index);
-                    let done = settle(&mut space);
+                    append_block(&mut allocator, &mut index);
+                    let done = complete_all(&mut allocator);
                     late.extend(done.into_iter().filter(|op| cycle >= 100 && !op.starts_with("rename")));
                 }
-                space.release(index, false);
+                allocator.release(index, false);
             }
             assert_eq!(late, Vec::<String>::new(), "{per_checkpoint} blocks between checkpoints");
             let needed = 2 * per_checkpoint * 4 * KIB + 2 * config().segment_bytes;
-            assert!(space.total_bytes() <= needed + 3 * config().segment_bytes, "{}", space.total_bytes());
+            assert!(
+                allocator.total_bytes() <= needed + 3 * config().segment_bytes,
+                "{}",
+                allocator.total_bytes()
+            );
         }
     }
 
     #[test]
     fn full_disk_pauses_preallocation_and_other_errors_are_returned() {
         let error = |kind| Err(DiskError::new("create", &Error::from(kind)));
-        let mut space = new_space();
-        assert!(space.poll(true).is_some());
-        space.on_completed(error(ErrorKind::StorageFull)).unwrap();
-        assert!(space.needs_space() && space.poll(true).is_none());
-        space.retry_space();
-        assert!(!space.needs_space() && space.poll(true).is_some());
-        space.on_completed(error(ErrorKind::PermissionDenied)).unwrap_err();
+        let mut allocator = new_allocator();
+        assert!(allocator.poll(true).is_some());
+        allocator.on_completed(error(ErrorKind::StorageFull)).unwrap();
+        assert!(allocator.needs_space() && allocator.poll(true).is_none());
+        allocator.retry_space();
+        assert!(!allocator.needs_space() && allocator.poll(true).is_some());
+        allocator.on_completed(error(ErrorKind::PermissionDenied)).unwrap_err();
     }
 
     #[test]
     fn unused_segments_are_recycled_first() {
-        let mut recovered = nothing();
+        let mut recovered = empty_recovered();
         recovered.segments = vec![Segment { number: 1, len: 64 * KIB, max_index: 5 }];
         let unused = vec![Segment { number: 2, len: 64 * KIB, max_index: 0 }];
         let active = Segment { number: 3, len: 64 * KIB, max_index: 0 };
-        let mut space = Space::new(&config(), active, &recovered, Files { spares: Vec::new(), unused });
-        assert_eq!(settle(&mut space)[0], "rename log/0000000000000002.log to log/0000000000000001.spare");
-        assert_eq!(space.retained.len(), 1);
+        let mut allocator = SegmentAllocator::new(
+            &config(),
+            active,
+            &recovered,
+            ReusableFiles { spares: Vec::new(), unused },
+        );
+        assert_eq!(
+            complete_all(&mut allocator)[0],
+            "rename log/0000000000000002.log to log/0000000000000001.spare"
+        );
+        assert_eq!(allocator.retained.len(), 1);
     }
 }

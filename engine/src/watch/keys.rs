@@ -29,7 +29,7 @@ impl Keys {
     }
 
     /// Returns whether `key` is covered.
-    pub fn contain(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Keys::One(one) => **one == *key,
             Keys::Range(first, End::Before(end)) => **first <= *key && *key < **end,
@@ -49,7 +49,7 @@ struct Group {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Membership {
     group: u32,
-    place: u32,
+    position: u32,
 }
 
 /// An index from keys to the watchers that cover them.
@@ -57,42 +57,42 @@ pub struct Membership {
 pub struct KeyIndex {
     groups: Vec<Option<Group>>,
     free: Vec<u32>,
-    ones: HashMap<Arc<[u8]>, u32>,
+    single_keys: HashMap<Arc<[u8]>, u32>,
     ranges: Intervals,
 }
 
 impl KeyIndex {
     /// Adds the watcher with slot number `watcher`. The caller keeps the result in order to remove it later.
     pub fn insert(&mut self, keys: &Keys, watcher: u32) -> Membership {
-        let group = self.find(keys).unwrap_or_else(|| self.open(keys));
+        let group = self.find(keys).unwrap_or_else(|| self.create_group(keys));
         let watchers = &mut self.groups[group as usize].as_mut().expect("an indexed group exists").watchers;
         watchers.push(watcher);
-        Membership { group, place: watchers.len() as u32 - 1 }
+        Membership { group, position: watchers.len() as u32 - 1 }
     }
 
     /// Removes a watcher.
     ///
     /// If another watcher is moved into its position, returns that watcher's slot and new membership, which
     /// the caller must store.
-    pub fn remove(&mut self, member: Membership) -> Option<(u32, Membership)> {
-        let group = self.groups[member.group as usize].as_mut().expect("a watcher's group exists");
-        group.watchers.swap_remove(member.place as usize);
+    pub fn remove(&mut self, membership: Membership) -> Option<(u32, Membership)> {
+        let group = self.groups[membership.group as usize].as_mut().expect("a watcher's group exists");
+        group.watchers.swap_remove(membership.position as usize);
         if group.watchers.is_empty() {
-            self.close(member.group);
+            self.remove_group(membership.group);
             return None;
         }
-        group.watchers.get(member.place as usize).map(|&moved| (moved, member))
+        group.watchers.get(membership.position as usize).map(|&moved| (moved, membership))
     }
 
     /// Returns the keys that a watcher covers.
-    pub fn keys(&self, member: Membership) -> &Keys {
-        &self.groups[member.group as usize].as_ref().expect("a watcher's group exists").keys
+    pub fn keys(&self, membership: Membership) -> &Keys {
+        &self.groups[membership.group as usize].as_ref().expect("a watcher's group exists").keys
     }
 
     /// Replaces the contents of `found` with the numbers of the groups that cover `key`.
     pub fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
         found.clear();
-        found.extend(self.ones.get(key));
+        found.extend(self.single_keys.get(key));
         self.ranges.stab(key, found);
     }
 
@@ -103,12 +103,12 @@ impl KeyIndex {
 
     fn find(&self, keys: &Keys) -> Option<u32> {
         match keys {
-            Keys::One(key) => self.ones.get(key).copied(),
+            Keys::One(key) => self.single_keys.get(key).copied(),
             Keys::Range(first, end) => self.ranges.find(first, end),
         }
     }
 
-    fn open(&mut self, keys: &Keys) -> u32 {
+    fn create_group(&mut self, keys: &Keys) -> u32 {
         let group = Some(Group { keys: keys.clone(), watchers: Vec::new() });
         let number = match self.free.pop() {
             Some(number) => {
@@ -121,16 +121,16 @@ impl KeyIndex {
             }
         };
         match keys {
-            Keys::One(key) => drop(self.ones.insert(Arc::clone(key), number)),
+            Keys::One(key) => drop(self.single_keys.insert(Arc::clone(key), number)),
             Keys::Range(first, end) => self.ranges.insert(Arc::clone(first), end.clone(), number),
         }
         number
     }
 
-    fn close(&mut self, number: u32) {
+    fn remove_group(&mut self, number: u32) {
         let group = self.groups[number as usize].take().expect("a group is removed only once");
         match &group.keys {
-            Keys::One(key) => drop(self.ones.remove(key)),
+            Keys::One(key) => drop(self.single_keys.remove(key)),
             Keys::Range(first, end) => self.ranges.remove(first, end),
         }
         self.free.push(number);
@@ -168,13 +168,13 @@ mod tests {
         for (watcher, keys) in all.iter().enumerate() {
             assert_eq!(index.keys(members[watcher]), keys);
         }
-        for gone in [0u32, 2, 4, 5, 3, 1] {
-            if let Some((moved, member)) = index.remove(members[gone as usize]) {
-                members[moved as usize] = member;
+        for removed in [0u32, 2, 4, 5, 3, 1] {
+            if let Some((moved, membership)) = index.remove(members[removed as usize]) {
+                members[moved as usize] = membership;
             }
-            assert!(!found(&index, "b").contains(&gone) && !found(&index, "y").contains(&gone));
+            assert!(!found(&index, "b").contains(&removed) && !found(&index, "y").contains(&removed));
         }
         check(&index, "b", &[]);
-        assert_eq!((index.free.len(), index.ones.len()), (index.groups.len(), 0));
+        assert_eq!((index.free.len(), index.single_keys.len()), (index.groups.len(), 0));
     }
 }

@@ -14,25 +14,25 @@ use crate::types::{Revision, Seq};
 /// How far a watcher may lag behind and still keep its events from being reclaimed. Exceeding either limit
 /// ends that protection.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct LagLimits {
     /// Maximum age of the oldest event that is kept for a watcher.
     pub time_max: Duration,
     /// Maximum number of history bytes written since that event.
     pub bytes_max: u64,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits { time_max: Duration::from_secs(60), bytes_max: 256 << 20 }
+impl Default for LagLimits {
+    fn default() -> LagLimits {
+        LagLimits { time_max: Duration::from_secs(60), bytes_max: 256 << 20 }
     }
 }
 
 /// Number of samples taken per time limit and per byte limit, which sets the precision of the cutoff.
-const NOTES: u32 = 32;
+const SAMPLES_PER_LIMIT: u32 = 32;
 
 /// A position in the history between two revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bound {
+pub struct HistoryPosition {
     /// The record next to the position. [`LagTracker`] uses the first record after it, and
     /// `Watchers::complete` the last record before it.
     pub seq: Seq,
@@ -42,26 +42,26 @@ pub struct Bound {
 
 /// The end of the history at time `at`, when `bytes` bytes had been counted.
 #[derive(Clone, Copy, Debug)]
-struct Note {
+struct Sample {
     at: Instant,
     bytes: u64,
-    position: Bound,
+    position: HistoryPosition,
 }
 
 /// Samples the end of the history over time, in order to compute the lag cutoff.
 #[derive(Debug)]
-pub struct Lag {
-    limits: Limits,
-    notes: VecDeque<Note>,
+pub struct LagTracker {
+    limits: LagLimits,
+    samples: VecDeque<Sample>,
     bytes: u64,
-    bound: Bound,
+    cutoff: HistoryPosition,
 }
 
-impl Lag {
+impl LagTracker {
     /// Creates a tracker whose cutoff is at the start of the history.
-    pub fn new(limits: Limits) -> Lag {
-        let bound = Bound { seq: Seq(0), revision: Revision(0) };
-        Lag { limits, notes: VecDeque::new(), bytes: 0, bound }
+    pub fn new(limits: LagLimits) -> LagTracker {
+        let cutoff = HistoryPosition { seq: Seq(0), revision: Revision(0) };
+        LagTracker { limits, samples: VecDeque::new(), bytes: 0, cutoff }
     }
 
     /// Counts `bytes` more bytes of history.
@@ -71,28 +71,28 @@ impl Lag {
 
     /// Reports that the history now ends at `position`, and advances the cutoff past the samples that exceed
     /// a limit.
-    pub fn note(&mut self, now: Instant, position: Bound) {
-        let due = self.notes.back().is_none_or(|last| {
-            now >= last.at + self.limits.time_max / NOTES
-                || self.bytes >= last.bytes + self.limits.bytes_max / u64::from(NOTES)
+    pub fn observe(&mut self, now: Instant, position: HistoryPosition) {
+        let due = self.samples.back().is_none_or(|last| {
+            now >= last.at + self.limits.time_max / SAMPLES_PER_LIMIT
+                || self.bytes >= last.bytes + self.limits.bytes_max / u64::from(SAMPLES_PER_LIMIT)
         });
         if due {
-            self.notes.push_back(Note { at: now, bytes: self.bytes, position });
+            self.samples.push_back(Sample { at: now, bytes: self.bytes, position });
         }
-        while let Some(oldest) = self.notes.front() {
-            let over =
+        while let Some(oldest) = self.samples.front() {
+            let exceeds_limit =
                 now >= oldest.at + self.limits.time_max || self.bytes >= oldest.bytes + self.limits.bytes_max;
-            if !over {
+            if !exceeds_limit {
                 break;
             }
-            self.bound = oldest.position;
-            self.notes.pop_front();
+            self.cutoff = oldest.position;
+            self.samples.pop_front();
         }
     }
 
     /// Returns the cutoff. Records before it are not kept for any watcher.
-    pub fn bound(&self) -> Bound {
-        self.bound
+    pub fn cutoff(&self) -> HistoryPosition {
+        self.cutoff
     }
 }
 
@@ -111,31 +111,31 @@ mod tests {
     #[test]
     fn cutoff_advances_with_both_time_and_bytes() {
         let start = origin();
-        let mut lag = Lag::new(Limits { time_max: Duration::from_secs(32), bytes_max: 3200 });
-        let note = |lag: &mut Lag, second: u64, bytes, expected| {
+        let mut lag = LagTracker::new(LagLimits { time_max: Duration::from_secs(32), bytes_max: 3200 });
+        let observe = |lag: &mut LagTracker, second: u64, bytes, expected| {
             lag.add_bytes(bytes);
-            let position = Bound { seq: Seq(second * 10), revision: Revision(second as i64) };
-            lag.note(start + Duration::from_secs(second), position);
-            assert_eq!(lag.bound().seq, Seq(expected), "at {second} s");
+            let position = HistoryPosition { seq: Seq(second * 10), revision: Revision(second as i64) };
+            lag.observe(start + Duration::from_secs(second), position);
+            assert_eq!(lag.cutoff().seq, Seq(expected), "at {second} s");
         };
-        note(&mut lag, 1, 0, 0);
-        note(&mut lag, 20, 0, 0);
-        note(&mut lag, 33, 0, 10);
-        note(&mut lag, 51, 0, 10);
-        note(&mut lag, 52, 3199, 200);
-        note(&mut lag, 53, 1, 510);
-        assert!(lag.notes.len() <= 2 * NOTES as usize);
+        observe(&mut lag, 1, 0, 0);
+        observe(&mut lag, 20, 0, 0);
+        observe(&mut lag, 33, 0, 10);
+        observe(&mut lag, 51, 0, 10);
+        observe(&mut lag, 52, 3199, 200);
+        observe(&mut lag, 53, 1, 510);
+        assert!(lag.samples.len() <= 2 * SAMPLES_PER_LIMIT as usize);
     }
 
     #[test]
     fn number_of_samples_is_bounded() {
-        let (start, mut lag) = (origin(), Lag::new(Limits::default()));
+        let (start, mut lag) = (origin(), LagTracker::new(LagLimits::default()));
         for n in 0..100_000u64 {
             lag.add_bytes(100_000);
-            let position = Bound { seq: Seq(n), revision: Revision(n as i64) };
-            lag.note(start + Duration::from_millis(n), position);
-            assert!(lag.notes.len() <= 2 * NOTES as usize);
+            let position = HistoryPosition { seq: Seq(n), revision: Revision(n as i64) };
+            lag.observe(start + Duration::from_millis(n), position);
+            assert!(lag.samples.len() <= 2 * SAMPLES_PER_LIMIT as usize);
         }
-        assert!(lag.bound().seq > Seq(97_000));
+        assert!(lag.cutoff().seq > Seq(97_000));
     }
 }

@@ -41,7 +41,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
@@ -50,15 +50,15 @@ use crate::request::{KeyRange, RangeEnd};
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 use keys::{KeyIndex, Keys};
-use lag::{Bound, Lag};
-use stream::{Item, Stream};
-use watcher::{Behind, State, Table, Watcher};
+use lag::{HistoryPosition, LagTracker};
+use stream::{QueueItem, Stream};
+use watcher::{UnsyncedWatcher, Watcher, WatcherState, WatcherTable};
 
-pub use lag::Limits;
+pub use lag::LagLimits;
 pub use poll::{Batch, Message, Poll};
-pub use progress::PROGRESS_OF_ALL;
+pub use progress::ALL_WATCHERS_ID;
 pub use search::{Event, Events, Next};
-pub use watcher::{Create, Filter, Options};
+pub use watcher::{CreateRequest, Filter, Options};
 
 /// Limits and intervals of the watch state machine.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +71,7 @@ pub struct Config {
     /// Maximum number of revisions in one response to an unsynced watcher.
     pub batch_revisions_max: u32,
     /// How far a watcher may lag and still keep its events from being reclaimed.
-    pub lag: Limits,
+    pub lag: LagLimits,
 }
 
 impl Default for Config {
@@ -80,7 +80,7 @@ impl Default for Config {
             progress_interval: Duration::from_secs(600),
             queue_max: 4096,
             batch_revisions_max: 1000,
-            lag: Limits::default(),
+            lag: LagLimits::default(),
         }
     }
 }
@@ -89,11 +89,11 @@ impl Default for Config {
 ///
 /// The stream of a client that keeps sending requests without reading the responses is closed; see
 /// [`Watchers::is_flooded`].
-pub const WORDS_MAX: usize = 1 << 16;
+pub const CONTROL_MESSAGES_MAX: usize = 1 << 16;
 
 /// The reason why a request to create a watcher was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum CreateError {
     /// The range end is not greater than the start key.
     EmptyRange,
     /// The requested watch ID is already in use on this stream.
@@ -110,13 +110,13 @@ pub struct StreamId(u32);
 
 /// Current sizes, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct WatchCounts {
     /// Number of open streams.
     pub streams: usize,
     /// Number of watchers, synced or not.
     pub watchers: usize,
     /// Number of unsynced watchers.
-    pub behind: usize,
+    pub unsynced: usize,
     /// Number of event responses queued on all streams.
     pub queued: usize,
 }
@@ -131,37 +131,37 @@ pub struct Watchers {
     config: Config,
     streams: Vec<Option<Stream>>,
     free_streams: Vec<u32>,
-    table: Table,
+    table: WatcherTable,
     index: KeyIndex,
-    live: usize,
-    behind: usize,
+    synced: usize,
+    unsynced: usize,
     /// The last record that has been matched against the synced watchers.
     matched: Seq,
     /// The last revision whose records have all been matched, and its last record. Only events up to here may
     /// be sent.
-    complete: Bound,
+    complete: HistoryPosition,
     /// Streams that have something to send.
     ready: Vec<u32>,
     /// Streams that are waiting for the current revision to be matched completely.
     parked: Vec<u32>,
     /// Streams with a deferred progress request, each with the store's revision at the time of the request,
     /// in ascending order.
-    asking: VecDeque<(Revision, u32)>,
+    progress_requests: VecDeque<(Revision, u32)>,
     /// The time of each stream's next periodic progress notification.
     timers: BTreeSet<(Instant, u32)>,
-    lag: Lag,
+    lag: LagTracker,
     /// The cached result of [`Watchers::oldest`], and when it was computed.
     oldest: Option<(Instant, Option<Revision>)>,
     /// A reusable buffer for the watcher groups that match a record.
     groups: Vec<u32>,
-    trail: Option<poll::Trail>,
+    catch_up_cache: Option<poll::CatchUpCache>,
 }
 
 /// Number of watchers that can be checked for one unit of [`Budget`].
-const WATCHERS_A_STEP: u32 = 16;
+const WATCHERS_PER_BUDGET_UNIT: u32 = 16;
 
 /// How long the result of [`Watchers::oldest`] is cached.
-const OLDEST_FOR: Duration = Duration::from_millis(10);
+const OLDEST_CACHE_TTL: Duration = Duration::from_millis(10);
 
 impl Watchers {
     /// Creates a state machine without streams.
@@ -170,20 +170,20 @@ impl Watchers {
             config,
             streams: Vec::new(),
             free_streams: Vec::new(),
-            table: Table::default(),
+            table: WatcherTable::default(),
             index: KeyIndex::default(),
-            live: 0,
-            behind: 0,
+            synced: 0,
+            unsynced: 0,
             matched: Seq(0),
-            complete: Bound { seq: Seq(0), revision: Revision(0) },
+            complete: HistoryPosition { seq: Seq(0), revision: Revision(0) },
             ready: Vec::new(),
             parked: Vec::new(),
-            asking: VecDeque::new(),
+            progress_requests: VecDeque::new(),
             timers: BTreeSet::new(),
-            lag: Lag::new(config.lag),
+            lag: LagTracker::new(config.lag),
             oldest: None,
             groups: Vec::new(),
-            trail: None,
+            catch_up_cache: None,
         }
     }
 
@@ -191,9 +191,9 @@ impl Watchers {
     ///
     /// `jitter` is an arbitrary number. It delays the stream's periodic progress notifications by up to a
     /// tenth of the interval, so that those of many streams are not sent at the same moment.
-    pub fn open(&mut self, now: Instant, spread: u64) -> StreamId {
+    pub fn open(&mut self, now: Instant, jitter: u64) -> StreamId {
         let interval = self.config.progress_interval;
-        let shift = interval.mul_f64((spread % 1024) as f64 / 10_240.0);
+        let shift = interval.mul_f64((jitter % 1024) as f64 / 10_240.0);
         let slot = self.free_streams.pop().unwrap_or_else(|| {
             self.streams.push(None);
             self.streams.len() as u32 - 1
@@ -208,18 +208,18 @@ impl Watchers {
     pub fn close(&mut self, id: StreamId) {
         let slots: Vec<u32> = self.stream(id.0).watchers.values().copied().collect();
         // Clear the list first, so that `remove` does not have to search it for each watcher.
-        self.stream(id.0).behind.clear();
+        self.stream(id.0).unsynced.clear();
         for slot in slots {
             self.remove(slot);
         }
         let mut stream = self.streams[id.0 as usize].take().expect("a stream is closed only once");
         while let Some(item) = stream.pop() {
-            self.forget(item);
+            self.on_dequeued(item);
         }
         self.timers.remove(&(stream.progress_at, id.0));
         self.ready.retain(|&slot| slot != id.0);
         self.parked.retain(|&slot| slot != id.0);
-        self.asking.retain(|&(_, slot)| slot != id.0);
+        self.progress_requests.retain(|&(_, slot)| slot != id.0);
         self.free_streams.push(id.0);
     }
 
@@ -228,70 +228,70 @@ impl Watchers {
     ///
     /// If the start revision is already compacted, [`Message::Compacted`] follows the create response, as in
     /// etcd.
-    pub fn create<R: ReadPages>(&mut self, id: StreamId, create: &Create<'_>, view: &View<'_, R>) {
+    pub fn create<R: ReadPages>(&mut self, id: StreamId, create: &CreateRequest<'_>, view: &View<'_, R>) {
         let current = view.revision;
-        if self.live + self.behind == 0 {
+        if self.synced + self.unsynced == 0 {
             self.skip_unwatched(view);
         }
-        if let Err(why) = self.try_create(id, create, view) {
-            self.push(id.0, Item::Refused { why, revision: current });
+        if let Err(reason) = self.try_create(id, create, view) {
+            self.push(id.0, QueueItem::Rejected { reason, revision: current });
         }
     }
 
     /// Queues the rejection of a create request that failed authentication or authorization. `revision` is
     /// the current revision.
-    pub fn refuse(&mut self, id: StreamId, error: ApiError, revision: Revision) {
-        self.push(id.0, Item::Refused { why: Refusal::Denied(error), revision });
+    pub fn reject(&mut self, id: StreamId, error: ApiError, revision: Revision) {
+        self.push(id.0, QueueItem::Rejected { reason: CreateError::Denied(error), revision });
     }
 
     fn try_create<R: ReadPages>(
         &mut self,
         id: StreamId,
-        create: &Create<'_>,
+        create: &CreateRequest<'_>,
         view: &View<'_, R>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CreateError> {
         if create.start < 0 {
-            return Err(Refusal::Compacted);
+            return Err(CreateError::Compacted);
         }
-        let keys = watched(create.keys)?;
+        let keys = watched_keys(create.keys)?;
         if create.id != 0 && self.stream(id.0).is_taken(create.id) {
-            return Err(Refusal::DuplicateId);
+            return Err(CreateError::DuplicateId);
         }
         let (current, start) = (view.revision, Revision(create.start));
         let stream = self.stream(id.0);
         let watch_id = if create.id == 0 { stream.pick_id() } else { create.id };
         let slot = self.table.next_slot();
-        let number = self.push(id.0, Item::Created { watcher: slot, id: watch_id, revision: current });
+        let number = self.push(id.0, QueueItem::Created { watcher: slot, id: watch_id, revision: current });
         let is_past = create.start != 0 && start <= current;
-        let behind = Behind { from: start, at: None, found: None };
-        let member = self.index.insert(&keys, slot);
+        let unsynced = UnsyncedWatcher { from: start, at: None, found: None };
+        let membership = self.index.insert(&keys, slot);
         let key_bytes = create.keys.byte_count();
         self.table.insert(Watcher {
             stream: id.0,
             id: watch_id,
             options: create.options,
-            member,
+            membership,
             start,
-            min: if is_past { start } else { start.max(current.next()) },
-            state: if is_past { State::Behind(behind) } else { State::Live },
+            min_revision: if is_past { start } else { start.max(current.next()) },
+            state: if is_past { WatcherState::Unsynced(unsynced) } else { WatcherState::Synced },
             queued: 1,
-            tail: number,
-            told: false,
+            last_item: number,
+            had_events: false,
             key_bytes: u32::try_from(key_bytes).unwrap_or(u32::MAX),
         });
         self.stream(id.0).watchers.insert(watch_id, slot);
         self.stream(id.0).key_bytes += key_bytes;
-        self.note_need(if is_past { start } else { current.next() });
+        self.lower_oldest(if is_past { start } else { current.next() });
         if is_past {
-            self.behind += 1;
-            self.stream(id.0).behind.push_back(slot);
+            self.unsynced += 1;
+            self.stream(id.0).unsynced.push_back(slot);
         } else {
-            self.live += 1;
+            self.synced += 1;
         }
         if is_past && start < view.compacted && !seeded::is(Bug::IgnoreWatchCompaction) {
             self.remove(slot);
-            self.stream(id.0).end(watch_id);
-            self.push(id.0, Item::Compacted { id: watch_id, compacted: view.compacted });
+            self.stream(id.0).reserve_compacted_id(watch_id);
+            self.push(id.0, QueueItem::Compacted { id: watch_id, compacted: view.compacted });
         }
         Ok(())
     }
@@ -301,10 +301,10 @@ impl Watchers {
         let stream = self.stream(id.0);
         match stream.watchers.get(&watch_id).copied() {
             Some(slot) => self.remove(slot),
-            None if stream.forget_ended(watch_id) => {}
+            None if stream.release_compacted_id(watch_id) => {}
             None => return,
         }
-        self.push(id.0, Item::Canceled { id: watch_id, revision: current });
+        self.push(id.0, QueueItem::Canceled { id: watch_id, revision: current });
     }
 
     /// Matches newly published records against the synced watchers, and queues their events.
@@ -320,9 +320,12 @@ impl Watchers {
         now: Instant,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<bool, Cold> {
+    ) -> Result<bool, CacheMiss> {
         let more = self.match_published(view, budget)?;
-        self.lag.note(now, Bound { seq: Seq(self.complete.seq.0 + 1), revision: self.complete.revision });
+        self.lag.observe(
+            now,
+            HistoryPosition { seq: Seq(self.complete.seq.0 + 1), revision: self.complete.revision },
+        );
         Ok(more)
     }
 
@@ -330,16 +333,16 @@ impl Watchers {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<bool, Cold> {
+    ) -> Result<bool, CacheMiss> {
         if view.revision > self.complete.revision {
-            if self.live + self.behind == 0 {
+            if self.synced + self.unsynced == 0 {
                 self.skip_unwatched(view);
             }
             let last = view.now()?.last;
             while self.matched < last {
                 let next = Seq(self.matched.0 + 1);
                 let run = view.history.run(next)?.expect("published records are in the history");
-                let end = run.behind.min(Seq(last.0 + 1));
+                let end = run.end_seq.min(Seq(last.0 + 1));
                 for record in run.take_while(|record| record.seq() < end) {
                     if !budget.spend() {
                         return Ok(true);
@@ -359,7 +362,7 @@ impl Watchers {
     fn skip_unwatched<R: ReadPages>(&mut self, view: &View<'_, R>) {
         if let Ok(now) = view.now() {
             self.matched = now.last;
-            self.completed(Bound { seq: now.last, revision: view.revision });
+            self.on_revision_complete(HistoryPosition { seq: now.last, revision: view.revision });
         }
     }
 
@@ -371,21 +374,21 @@ impl Watchers {
         self.index.stab(record.key(), &mut groups);
         for &group in &groups {
             watchers += self.index.watchers(group).len();
-            for place in 0..self.index.watchers(group).len() {
-                let slot = self.index.watchers(group)[place];
-                let watcher = self.table.peek(slot);
-                let concerned = watcher.is_live() && main >= watcher.min;
-                if concerned && watcher.options.filter.keeps(record) {
-                    self.note(slot, main, seq);
+            for position in 0..self.index.watchers(group).len() {
+                let slot = self.index.watchers(group)[position];
+                let watcher = self.table.get(slot);
+                let is_eligible = watcher.is_synced() && main >= watcher.min_revision;
+                if is_eligible && watcher.options.filter.keeps(record) {
+                    self.enqueue_event(slot, main, seq);
                 }
             }
         }
-        budget.0 = budget.0.saturating_sub(watchers as u32 / WATCHERS_A_STEP);
+        budget.0 = budget.0.saturating_sub(watchers as u32 / WATCHERS_PER_BUDGET_UNIT);
         self.groups = groups;
         self.matched = seq;
         self.lag.add_bytes(record.padded_len() as u64);
         if record.is_last() || seeded::is(Bug::SplitRevision) {
-            self.completed(Bound { seq, revision: main });
+            self.on_revision_complete(HistoryPosition { seq, revision: main });
         }
     }
 
@@ -393,22 +396,23 @@ impl Watchers {
     /// queue is full.
     ///
     /// Records of the same revision extend the watcher's last queued response, so a revision is never split.
-    fn note(&mut self, slot: u32, main: Revision, seq: Seq) {
-        let watcher = self.table.at(slot);
+    fn enqueue_event(&mut self, slot: u32, main: Revision, seq: Seq) {
+        let watcher = self.table.get_mut(slot);
         let stream = self.streams[watcher.stream as usize].as_mut().expect("a watcher's stream is open");
         let split = seeded::is(Bug::SplitRevision);
-        if watcher.queued > 0 && !split && stream.extend(watcher.tail, main, seq) {
+        if watcher.queued > 0 && !split && stream.extend(watcher.last_item, main, seq) {
             return;
         }
         if stream.events >= self.config.queue_max {
             let lost = u64::from(seeded::is(Bug::SkipAtBoundary));
             let at = Some(Seq(seq.0 + lost));
-            watcher.state = State::Behind(Behind { from: main, at, found: None });
-            stream.behind.push_back(slot);
-            (self.live, self.behind) = (self.live - 1, self.behind + 1);
+            watcher.state = WatcherState::Unsynced(UnsyncedWatcher { from: main, at, found: None });
+            stream.unsynced.push_back(slot);
+            (self.synced, self.unsynced) = (self.synced - 1, self.unsynced + 1);
             return;
         }
-        watcher.tail = stream.push(Item::Events { watcher: slot, revision: main, first: seq, last: seq });
+        watcher.last_item =
+            stream.push(QueueItem::Events { watcher: slot, revision: main, first: seq, last: seq });
         watcher.queued += 1;
         let stream = watcher.stream;
         self.mark_ready(stream);
@@ -416,12 +420,12 @@ impl Watchers {
 
     /// Records that a revision has been matched completely, and resumes the streams and progress requests
     /// that waited for it.
-    fn completed(&mut self, bound: Bound) {
+    fn on_revision_complete(&mut self, bound: HistoryPosition) {
         self.complete = bound;
         for slot in std::mem::take(&mut self.parked) {
             self.mark_ready(slot);
         }
-        self.answer_asking();
+        self.serve_progress_requests();
     }
 
     /// Returns the next stream that has something to send.
@@ -437,7 +441,9 @@ impl Watchers {
     /// Returns whether more than [`CONTROL_MESSAGES_MAX`] responses without events are queued. The caller
     /// must then close the stream.
     pub fn is_flooded(&self, id: StreamId) -> bool {
-        self.streams[id.0 as usize].as_ref().is_some_and(|stream| stream.words() > WORDS_MAX)
+        self.streams[id.0 as usize]
+            .as_ref()
+            .is_some_and(|stream| stream.control_messages() > CONTROL_MESSAGES_MAX)
     }
 
     /// Returns the oldest revision that reclaim must keep readable for the watchers, or `None` if they need
@@ -447,7 +453,7 @@ impl Watchers {
     /// always safe: cursors only move forward, and creating a watcher lowers the cached value immediately.
     pub fn oldest(&mut self, now: Instant) -> Option<Revision> {
         match self.oldest {
-            Some((at, oldest)) if now.saturating_duration_since(at) < OLDEST_FOR => oldest,
+            Some((at, oldest)) if now.saturating_duration_since(at) < OLDEST_CACHE_TTL => oldest,
             _ => {
                 let oldest = self.find_oldest();
                 self.oldest = Some((now, oldest));
@@ -457,8 +463,8 @@ impl Watchers {
     }
 
     /// Lowers the cached result of [`Watchers::oldest`] for a new watcher that starts at revision `from`.
-    fn note_need(&mut self, from: Revision) {
-        let need = Revision(from.min(self.complete.revision.next()).0 - 1).max(self.lag.bound().revision);
+    fn lower_oldest(&mut self, from: Revision) {
+        let need = Revision(from.min(self.complete.revision.next()).0 - 1).max(self.lag.cutoff().revision);
         if let Some((_, oldest)) = &mut self.oldest {
             *oldest = Some(oldest.map_or(need, |oldest| oldest.min(need)));
         }
@@ -467,16 +473,16 @@ impl Watchers {
     fn find_oldest(&self) -> Option<Revision> {
         let streams = self.streams.iter().flatten();
         let needed = streams.filter_map(|stream| {
-            let behind = stream.behind.iter().filter_map(|&slot| match &self.table.peek(slot).state {
-                State::Behind(behind) => Some(behind.from),
-                State::Live | State::Gone => None,
+            let unsynced = stream.unsynced.iter().filter_map(|&slot| match &self.table.get(slot).state {
+                WatcherState::Unsynced(unsynced) => Some(unsynced.from),
+                WatcherState::Synced | WatcherState::Removed => None,
             });
-            behind.chain(stream.sending).chain(stream.first_events()).min()
+            unsynced.chain(stream.sending).chain(stream.first_event_revision()).min()
         });
-        let unmatched = (self.live + self.behind > 0).then(|| self.complete.revision.next());
+        let unmatched = (self.synced + self.unsynced > 0).then(|| self.complete.revision.next());
         let oldest = needed.chain(unmatched).min()?;
         // Keep one more revision, because an event may be sent with the key's previous value.
-        Some(Revision(oldest.0 - 1).max(self.lag.bound().revision))
+        Some(Revision(oldest.0 - 1).max(self.lag.cutoff().revision))
     }
 
     /// Returns the total size of the keys and range ends that a stream's watchers hold, in bytes, for memory
@@ -486,11 +492,11 @@ impl Watchers {
     }
 
     /// Returns the current numbers of streams, watchers and queued responses.
-    pub fn counts(&self) -> Counts {
-        Counts {
+    pub fn counts(&self) -> WatchCounts {
+        WatchCounts {
             streams: self.streams.len() - self.free_streams.len(),
-            watchers: self.live + self.behind,
-            behind: self.behind,
+            watchers: self.synced + self.unsynced,
+            unsynced: self.unsynced,
             queued: self.streams.iter().flatten().map(|stream| stream.events).sum(),
         }
     }
@@ -500,7 +506,7 @@ impl Watchers {
     }
 
     /// Queues an item on a stream, marks the stream as ready, and returns the item's number.
-    fn push(&mut self, slot: u32, item: Item) -> u64 {
+    fn push(&mut self, slot: u32, item: QueueItem) -> u64 {
         let number = self.stream(slot).push(item);
         self.mark_ready(slot);
         number
@@ -515,22 +521,23 @@ impl Watchers {
     /// Removes a watcher from its stream and from the key index. Its slot stays allocated while queued items
     /// refer to it.
     fn remove(&mut self, slot: u32) {
-        let watcher = self.table.at(slot);
-        let (stream, id, member) = (watcher.stream, watcher.id, watcher.member);
+        let watcher = self.table.get_mut(slot);
+        let (stream, id, membership) = (watcher.stream, watcher.id, watcher.membership);
         let key_bytes = watcher.key_bytes as usize;
-        let (was, queued) = (std::mem::replace(&mut watcher.state, State::Gone), watcher.queued);
-        if let Some((moved, member)) = self.index.remove(member) {
-            self.table.at(moved).member = member;
+        let (old_state, queued) =
+            (std::mem::replace(&mut watcher.state, WatcherState::Removed), watcher.queued);
+        if let Some((moved, membership)) = self.index.remove(membership) {
+            self.table.get_mut(moved).membership = membership;
         }
         self.stream(stream).watchers.remove(&id);
         self.stream(stream).key_bytes -= key_bytes;
-        match was {
-            State::Live => self.live -= 1,
-            State::Behind(_) => {
-                self.behind -= 1;
-                self.stream(stream).behind.retain(|&other| other != slot);
+        match old_state {
+            WatcherState::Synced => self.synced -= 1,
+            WatcherState::Unsynced(_) => {
+                self.unsynced -= 1;
+                self.stream(stream).unsynced.retain(|&other| other != slot);
             }
-            State::Gone => unreachable!("watcher {id} was removed twice"),
+            WatcherState::Removed => unreachable!("watcher {id} was removed twice"),
         }
         if queued == 0 {
             self.table.free(slot);
@@ -539,28 +546,29 @@ impl Watchers {
 
     /// Releases a dequeued item's reference to its watcher. Returns `false` if the item holds events of a
     /// removed watcher and must not be sent.
-    fn forget(&mut self, item: Item) -> bool {
-        let (Item::Created { watcher: slot, .. } | Item::Events { watcher: slot, .. }) = item else {
+    fn on_dequeued(&mut self, item: QueueItem) -> bool {
+        let (QueueItem::Created { watcher: slot, .. } | QueueItem::Events { watcher: slot, .. }) = item
+        else {
             return true;
         };
-        let watcher = self.table.at(slot);
+        let watcher = self.table.get_mut(slot);
         watcher.queued -= 1;
-        let gone = matches!(watcher.state, State::Gone);
-        if gone && watcher.queued == 0 {
+        let is_removed = matches!(watcher.state, WatcherState::Removed);
+        if is_removed && watcher.queued == 0 {
             self.table.free(slot);
         }
-        !gone || matches!(item, Item::Created { .. })
+        !is_removed || matches!(item, QueueItem::Created { .. })
     }
 }
 
 /// Converts a requested range to the keys to watch. As in etcd, an empty start key means the smallest key,
 /// `\0`.
-fn watched(keys: KeyRange<'_>) -> Result<Keys, Refusal> {
+fn watched_keys(keys: KeyRange<'_>) -> Result<Keys, CreateError> {
     let key = if keys.key.is_empty() { &[0][..] } else { keys.key };
     if let RangeEnd::Before(end) = keys.end
         && key >= end
     {
-        return Err(Refusal::EmptyRange);
+        return Err(CreateError::EmptyRange);
     }
     Ok(Keys::new(KeyRange { key, end: keys.end }))
 }

@@ -7,11 +7,11 @@
 use std::ops::Range;
 
 use super::keys::Keys;
-use super::search::{self, Events, Gaps, Search};
-use super::stream::Item;
-use super::watcher::{Found, State, Watcher};
-use super::{Filter, PROGRESS_OF_ALL, Refusal, StreamId, Watchers};
-use crate::mvcc::Cold;
+use super::search::{self, Events, GapPolicy, SearchResult};
+use super::stream::QueueItem;
+use super::watcher::{PendingEvents, Watcher, WatcherState};
+use super::{ALL_WATCHERS_ID, CreateError, Filter, StreamId, Watchers};
+use crate::mvcc::CacheMiss;
 use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
@@ -28,9 +28,9 @@ pub enum Message {
         revision: Revision,
     },
     /// A request to create a watcher was rejected.
-    Refused {
+    Rejected {
         /// The reason for the rejection.
-        why: Refusal,
+        reason: CreateError,
         /// The store's revision when the request was handled.
         revision: Revision,
     },
@@ -84,16 +84,16 @@ pub enum Poll {
 }
 
 /// The result of advancing an unsynced watcher.
-enum Step {
+enum CatchUpStep {
     /// The watcher produced a response.
     Message(Message),
     /// The budget ran out.
     More,
     /// The watcher caught up without finding events, and is now synced.
-    Moved,
+    Synced,
     /// No watcher can advance: there is none, or the next one waits for its queued items to be sent or for a
     /// revision to be matched completely.
-    Waits,
+    Blocked,
 }
 
 /// The result of the last search that reached the end of the history in a single step.
@@ -101,12 +101,12 @@ enum Step {
 /// Watchers of the same keys tend to become unsynced at the same record, so the first one's result can be
 /// reused by the rest.
 #[derive(Debug)]
-pub(super) struct Trail {
+pub(super) struct CatchUpCache {
     keys: Keys,
     filter: Filter,
     /// The records that the search covered.
     seqs: Range<Seq>,
-    found: Option<Found>,
+    found: Option<PendingEvents>,
 }
 
 impl Watchers {
@@ -124,22 +124,22 @@ impl Watchers {
         id: StreamId,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Poll, Cold> {
+    ) -> Result<Poll, CacheMiss> {
         self.stream(id.0).sending = None;
         loop {
-            let first = self.stream(id.0).take_turn().then(|| self.poll_behind(id.0, view, budget));
+            let first = self.stream(id.0).alternate().then(|| self.poll_unsynced(id.0, view, budget));
             // Serve the queue unless an unsynced watcher made progress. In particular, a cache miss or an
             // exhausted budget of an unsynced watcher must not delay the synced ones.
-            if !matches!(first, Some(Ok(Step::Message(_) | Step::Moved)))
+            if !matches!(first, Some(Ok(CatchUpStep::Message(_) | CatchUpStep::Synced)))
                 && let Some(message) = self.poll_queue(id.0, view)
             {
                 return Ok(Poll::Message(message));
             }
-            return match first.unwrap_or_else(|| self.poll_behind(id.0, view, budget))? {
-                Step::Message(message) => Ok(Poll::Message(message)),
-                Step::More => Ok(Poll::More),
-                Step::Moved => continue,
-                Step::Waits => {
+            return match first.unwrap_or_else(|| self.poll_unsynced(id.0, view, budget))? {
+                CatchUpStep::Message(message) => Ok(Poll::Message(message)),
+                CatchUpStep::More => Ok(Poll::More),
+                CatchUpStep::Synced => continue,
+                CatchUpStep::Blocked => {
                     self.park(id.0);
                     Ok(Poll::Idle)
                 }
@@ -150,7 +150,7 @@ impl Watchers {
     /// Arranges for a stream with pending work to become ready when the next revision has been matched
     /// completely.
     fn park(&mut self, slot: u32) {
-        let waits = !self.stream(slot).behind.is_empty() || self.stream(slot).front().is_some();
+        let waits = !self.stream(slot).unsynced.is_empty() || self.stream(slot).front().is_some();
         if waits && !self.parked.contains(&slot) {
             self.parked.push(slot);
         }
@@ -162,19 +162,19 @@ impl Watchers {
         loop {
             let complete = self.complete.revision;
             match self.stream(slot).front()? {
-                Item::Events { revision, .. } if *revision > complete => return None,
+                QueueItem::Events { revision, .. } if *revision > complete => return None,
                 _ => {}
             }
             let item = self.stream(slot).pop()?;
-            if let Item::Progress { id, .. } = item
-                && id != PROGRESS_OF_ALL
+            if let QueueItem::Progress { id, .. } = item
+                && id != ALL_WATCHERS_ID
                 && !self.stream(slot).watchers.contains_key(&id)
             {
                 // The watcher has been canceled since this was queued. The compaction response of an unsynced
                 // watcher bypasses the queue, so the client may already have received it.
                 continue;
             }
-            if self.forget(item)
+            if self.on_dequeued(item)
                 && let Some(message) = self.message(item, view)
             {
                 return Some(message);
@@ -182,17 +182,17 @@ impl Watchers {
         }
     }
 
-    fn message<R: ReadPages>(&mut self, item: Item, view: &View<'_, R>) -> Option<Message> {
+    fn message<R: ReadPages>(&mut self, item: QueueItem, view: &View<'_, R>) -> Option<Message> {
         Some(match item {
-            Item::Created { id, revision, .. } => Message::Created { id, revision },
-            Item::Refused { why, revision } => Message::Refused { why, revision },
-            Item::Canceled { id, revision } => Message::Canceled { id, revision },
-            Item::Compacted { id, compacted } => Message::Compacted { id, compacted },
-            Item::Progress { id, revision } => Message::Progress { id, revision },
-            Item::Events { watcher, revision, first, .. } if self.is_lost(first, revision, view) => {
-                self.give_up(watcher, view)
+            QueueItem::Created { id, revision, .. } => Message::Created { id, revision },
+            QueueItem::Rejected { reason, revision } => Message::Rejected { reason, revision },
+            QueueItem::Canceled { id, revision } => Message::Canceled { id, revision },
+            QueueItem::Compacted { id, compacted } => Message::Compacted { id, compacted },
+            QueueItem::Progress { id, revision } => Message::Progress { id, revision },
+            QueueItem::Events { watcher, revision, first, .. } if self.is_lost(first, revision, view) => {
+                self.cancel_compacted(watcher, view)
             }
-            Item::Events { watcher, revision, first, last } => {
+            QueueItem::Events { watcher, revision, first, last } => {
                 self.batch(watcher, revision, revision, (first, last), view)
             }
         })
@@ -201,15 +201,15 @@ impl Watchers {
     /// Returns whether a watcher that continues at record `first` of revision `from` may have lost events,
     /// because they are both compacted and before the lag cutoff.
     fn is_lost<R: ReadPages>(&self, first: Seq, from: Revision, view: &View<'_, R>) -> bool {
-        from < view.compacted && first < self.lag.bound().seq
+        from < view.compacted && first < self.lag.cutoff().seq
     }
 
     /// Removes a watcher whose events may have been reclaimed, and returns the response that reports the
     /// compaction.
-    fn give_up<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Message {
-        let Watcher { id, stream, .. } = *self.table.peek(slot);
+    fn cancel_compacted<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Message {
+        let Watcher { id, stream, .. } = *self.table.get(slot);
         self.remove(slot);
-        self.stream(stream).end(id);
+        self.stream(stream).reserve_compacted_id(id);
         Message::Compacted { id, compacted: view.compacted }
     }
 
@@ -223,9 +223,9 @@ impl Watchers {
         (first, last): (Seq, Seq),
         view: &View<'_, R>,
     ) -> Message {
-        let watcher = self.table.at(slot);
-        watcher.told = true;
-        let keys: Option<Keys> = (first != last).then(|| self.index.keys(watcher.member).clone());
+        let watcher = self.table.get_mut(slot);
+        watcher.had_events = true;
+        let keys: Option<Keys> = (first != last).then(|| self.index.keys(watcher.membership).clone());
         let options = watcher.options;
         let events = Events {
             keys,
@@ -234,7 +234,7 @@ impl Watchers {
             at: first,
             last,
             compacted: view.compacted,
-            is_whole: from >= view.compacted,
+            starts_uncompacted: from >= view.compacted,
         };
         let (stream, id) = (watcher.stream, watcher.id);
         self.stream(stream).sending = Some(from);
@@ -243,41 +243,43 @@ impl Watchers {
 
     /// Advances the first unsynced watcher of a stream. A watcher waits until its queued items are sent, to
     /// keep its events in order.
-    fn poll_behind<R: ReadPages>(
+    fn poll_unsynced<R: ReadPages>(
         &mut self,
         stream: u32,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Step, Cold> {
-        let Some(&slot) = self.stream(stream).behind.front() else { return Ok(Step::Waits) };
-        if self.table.peek(slot).queued > 0 {
-            return Ok(Step::Waits);
+    ) -> Result<CatchUpStep, CacheMiss> {
+        let Some(&slot) = self.stream(stream).unsynced.front() else { return Ok(CatchUpStep::Blocked) };
+        if self.table.get(slot).queued > 0 {
+            return Ok(CatchUpStep::Blocked);
         }
         if budget.0 == 0 {
-            return Ok(Step::More);
+            return Ok(CatchUpStep::More);
         }
         let start = self.locate(slot, view)?;
-        let behind = *self.table.at(slot).behind().expect("the list holds only unsynced watchers");
-        if self.is_lost(behind.found.map_or(start, |found| found.first), behind.from, view) {
-            return Ok(Step::Message(self.give_up(slot, view)));
+        let unsynced =
+            *self.table.get_mut(slot).unsynced_mut().expect("the list holds only unsynced watchers");
+        if self.is_lost(unsynced.found.map_or(start, |found| found.first), unsynced.from, view) {
+            return Ok(CatchUpStep::Message(self.cancel_compacted(slot, view)));
         }
         let step = self.advance(slot, start, view, budget)?;
-        if matches!(step, Step::More) {
+        if matches!(step, CatchUpStep::More) {
             // Rotate the list, so that a watcher that is far behind does not starve the others.
-            self.stream(stream).behind.rotate_left(1);
+            self.stream(stream).unsynced.rotate_left(1);
         }
         Ok(step)
     }
 
     /// Returns the record at which an unsynced watcher continues, and looks it up from the watcher's revision
     /// if it is not known yet.
-    fn locate<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<Seq, Cold> {
-        let behind = self.table.at(slot).behind().expect("the list holds only unsynced watchers");
-        if behind.at.is_none() {
-            let before = view.history.last_seq_at(Revision(behind.from.0 - 1))?;
-            behind.at = Some(Seq(before.0 + 1));
+    fn locate<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<Seq, CacheMiss> {
+        let unsynced =
+            self.table.get_mut(slot).unsynced_mut().expect("the list holds only unsynced watchers");
+        if unsynced.at.is_none() {
+            let before = view.history.last_seq_at(Revision(unsynced.from.0 - 1))?;
+            unsynced.at = Some(Seq(before.0 + 1));
         }
-        Ok(behind.at.expect("the position was just set"))
+        Ok(unsynced.at.expect("the position was just set"))
     }
 
     /// Searches for an unsynced watcher's events from record `at` on, until a response is full, the budget is
@@ -288,30 +290,32 @@ impl Watchers {
         mut at: Seq,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Step, Cold> {
+    ) -> Result<CatchUpStep, CacheMiss> {
         let (limit, revisions_max) = (self.complete.seq, self.config.batch_revisions_max);
-        let watcher = self.table.at(slot);
-        let (keys, filter) = (self.index.keys(watcher.member), watcher.options.filter);
-        let State::Behind(behind) = &mut watcher.state else { unreachable!("the watcher is unsynced") };
+        let watcher = self.table.get_mut(slot);
+        let (keys, filter) = (self.index.keys(watcher.membership), watcher.options.filter);
+        let WatcherState::Unsynced(unsynced) = &mut watcher.state else {
+            unreachable!("the watcher is unsynced")
+        };
         // The cache applies only above the compaction revision. Nothing is reclaimed there, so repeating a
         // search gives the same result.
-        let start = (behind.found.is_none() && behind.from > view.compacted && at <= limit).then_some(at);
-        if let Some(trail) = &self.trail
-            && (Some(trail.seqs.start), trail.filter, &trail.keys) == (start, filter, keys)
+        let start = (unsynced.found.is_none() && unsynced.from > view.compacted && at <= limit).then_some(at);
+        if let Some(cache) = &self.catch_up_cache
+            && (Some(cache.seqs.start), cache.filter, &cache.keys) == (start, filter, keys)
         {
             budget.spend();
-            at = trail.seqs.end;
-            (behind.found, behind.at) = (trail.found, Some(at));
+            at = cache.seqs.end;
+            (unsynced.found, unsynced.at) = (cache.found, Some(at));
         }
         loop {
-            match search::next(view, keys, filter, (at, limit), Gaps::Passed, budget)? {
-                Search::Found(record) => {
+            match search::next(view, keys, filter, (at, limit), GapPolicy::Skip, budget)? {
+                SearchResult::Found(record) => {
                     let main = record.main();
-                    let is_new = behind.found.is_none_or(|found| found.newest < main);
-                    if is_new && behind.found.is_some_and(|found| found.revisions == revisions_max) {
-                        return Ok(Step::Message(self.tell_found(slot, main, record.seq(), view)));
+                    let is_new = unsynced.found.is_none_or(|found| found.newest < main);
+                    if is_new && unsynced.found.is_some_and(|found| found.revisions == revisions_max) {
+                        return Ok(CatchUpStep::Message(self.emit_pending(slot, main, record.seq(), view)));
                     }
-                    let found = behind.found.get_or_insert(Found {
+                    let found = unsynced.found.get_or_insert(PendingEvents {
                         first: record.seq(),
                         last: record.seq(),
                         newest: main,
@@ -321,21 +325,22 @@ impl Watchers {
                     found.revisions += u32::from(is_new);
                     at = Seq(record.seq().0 + 1);
                 }
-                Search::Stopped(stopped) => {
-                    behind.at = Some(stopped);
-                    return Ok(Step::More);
+                SearchResult::Stopped(stopped) => {
+                    unsynced.at = Some(stopped);
+                    return Ok(CatchUpStep::More);
                 }
-                Search::End => break,
-                Search::Gap => unreachable!("this search skips gaps"),
+                SearchResult::End => break,
+                SearchResult::Gap => unreachable!("this search skips gaps"),
             }
-            behind.at = Some(at);
+            unsynced.at = Some(at);
             if budget.0 == 0 {
-                return Ok(Step::More);
+                return Ok(CatchUpStep::More);
             }
         }
         if let Some(start) = start {
             let seqs = start..Seq(limit.0 + 1);
-            self.trail = Some(Trail { keys: keys.clone(), filter, seqs, found: behind.found });
+            self.catch_up_cache =
+                Some(CatchUpCache { keys: keys.clone(), filter, seqs, found: unsynced.found });
         }
         self.reach_end(slot, view)
     }
@@ -344,35 +349,35 @@ impl Watchers {
     ///
     /// The watcher becomes synced unless a revision is partly matched, in which case it would miss the first
     /// records of that revision.
-    fn reach_end<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<Step, Cold> {
-        let (complete, is_whole) = (self.complete, self.matched == self.complete.seq);
-        let stream = self.table.peek(slot).stream;
-        let behind = self.table.at(slot).behind().expect("the watcher is unsynced");
-        let has_events = behind.found.is_some();
+    fn reach_end<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<CatchUpStep, CacheMiss> {
+        let (complete, is_at_revision_boundary) = (self.complete, self.matched == self.complete.seq);
+        let stream = self.table.get(slot).stream;
+        let unsynced = self.table.get_mut(slot).unsynced_mut().expect("the watcher is unsynced");
+        let has_events = unsynced.found.is_some();
         let next = Seq(complete.seq.0 + 1);
         if has_events {
-            let message = self.tell_found(slot, complete.revision.next(), next, view);
-            if is_whole {
-                self.join(slot, stream);
+            let message = self.emit_pending(slot, complete.revision.next(), next, view);
+            if is_at_revision_boundary {
+                self.mark_synced(slot, stream);
             }
-            return Ok(Step::Message(message));
+            return Ok(CatchUpStep::Message(message));
         }
         // The watcher may start later than the matching has reached, so its position must not move backwards.
-        let at = behind.at.map_or(next, |at| at.max(next));
-        (behind.from, behind.at) = (behind.from.max(complete.revision.next()), Some(at));
-        if !is_whole {
-            return Ok(Step::Waits);
+        let at = unsynced.at.map_or(next, |at| at.max(next));
+        (unsynced.from, unsynced.at) = (unsynced.from.max(complete.revision.next()), Some(at));
+        if !is_at_revision_boundary {
+            return Ok(CatchUpStep::Blocked);
         }
-        self.join(slot, stream);
-        Ok(Step::Moved)
+        self.mark_synced(slot, stream);
+        Ok(CatchUpStep::Synced)
     }
 
     /// Makes a watcher that has caught up synced, and takes it off its stream's list of unsynced watchers.
-    fn join(&mut self, slot: u32, stream: u32) {
-        self.table.at(slot).state = State::Live;
-        (self.live, self.behind) = (self.live + 1, self.behind - 1);
+    fn mark_synced(&mut self, slot: u32, stream: u32) {
+        self.table.get_mut(slot).state = WatcherState::Synced;
+        (self.synced, self.unsynced) = (self.synced + 1, self.unsynced - 1);
         // The watcher is at the front of the list, or at the back if `emit_pending` has just rotated it.
-        let list = &mut self.stream(stream).behind;
+        let list = &mut self.stream(stream).unsynced;
         let last = if list.front() == Some(&slot) { list.pop_front() } else { list.pop_back() };
         assert_eq!(last, Some(slot), "a watcher that has caught up must be at one end of the unsynced list");
     }
@@ -381,22 +386,22 @@ impl Watchers {
     /// the back of the list.
     ///
     /// The watcher continues at record `next`, which belongs to revision `from`.
-    fn tell_found<R: ReadPages>(
+    fn emit_pending<R: ReadPages>(
         &mut self,
         slot: u32,
         from: Revision,
         next: Seq,
         view: &View<'_, R>,
     ) -> Message {
-        let watcher = self.table.at(slot);
+        let watcher = self.table.get_mut(slot);
         let stream = watcher.stream;
-        let behind = watcher.behind().expect("the watcher is unsynced");
-        let found = behind.found.take().expect("the caller checked that there are events");
-        let told_from = std::mem::replace(&mut behind.from, from);
-        behind.at = Some(next);
-        self.stream(stream).behind.rotate_left(1);
+        let unsynced = watcher.unsynced_mut().expect("the watcher is unsynced");
+        let found = unsynced.found.take().expect("the caller checked that there are events");
+        let batch_from = std::mem::replace(&mut unsynced.from, from);
+        unsynced.at = Some(next);
+        self.stream(stream).unsynced.rotate_left(1);
         // As in etcd, the header carries the current revision even if more responses with older events
         // follow.
-        self.batch(slot, self.complete.revision, told_from, (found.first, found.last), view)
+        self.batch(slot, self.complete.revision, batch_from, (found.first, found.last), view)
     }
 }

@@ -11,7 +11,7 @@ use crate::seeded::{self, Bug};
 use crate::types::Revision;
 
 /// The watch ID in the response to a progress request, which applies to all watchers of the stream.
-pub const PROGRESS_OF_ALL: i64 = -1;
+pub const ALL_WATCHERS_ID: i64 = -1;
 
 impl Watchers {
     /// Handles a client's progress request. `current` is the store's revision.
@@ -21,32 +21,34 @@ impl Watchers {
     /// later revision.
     pub fn request_progress(&mut self, id: StreamId, current: Revision) {
         if self.complete.revision >= current || seeded::is(Bug::ProgressBeforeEvents) {
-            self.answer_progress(id.0, current);
-        } else if self.stream(id.0).asks.replace(current).is_none() {
-            self.asking.push_back((current, id.0));
+            self.queue_stream_progress(id.0, current);
+        } else if self.stream(id.0).requested_progress.replace(current).is_none() {
+            self.progress_requests.push_back((current, id.0));
         }
     }
 
     /// Responds to the deferred progress requests whose revision has now been matched completely.
-    pub(super) fn answer_asking(&mut self) {
+    pub(super) fn serve_progress_requests(&mut self) {
         let complete = self.complete.revision;
-        while let Some((current, slot)) = self.asking.pop_front_if(|(current, _)| *current <= complete) {
-            let newest = self.stream(slot).asks.take();
+        while let Some((current, slot)) =
+            self.progress_requests.pop_front_if(|(current, _)| *current <= complete)
+        {
+            let newest = self.stream(slot).requested_progress.take();
             if let Some(newest) = newest.filter(|newest| *newest > current) {
                 // The client has repeated the request at a newer revision, which needs its own response.
-                self.stream(slot).asks = Some(newest);
-                let place = self.asking.partition_point(|(asked, _)| *asked <= newest);
-                self.asking.insert(place, (newest, slot));
+                self.stream(slot).requested_progress = Some(newest);
+                let position = self.progress_requests.partition_point(|(requested, _)| *requested <= newest);
+                self.progress_requests.insert(position, (newest, slot));
             }
-            self.answer_progress(slot, current);
+            self.queue_stream_progress(slot, current);
         }
     }
 
-    fn answer_progress(&mut self, slot: u32, current: Revision) {
+    fn queue_stream_progress(&mut self, slot: u32, current: Revision) {
         let slots: Vec<u32> = self.stream(slot).watchers.values().copied().collect();
-        let is_due = slots.iter().all(|&slot| self.table.peek(slot).is_synced(current));
+        let is_due = slots.iter().all(|&slot| self.table.get(slot).can_report_progress(current));
         if !slots.is_empty() && (is_due || seeded::is(Bug::ProgressBeforeEvents)) {
-            self.stream(slot).push_progress(PROGRESS_OF_ALL, current);
+            self.stream(slot).push_progress(ALL_WATCHERS_ID, current);
             self.mark_ready(slot);
         }
     }
@@ -69,26 +71,26 @@ impl Watchers {
             let progress_at = (at + self.config.progress_interval).max(now);
             self.timers.insert((progress_at, slot));
             self.stream(slot).progress_at = progress_at;
-            if self.stream(slot).has_news() {
+            if self.stream(slot).has_periodic_progress() {
                 // The client has not read the previous notifications, so do not let more of them pile up.
                 continue;
             }
             let watchers: Vec<(i64, u32)> =
                 self.stream(slot).watchers.iter().map(|(id, slot)| (*id, *slot)).collect();
             for (id, watcher) in watchers {
-                self.notify(slot, id, watcher);
+                self.queue_periodic_progress(slot, id, watcher);
             }
         }
     }
 
-    fn notify(&mut self, stream: u32, id: i64, slot: u32) {
+    fn queue_periodic_progress(&mut self, stream: u32, id: i64, slot: u32) {
         let current = self.complete.revision;
-        let watcher = self.table.at(slot);
-        let told = std::mem::replace(&mut watcher.told, false);
-        let synced = watcher.is_synced(current);
+        let watcher = self.table.get_mut(slot);
+        let had_events = std::mem::replace(&mut watcher.had_events, false);
+        let synced = watcher.can_report_progress(current);
         // Skip a watcher with queued items. They show progress soon enough, and a client that is not reading
         // needs no more.
-        if watcher.options.progress_notify && !told && synced && watcher.queued == 0 {
+        if watcher.options.progress_notify && !had_events && synced && watcher.queued == 0 {
             self.stream(stream).push_progress(id, current);
             self.mark_ready(stream);
         }

@@ -9,7 +9,7 @@
 
 use super::Filter;
 use super::keys::Keys;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::scan::Budget;
@@ -20,7 +20,7 @@ use crate::types::{Revision, Seq};
 
 /// The result of searching for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Search<'a> {
+pub enum SearchResult<'a> {
     /// The next matching record.
     Found(Record<'a>),
     /// The search paused, and no record before this sequence number matches. The budget ran out or the next
@@ -34,11 +34,11 @@ pub enum Search<'a> {
 
 /// How a search treats a record that has been reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gaps {
+pub enum GapPolicy {
     /// Skip it. It was already reclaimed before the watcher could have had a claim to it.
-    Passed,
+    Skip,
     /// Report [`SearchResult::Gap`]. The record may have been part of a response that is already being sent.
-    Lost,
+    Fail,
 }
 
 /// Finds the first record in `at..=limit` that `keys` covers and that passes `filter`.
@@ -51,31 +51,31 @@ pub fn next<'a, R: ReadPages>(
     keys: &Keys,
     filter: Filter,
     (at, limit): (Seq, Seq),
-    gaps: Gaps,
+    gaps: GapPolicy,
     budget: &mut Budget,
-) -> Result<Search<'a>, Cold> {
+) -> Result<SearchResult<'a>, CacheMiss> {
     let mut at = at;
     while at <= limit {
         let found = match keys {
             Keys::One(key) => match next_of_key(view, key, at, gaps, budget)? {
-                Search::Found(record) if record.seq() > limit => return Ok(Search::End),
-                Search::Found(record) => record,
+                SearchResult::Found(record) if record.seq() > limit => return Ok(SearchResult::End),
+                SearchResult::Found(record) => record,
                 other => return Ok(other),
             },
             Keys::Range(..) => match next_in_range(view.history, keys, (at, limit), gaps, budget)? {
-                Search::Found(record) => record,
+                SearchResult::Found(record) => record,
                 other => return Ok(other),
             },
         };
         if filter.keeps(&found) {
-            return Ok(Search::Found(found));
+            return Ok(SearchResult::Found(found));
         }
         at = Seq(found.seq().0 + 1);
         if !budget.spend() {
-            return Ok(Search::Stopped(at));
+            return Ok(SearchResult::Stopped(at));
         }
     }
-    Ok(Search::End)
+    Ok(SearchResult::End)
 }
 
 /// Finds the oldest version of `key` with a sequence number of at least `at`.
@@ -88,28 +88,28 @@ fn next_of_key<'a, R: ReadPages>(
     view: &View<'a, R>,
     key: &[u8],
     at: Seq,
-    gaps: Gaps,
+    gaps: GapPolicy,
     budget: &mut Budget,
-) -> Result<Search<'a>, Cold> {
+) -> Result<SearchResult<'a>, CacheMiss> {
     let missing = match gaps {
-        Gaps::Passed => Search::End,
-        Gaps::Lost => Search::Gap,
+        GapPolicy::Skip => SearchResult::End,
+        GapPolicy::Fail => SearchResult::Gap,
     };
     // If the key was deleted, reclaim may have removed its tombstone from the index, along with all its
     // versions.
     let Some(newest) = view.index.get(key)? else { return Ok(missing) };
     if newest.seq < at {
-        return Ok(Search::End);
+        return Ok(SearchResult::End);
     }
     let Some(mut found) = view.history.record(newest.seq)? else { return Ok(missing) };
     loop {
         budget.spend();
         let mut older = [found.jump(), found.prev()].into_iter().flatten().filter(|older| *older >= at);
         found = loop {
-            let Some(older) = older.next() else { return Ok(Search::Found(found)) };
+            let Some(older) = older.next() else { return Ok(SearchResult::Found(found)) };
             match view.history.record(older)? {
                 Some(record) => break record,
-                None if gaps == Gaps::Lost => return Ok(Search::Gap),
+                None if gaps == GapPolicy::Fail => return Ok(SearchResult::Gap),
                 None => {}
             }
         };
@@ -124,9 +124,9 @@ fn next_in_range<'a>(
     history: &'a Records,
     keys: &Keys,
     (at, limit): (Seq, Seq),
-    gaps: Gaps,
+    gaps: GapPolicy,
     budget: &mut Budget,
-) -> Result<Search<'a>, Cold> {
+) -> Result<SearchResult<'a>, CacheMiss> {
     let mut next = at;
     while next <= limit {
         let run = match history.run(next) {
@@ -134,28 +134,28 @@ fn next_in_range<'a>(
             Ok(None) => break,
             // Report the progress first, so that the retry after the cache miss does not examine the same
             // records again.
-            Err(_) if next > at => return Ok(Search::Stopped(next)),
-            Err(cold) => return Err(cold),
+            Err(_) if next > at => return Ok(SearchResult::Stopped(next)),
+            Err(miss) => return Err(miss),
         };
-        let end = run.behind.min(Seq(limit.0 + 1));
+        let end = run.end_seq.min(Seq(limit.0 + 1));
         for record in run.take_while(|record| record.seq() < end) {
-            if gaps == Gaps::Lost && record.seq() > next {
-                return Ok(Search::Gap);
+            if gaps == GapPolicy::Fail && record.seq() > next {
+                return Ok(SearchResult::Gap);
             }
             if !budget.spend() {
-                return Ok(Search::Stopped(record.seq()));
+                return Ok(SearchResult::Stopped(record.seq()));
             }
-            if keys.contain(record.key()) {
-                return Ok(Search::Found(record));
+            if keys.contains(record.key()) {
+                return Ok(SearchResult::Found(record));
             }
             next = Seq(record.seq().0 + 1);
         }
-        if gaps == Gaps::Lost && next < end {
-            return Ok(Search::Gap);
+        if gaps == GapPolicy::Fail && next < end {
+            return Ok(SearchResult::Gap);
         }
         next = end;
     }
-    Ok(Search::End)
+    Ok(SearchResult::End)
 }
 
 /// One watch event.
@@ -205,7 +205,7 @@ pub struct Events {
     /// If so, and there has been no further compaction, any record that is missing between the events was
     /// already missing when the response was built. It is a version that was replaced within the compaction
     /// revision itself.
-    pub(super) is_whole: bool,
+    pub(super) starts_uncompacted: bool,
 }
 
 impl Events {
@@ -218,7 +218,7 @@ impl Events {
         &mut self,
         view: &View<'a, R>,
         budget: &mut Budget,
-    ) -> Result<Next<'a>, Cold> {
+    ) -> Result<Next<'a>, CacheMiss> {
         if self.at > self.last {
             return Ok(Next::End);
         }
@@ -228,12 +228,12 @@ impl Events {
                 Some(record) => record,
             },
             Some(keys) => {
-                match search(view, keys, self.filter, (self.at, self.last), self.gaps(view), budget)? {
-                    Search::Found(record) => record,
+                match search(view, keys, self.filter, (self.at, self.last), self.gap_policy(view), budget)? {
+                    SearchResult::Found(record) => record,
                     // The last event existed when the response was built, so a search that does not reach it
                     // has lost it.
-                    Search::End | Search::Gap => return Ok(Next::Lost),
-                    Search::Stopped(at) => {
+                    SearchResult::End | SearchResult::Gap => return Ok(Next::Lost),
+                    SearchResult::Stopped(at) => {
                         self.at = at;
                         return Ok(Next::More);
                     }
@@ -241,26 +241,30 @@ impl Events {
             }
         };
         let before =
-            if self.prev_kv { previous(view.history, &record, self.compacted)? } else { Search::End };
+            if self.prev_kv { previous(view.history, &record, self.compacted)? } else { SearchResult::End };
         let prev = match before {
-            Search::Found(prev) => Some(prev),
+            SearchResult::Found(prev) => Some(prev),
             // Without its previous value, the event would differ from the one that the response was measured
             // with.
-            Search::Gap => return Ok(Next::Lost),
-            Search::End | Search::Stopped(_) => None,
+            SearchResult::Gap => return Ok(Next::Lost),
+            SearchResult::End | SearchResult::Stopped(_) => None,
         };
         self.at = Seq(record.seq().0 + 1);
         Ok(Next::Event(Event { record, prev }))
     }
 
     /// Returns whether a missing record can be skipped or means that events are lost.
-    fn gaps<R: ReadPages>(&self, view: &View<'_, R>) -> Gaps {
-        if self.is_whole && view.compacted == self.compacted { Gaps::Passed } else { Gaps::Lost }
+    fn gap_policy<R: ReadPages>(&self, view: &View<'_, R>) -> GapPolicy {
+        if self.starts_uncompacted && view.compacted == self.compacted {
+            GapPolicy::Skip
+        } else {
+            GapPolicy::Fail
+        }
     }
 
     /// Returns a cheap hash for choosing a cache slot. Different events usually, but not always, have
     /// different values.
-    pub fn number(&self) -> u64 {
+    pub fn cache_hash(&self) -> u64 {
         self.last.0
     }
 }
@@ -272,11 +276,15 @@ use next as search;
 /// Returns `End` if the record creates the key, or if the preceding revision is below `compacted`. Any other
 /// previous version existed when the response was built, so the result is `Gap` if it has been reclaimed
 /// since.
-fn previous<'a>(history: &'a Records, record: &Record<'a>, compacted: Revision) -> Result<Search<'a>, Cold> {
+fn previous<'a>(
+    history: &'a Records,
+    record: &Record<'a>,
+    compacted: Revision,
+) -> Result<SearchResult<'a>, CacheMiss> {
     let main = record.main();
     let creates = |record: &Record<'_>| !record.is_tombstone() && record.fields().create_revision == main.0;
     if (creates(record) && !seeded::is(Bug::PrevOfCreation)) || main.0 - 1 < compacted.0 {
-        return Ok(Search::End);
+        return Ok(SearchResult::End);
     }
     // The transaction may have changed the key more than once, so follow the chain until it leaves this
     // revision.
@@ -286,14 +294,14 @@ fn previous<'a>(history: &'a Records, record: &Record<'a>, compacted: Revision) 
         match history.record(seq)? {
             Some(prev) if prev.main() < main => {
                 let existed = !prev.is_tombstone() || seeded::is(Bug::PrevOfCreation);
-                return Ok(if existed { Search::Found(prev) } else { Search::End });
+                return Ok(if existed { SearchResult::Found(prev) } else { SearchResult::End });
             }
             Some(prev) => newer = prev,
             // The predecessor of a creation is a tombstone of an earlier revision, which may have been
             // reclaimed long ago.
-            None if creates(&newer) && seq < first => return Ok(Search::End),
-            None => return Ok(Search::Gap),
+            None if creates(&newer) && seq < first => return Ok(SearchResult::End),
+            None => return Ok(SearchResult::Gap),
         }
     }
-    Ok(Search::End)
+    Ok(SearchResult::End)
 }

@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use super::{PROGRESS_OF_ALL, Refusal};
+use super::{ALL_WATCHERS_ID, CreateError};
 use crate::types::{Revision, Seq};
 
 /// A queued response. `watcher` is a slot in the watcher table, and `id` is the watch ID that the client
 /// sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Item {
+pub enum QueueItem {
     /// A watcher was created.
     Created { watcher: u32, id: i64, revision: Revision },
     /// A request to create a watcher was rejected.
-    Refused { why: Refusal, revision: Revision },
+    Rejected { reason: CreateError, revision: Revision },
     /// A watcher was canceled at the client's request.
     Canceled { id: i64, revision: Revision },
     /// A watcher was canceled because its start revision is compacted.
@@ -33,10 +33,10 @@ pub struct Stream {
     pub key_bytes: usize,
     /// IDs of watchers that were canceled by a compaction. As in etcd, they stay in use until the client
     /// cancels them too.
-    ended: BTreeSet<i64>,
+    compacted_ids: BTreeSet<i64>,
     /// The next candidate for a watch ID that the server assigns.
     next_id: i64,
-    queue: VecDeque<Item>,
+    queue: VecDeque<QueueItem>,
     /// The number of the first item in `queue`. Items are numbered consecutively over the life of the stream.
     base: u64,
     /// Number of `Events` items in the queue.
@@ -44,17 +44,17 @@ pub struct Stream {
     /// Number of `Progress` items in the queue.
     progress: usize,
     /// The slots of the unsynced watchers, which are served round robin from the front.
-    pub behind: VecDeque<u32>,
+    pub unsynced: VecDeque<u32>,
     /// The first revision of the response that is being sent. It must not be reclaimed.
     pub sending: Option<Revision>,
     /// Whether the stream is in the list of ready streams.
     pub ready: bool,
     /// The revision of the latest progress request, while the stream is in the list of deferred requests.
-    pub asks: Option<Revision>,
+    pub requested_progress: Option<Revision>,
     /// The time at which the next periodic progress notifications are due.
     pub progress_at: Instant,
     /// Whether the last poll tried the unsynced watchers before the queue.
-    turn: bool,
+    unsynced_first: bool,
 }
 
 impl Stream {
@@ -62,18 +62,18 @@ impl Stream {
         Stream {
             watchers: BTreeMap::new(),
             key_bytes: 0,
-            ended: BTreeSet::new(),
+            compacted_ids: BTreeSet::new(),
             next_id: 0,
             queue: VecDeque::new(),
             base: 0,
             events: 0,
             progress: 0,
-            behind: VecDeque::new(),
+            unsynced: VecDeque::new(),
             sending: None,
             ready: false,
-            asks: None,
+            requested_progress: None,
             progress_at,
-            turn: false,
+            unsynced_first: false,
         }
     }
 
@@ -82,29 +82,29 @@ impl Stream {
     ///
     /// The queue always goes first while it holds a progress notification. An unsynced watcher's events may
     /// have a later revision than the notification, and must not overtake it.
-    pub fn take_turn(&mut self) -> bool {
-        self.turn = !self.turn && !self.behind.is_empty() && self.progress == 0;
-        self.turn
+    pub fn alternate(&mut self) -> bool {
+        self.unsynced_first = !self.unsynced_first && !self.unsynced.is_empty() && self.progress == 0;
+        self.unsynced_first
     }
 
     /// Returns whether a watch ID is in use.
     pub fn is_taken(&self, id: i64) -> bool {
-        self.watchers.contains_key(&id) || self.ended.contains(&id)
+        self.watchers.contains_key(&id) || self.compacted_ids.contains(&id)
     }
 
     /// Reserves the ID of a watcher that a compaction canceled. If too many are reserved, the lowest one is
     /// released.
-    pub fn end(&mut self, id: i64) {
-        self.ended.insert(id);
-        if self.ended.len() > ENDED_MAX {
-            self.ended.pop_first();
+    pub fn reserve_compacted_id(&mut self, id: i64) {
+        self.compacted_ids.insert(id);
+        if self.compacted_ids.len() > COMPACTED_IDS_MAX {
+            self.compacted_ids.pop_first();
         }
     }
 
     /// Releases an ID from [`Stream::reserve_compacted_id`] because the client canceled it. Returns whether
     /// it was reserved.
-    pub fn forget_ended(&mut self, id: i64) -> bool {
-        self.ended.remove(&id)
+    pub fn release_compacted_id(&mut self, id: i64) -> bool {
+        self.compacted_ids.remove(&id)
     }
 
     /// Assigns a watch ID that is not in use and has not been assigned on this stream before.
@@ -117,9 +117,9 @@ impl Stream {
     }
 
     /// Appends an item to the queue and returns its number.
-    pub fn push(&mut self, item: Item) -> u64 {
-        self.events += usize::from(matches!(item, Item::Events { .. }));
-        self.progress += usize::from(matches!(item, Item::Progress { .. }));
+    pub fn push(&mut self, item: QueueItem) -> u64 {
+        self.events += usize::from(matches!(item, QueueItem::Events { .. }));
+        self.progress += usize::from(matches!(item, QueueItem::Progress { .. }));
         self.queue.push_back(item);
         self.base + self.queue.len() as u64 - 1
     }
@@ -127,9 +127,9 @@ impl Stream {
     /// Extends the `Events` item `number` to record `seq`. Returns `false` if it is no longer queued or is
     /// not of revision `main`.
     pub fn extend(&mut self, number: u64, main: Revision, seq: Seq) -> bool {
-        let place = number.checked_sub(self.base).and_then(|place| usize::try_from(place).ok());
-        match place.and_then(|place| self.queue.get_mut(place)) {
-            Some(Item::Events { revision, last, .. }) if *revision == main => {
+        let position = number.checked_sub(self.base).and_then(|position| usize::try_from(position).ok());
+        match position.and_then(|position| self.queue.get_mut(position)) {
+            Some(QueueItem::Events { revision, last, .. }) if *revision == main => {
                 *last = seq;
                 true
             }
@@ -141,48 +141,48 @@ impl Stream {
     /// instead.
     pub fn push_progress(&mut self, id: i64, current: Revision) {
         match self.queue.back_mut() {
-            Some(Item::Progress { id: last, revision }) if *last == id => *revision = current,
-            _ => drop(self.push(Item::Progress { id, revision: current })),
+            Some(QueueItem::Progress { id: last, revision }) if *last == id => *revision = current,
+            _ => drop(self.push(QueueItem::Progress { id, revision: current })),
         }
     }
 
     /// Returns whether a periodic progress notification is queued. Responses to progress requests do not
     /// count.
-    pub fn has_news(&self) -> bool {
-        self.queue.iter().any(|item| matches!(item, Item::Progress { id, .. } if *id != PROGRESS_OF_ALL))
+    pub fn has_periodic_progress(&self) -> bool {
+        self.queue.iter().any(|item| matches!(item, QueueItem::Progress { id, .. } if *id != ALL_WATCHERS_ID))
     }
 
-    pub fn front(&self) -> Option<&Item> {
+    pub fn front(&self) -> Option<&QueueItem> {
         self.queue.front()
     }
 
-    pub fn pop(&mut self) -> Option<Item> {
+    pub fn pop(&mut self) -> Option<QueueItem> {
         let item = self.queue.pop_front()?;
         self.base += 1;
-        self.events -= usize::from(matches!(item, Item::Events { .. }));
-        self.progress -= usize::from(matches!(item, Item::Progress { .. }));
-        if self.queue.is_empty() && self.queue.capacity() > QUEUE_KEPT {
+        self.events -= usize::from(matches!(item, QueueItem::Events { .. }));
+        self.progress -= usize::from(matches!(item, QueueItem::Progress { .. }));
+        if self.queue.is_empty() && self.queue.capacity() > IDLE_QUEUE_CAPACITY_MAX {
             self.queue = VecDeque::new();
         }
         Some(item)
     }
 
     /// Returns the number of queued items that are not events.
-    pub fn words(&self) -> usize {
+    pub fn control_messages(&self) -> usize {
         self.queue.len() - self.events
     }
 
     /// Returns the revision of the first `Events` item in the queue.
-    pub fn first_events(&self) -> Option<Revision> {
+    pub fn first_event_revision(&self) -> Option<Revision> {
         self.queue.iter().find_map(|item| match item {
-            Item::Events { revision, .. } => Some(*revision),
+            QueueItem::Events { revision, .. } => Some(*revision),
             _ => None,
         })
     }
 }
 
 /// Maximum number of IDs of compacted watchers that a stream keeps reserved.
-const ENDED_MAX: usize = 1024;
+const COMPACTED_IDS_MAX: usize = 1024;
 
 /// A queue that becomes empty releases its memory if its capacity is more than this many items.
-const QUEUE_KEPT: usize = 64;
+const IDLE_QUEUE_CAPACITY_MAX: usize = 64;

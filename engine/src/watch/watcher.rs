@@ -23,7 +23,7 @@ impl Filter {
 
 /// A request to create a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Create<'a> {
+pub struct CreateRequest<'a> {
     /// The keys to watch. An empty start key means the smallest key.
     pub keys: KeyRange<'a>,
     /// The first revision to deliver, or 0 to start after the current revision.
@@ -57,48 +57,48 @@ pub struct Watcher {
     /// The options from the create request.
     pub options: Options,
     /// The watcher's position in the key index.
-    pub member: Membership,
+    pub membership: Membership,
     /// The start revision from the create request, which is 0 if the client did not give one.
     pub start: Revision,
     /// The effective start revision. Matching ignores changes before it.
-    pub min: Revision,
+    pub min_revision: Revision,
     /// Whether the watcher is synced, unsynced or removed.
-    pub state: State,
+    pub state: WatcherState,
     /// Number of items in the stream's queue that refer to this watcher's slot.
     pub queued: u32,
     /// The number of the newest of those items.
-    pub tail: u64,
+    pub last_item: u64,
     /// Whether the watcher has been sent events since the last periodic progress check.
-    pub told: bool,
+    pub had_events: bool,
     /// Size of the watcher's key and range end, in bytes.
     pub key_bytes: u32,
 }
 
 /// The delivery state of a watcher.
 #[derive(Debug)]
-pub enum State {
+pub enum WatcherState {
     /// Every matched event has been sent or is queued.
-    Live,
+    Synced,
     /// The watcher reads its events from the history.
-    Behind(Behind),
+    Unsynced(UnsyncedWatcher),
     /// The watcher was canceled. Its slot is freed when no queued item refers to it any more.
-    Gone,
+    Removed,
 }
 
 /// The position of an unsynced watcher in the history.
 #[derive(Clone, Copy, Debug)]
-pub struct Behind {
+pub struct UnsyncedWatcher {
     /// The first revision that has not been delivered or queued.
     pub from: Revision,
     /// The next record to examine, or `None` if it has not been looked up from `from` yet.
     pub at: Option<Seq>,
     /// The events that have been found for the next response.
-    pub found: Option<Found>,
+    pub found: Option<PendingEvents>,
 }
 
 /// The extent of the events that an unsynced watcher has collected for one response.
 #[derive(Clone, Copy, Debug)]
-pub struct Found {
+pub struct PendingEvents {
     /// The record of the first event.
     pub first: Seq,
     /// The record of the last event so far.
@@ -111,33 +111,33 @@ pub struct Found {
 
 impl Watcher {
     /// Returns the watcher's position if it is unsynced.
-    pub fn behind(&mut self) -> Option<&mut Behind> {
+    pub fn unsynced_mut(&mut self) -> Option<&mut UnsyncedWatcher> {
         match &mut self.state {
-            State::Behind(behind) => Some(behind),
-            State::Live | State::Gone => None,
+            WatcherState::Unsynced(unsynced) => Some(unsynced),
+            WatcherState::Synced | WatcherState::Removed => None,
         }
     }
 
     /// Returns whether every matched event has been sent or is queued.
-    pub fn is_live(&self) -> bool {
-        matches!(self.state, State::Live)
+    pub fn is_synced(&self) -> bool {
+        matches!(self.state, WatcherState::Synced)
     }
 
     /// Returns whether a progress notification at `current` may be sent. As in etcd, the watcher must be
     /// synced and must not start after `current`.
-    pub fn is_synced(&self, current: Revision) -> bool {
-        self.is_live() && self.start <= current
+    pub fn can_report_progress(&self, current: Revision) -> bool {
+        self.is_synced() && self.start <= current
     }
 }
 
 /// All watchers of a thread, addressed by slot number. Freed slots are reused.
 #[derive(Debug, Default)]
-pub struct Table {
+pub struct WatcherTable {
     slots: Vec<Option<Watcher>>,
     free: Vec<u32>,
 }
 
-impl Table {
+impl WatcherTable {
     /// Returns the slot that the next inserted watcher will get.
     pub fn next_slot(&self) -> u32 {
         self.free.last().copied().unwrap_or(self.slots.len() as u32)
@@ -152,12 +152,12 @@ impl Table {
     }
 
     /// Returns the watcher in an occupied slot, for modification.
-    pub fn at(&mut self, slot: u32) -> &mut Watcher {
+    pub fn get_mut(&mut self, slot: u32) -> &mut Watcher {
         self.slots[slot as usize].as_mut().expect("a referenced slot is occupied")
     }
 
     /// Returns the watcher in an occupied slot.
-    pub fn peek(&self, slot: u32) -> &Watcher {
+    pub fn get(&self, slot: u32) -> &Watcher {
         self.slots[slot as usize].as_ref().expect("a referenced slot is occupied")
     }
 

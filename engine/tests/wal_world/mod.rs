@@ -9,7 +9,7 @@ use bytes::Bytes;
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, FileName};
-use engine::wal::recover::{RecoverError, Standing, Voters};
+use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
 
 pub const IDENTITY: Identity = Identity { cluster: 0xc1, member: 0x3e };
@@ -23,7 +23,7 @@ pub fn config(mode: Mode) -> Config {
         entry_bytes_max: 20 << 10,
         segment_bytes: 64 << 10,
         segment_bytes_first: 64 << 10,
-        ahead_bytes_min: 64 << 10,
+        preallocated_bytes_min: 64 << 10,
         seal_after: Duration::from_millis(100),
     }
 }
@@ -147,13 +147,13 @@ impl World {
         if common as u64 > self.applied.index {
             self.applied = durable.entries[common - 1].id();
         }
-        self.writer.note_commit(self.applied.index);
+        self.writer.record_commit(self.applied.index);
         self.writer.release(self.applied.index, false);
     }
 
     /// Submits all of the writer's pending operations to the disk.
-    pub fn poll(&mut self, quiet: bool) {
-        while let Some((token, op)) = self.writer.poll(quiet) {
+    pub fn poll(&mut self, no_new_proposals: bool) {
+        while let Some((token, op)) = self.writer.poll(no_new_proposals) {
             self.disk.submit(token, op);
         }
     }
@@ -185,15 +185,15 @@ impl World {
                 self.writer.poll_timer(self.now);
             }
             12..=14 => {
-                let quiet = self.pcg.one_in(2);
-                self.poll(quiet);
+                let no_new_proposals = self.pcg.one_in(2);
+                self.poll(no_new_proposals);
             }
             _ => self.complete_one(),
         }
     }
 
     /// Completes operations until everything that was pushed is durable.
-    pub fn settle(&mut self) {
+    pub fn flush(&mut self) {
         loop {
             self.poll(true);
             if self.disk.in_flight().is_empty() {
@@ -207,7 +207,7 @@ impl World {
     /// Verifies that `recovered` equals the durable state or a later one, and returns its index in `steps`.
     pub fn check(&self, recovered: &Recovered) -> usize {
         let least = self.durable_step();
-        let is = |state: &State| {
+        let matches_recovered = |state: &State| {
             let last = state.last().index.max(self.applied.index);
             let above = state.entries.get(self.applied.index as usize..).unwrap_or_default();
             state.term == recovered.hard_state.term
@@ -216,7 +216,8 @@ impl World {
                 && last == recovered.last().index
                 && above == recovered.entries
         };
-        let found = self.steps.iter().enumerate().skip(least).find(|(_, (_, state))| is(state));
+        let found =
+            self.steps.iter().enumerate().skip(least).find(|(_, (_, state))| matches_recovered(state));
         let Some((at, _)) = found else {
             panic!(
                 "durable step {least}: {:?}\nrecovered term {} vote {:?} conf {:?} last {:?}, warnings {:?}",
@@ -228,7 +229,7 @@ impl World {
                 recovered.warnings
             );
         };
-        assert_eq!(recovered.standing, Standing::Sound);
+        assert_eq!(recovered.status, RecoveryStatus::Intact);
         assert!(recovered.warnings.iter().all(|w| !w.contains("corrupt")), "{:?}", recovered.warnings);
         assert_eq!(recovered.boundary, self.applied);
         at
@@ -266,5 +267,5 @@ impl World {
 
 /// Returns the name and length of each WAL segment on `disk`.
 pub fn segments(disk: &mut MemDisk) -> Vec<(FileName, u64)> {
-    disk.list().unwrap().into_iter().filter(|(file, _)| matches!(file, FileName::Log(_))).collect()
+    disk.list().unwrap().into_iter().filter(|(file, _)| matches!(file, FileName::Wal(_))).collect()
 }

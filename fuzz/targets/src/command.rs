@@ -1,6 +1,6 @@
 //! Fuzzes the decoder for the commands in Raft log entries.
 
-use engine::auth::By;
+use engine::auth::Principal;
 use engine::command::{self, RequestId};
 use engine::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange,
@@ -16,14 +16,14 @@ use engine::types::LeaseId;
 pub fn target(data: &[u8]) {
     let _ = command::request_id(data);
     let Ok(decoded) = command::decode(data) else { return };
-    let mut again = Vec::new();
-    command::encode(&mut again, decoded.id, decoded.by, &decoded.write);
-    assert_eq!(command::decode(&again).as_ref(), Ok(&decoded));
+    let mut reencoded = Vec::new();
+    command::encode(&mut reencoded, decoded.id, decoded.principal, &decoded.write);
+    assert_eq!(command::decode(&reencoded).as_ref(), Ok(&decoded));
     assert!(
-        again.len() <= data.len(),
+        reencoded.len() <= data.len(),
         "re-encoding grew the command from {} to {} bytes",
         data.len(),
-        again.len()
+        reencoded.len()
     );
 }
 
@@ -52,7 +52,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let encoded = |write: &Write<'_>| {
         let mut out = Vec::new();
-        command::encode(&mut out, RequestId(0x0102_0304_0506_0708), By::Nobody, write);
+        command::encode(&mut out, RequestId(0x0102_0304_0506_0708), Principal::Anonymous, write);
         out
     };
     writes.iter().map(encoded).collect()

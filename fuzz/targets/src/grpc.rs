@@ -10,13 +10,13 @@ use net::hpack::Encoder;
 use net::service::lookup;
 
 /// The chunk sizes in which the input can be delivered, in bytes.
-const PIECES: [usize; 4] = [1 << 20, 1000, 17, 1];
+const CHUNK_SIZES: [usize; 4] = [1 << 20, 1000, 17, 1];
 
 /// The maximum gRPC message size. It is small so that fuzz inputs can exceed it.
 const MESSAGE_LEN_MAX: usize = 8 << 10;
 
 /// The length of a streamed response.
-const STREAMED: u64 = 100_000;
+const STREAMED_RESPONSE_BYTES: u64 = 100_000;
 
 /// Feeds the client bytes in `data` to a server connection, then lets its timers expire and shuts it down.
 ///
@@ -32,13 +32,13 @@ const STREAMED: u64 = 100_000;
 /// Panics if the server emits a malformed or incomplete frame, or asks for more input while too much is
 /// unconsumed.
 pub fn target(data: &[u8]) {
-    let Some((&driver, bytes)) = data.split_first() else { return };
-    let mut connection = Connection::new(driver);
-    if driver & 0x10 != 0 && connection.feed(&hello()).is_err() {
+    let Some((&options, bytes)) = data.split_first() else { return };
+    let mut connection = Connection::new(options);
+    if options & 0x10 != 0 && connection.feed(&client_preface()).is_err() {
         return;
     }
-    for piece in bytes.chunks(PIECES[usize::from(driver % 4)]) {
-        if connection.feed(piece).is_err() {
+    for chunk in bytes.chunks(CHUNK_SIZES[usize::from(options % 4)]) {
+        if connection.feed(chunk).is_err() {
             return;
         }
     }
@@ -52,7 +52,7 @@ struct Connection {
     server: Server,
     now: Instant,
     unread: Vec<u8>,
-    answers: bool,
+    responds: bool,
     flushes: bool,
     /// The calls that still need a response, each with the length of its request.
     calls: Vec<(CallId, usize)>,
@@ -61,15 +61,15 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(driver: u8) -> Connection {
+    fn new(options: u8) -> Connection {
         let config = Config { http: h2::Config::default(), message_len_max: MESSAGE_LEN_MAX, route: lookup };
         let now = Instant::now();
         Connection {
             server: Server::new(config, now),
             now,
             unread: Vec::new(),
-            answers: driver & 4 == 0,
-            flushes: driver & 8 == 0,
+            responds: options & 4 == 0,
+            flushes: options & 8 == 0,
             calls: Vec::new(),
             streamed: Vec::new(),
         }
@@ -90,7 +90,7 @@ impl Connection {
                     Event::Message { .. } | Event::Cancelled { .. } => {}
                 }
             }
-            self.answer();
+            self.respond();
             self.flush();
             if input.len() == before || input.is_empty() {
                 break;
@@ -111,16 +111,16 @@ impl Connection {
 
     /// Responds to the pending calls. The length of each request selects an error, a streamed response or a
     /// unary response.
-    fn answer(&mut self) {
+    fn respond(&mut self) {
         let calls = std::mem::take(&mut self.calls);
-        for (call, len) in calls.into_iter().filter(|_| self.answers) {
+        for (call, len) in calls.into_iter().filter(|_| self.responds) {
             match len % 4 {
                 0 => {
                     self.server.reply_error(call, &Status::new(Code::NotFound, "näher\n\0%"));
                 }
                 1 => {
-                    self.server.begin_message(call, STREAMED);
-                    self.streamed.push((call, STREAMED));
+                    self.server.begin_message(call, STREAMED_RESPONSE_BYTES);
+                    self.streamed.push((call, STREAMED_RESPONSE_BYTES));
                 }
                 _ => {
                     self.server.reply_unary(call, |out| out.resize(out.len() + len, b'a'));
@@ -155,7 +155,7 @@ impl Connection {
     }
 }
 
-fn hello() -> Vec<u8> {
+fn client_preface() -> Vec<u8> {
     let mut out = PREFACE.to_vec();
     frame::put(&mut out, kind::SETTINGS, 0, 0, &[]);
     out
@@ -165,14 +165,14 @@ fn hello() -> Vec<u8> {
 /// headers.
 pub fn seeds() -> Vec<Vec<u8>> {
     let put = b"\x0a\x03foo\x12\x03bar";
-    let with_driver = |driver: u8, frames: Vec<u8>| [&[driver][..], &frames].concat();
+    let with_options = |options: u8, frames: Vec<u8>| [&[options][..], &frames].concat();
     let mut client = Client::default();
     let two_calls = [
         client.call(1, "/etcdserverpb.KV/Put", &[], put),
         client.call(3, "/etcdserverpb.KV/Range", &[("grpc-timeout", b"4998754u")], b"\x0a\x03foo"),
     ];
     let mut client = Client::default();
-    let refused = [
+    let rejected = [
         client.call(1, "/etcdserverpb.Nope/Put", &[], b""),
         client.call(3, "nopath", &[("grpc-encoding", b"gzip")], b""),
         client.call(5, "/etcdserverpb.KV/Put", &[("content-type", b"text/plain")], put),
@@ -209,12 +209,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
         raw(kind::DATA, flag::END_STREAM, 1, b"\0\0\0\0\x05\x0a\x03foo"),
     ];
     vec![
-        with_driver(0x00, [hello(), two_calls.concat()].concat()),
-        with_driver(0x11, refused.concat()),
-        with_driver(0x10, compressed.concat()),
-        with_driver(0x12, control.concat()),
-        with_driver(0x17, continued.concat()),
-        with_driver(0x18, two_calls.concat()),
+        with_options(0x00, [client_preface(), two_calls.concat()].concat()),
+        with_options(0x11, rejected.concat()),
+        with_options(0x10, compressed.concat()),
+        with_options(0x12, control.concat()),
+        with_options(0x17, continued.concat()),
+        with_options(0x18, two_calls.concat()),
     ]
 }
 
@@ -228,7 +228,13 @@ impl Default for Client {
 }
 
 impl Client {
-    fn headers(&mut self, stream: u32, path: &str, more: &[(&'static str, &[u8])], flags: u8) -> Vec<u8> {
+    fn headers(
+        &mut self,
+        stream: u32,
+        path: &str,
+        extra_headers: &[(&'static str, &[u8])],
+        flags: u8,
+    ) -> Vec<u8> {
         let mut fields: Vec<(&'static str, &[u8])> = vec![
             (":method", b"POST"),
             (":scheme", b"http"),
@@ -236,7 +242,7 @@ impl Client {
             ("te", b"trailers"),
             ("content-type", b"application/grpc"),
         ];
-        for &(name, value) in more {
+        for &(name, value) in extra_headers {
             fields.retain(|field| field.0 != name);
             fields.push((name, value));
         }
@@ -245,10 +251,17 @@ impl Client {
         raw(kind::HEADERS, flags | flag::END_HEADERS, stream, &block)
     }
 
-    fn call(&mut self, stream: u32, path: &str, more: &[(&'static str, &[u8])], message: &[u8]) -> Vec<u8> {
+    fn call(
+        &mut self,
+        stream: u32,
+        path: &str,
+        extra_headers: &[(&'static str, &[u8])],
+        message: &[u8],
+    ) -> Vec<u8> {
         let mut body = Vec::new();
         net::grpc::frame::put(&mut body, false, |out| out.extend_from_slice(message));
-        [self.headers(stream, path, more, 0), raw(kind::DATA, flag::END_STREAM, stream, &body)].concat()
+        [self.headers(stream, path, extra_headers, 0), raw(kind::DATA, flag::END_STREAM, stream, &body)]
+            .concat()
     }
 }
 

@@ -3,10 +3,10 @@
 
 use engine::disk::FileName;
 use engine::disk::mem::MemDisk;
-use engine::mvcc::history::chunk::{Active, Table};
+use engine::mvcc::history::chunk::{ActiveChunk, RecordTable};
 use engine::mvcc::history::directory::ChunkInfo;
 use engine::mvcc::history::record::{Change, NewRecord, Record};
-use engine::mvcc::history::{Config, History, Mark};
+use engine::mvcc::history::{Config, History, HistoryMark};
 use engine::mvcc::wire::KeyValue;
 use engine::types::{LeaseId, Revision, Seq};
 
@@ -25,7 +25,7 @@ const RECORDS: u64 = 12;
 pub fn target(data: &[u8]) {
     let mut input = Input(data);
     match input.byte() % 4 {
-        0 => raw(input.0),
+        0 => decode_raw(input.0),
         1 => {
             let mut record = input.0.to_vec();
             if record.len() >= 48 {
@@ -36,11 +36,11 @@ pub fn target(data: &[u8]) {
             read_record(&record);
             read_table(&stored::table_of(input.0));
         }
-        mode => chunk(input, mode == 3),
+        mode => open_edited_chunk(input, mode == 3),
     }
 }
 
-fn raw(bytes: &[u8]) {
+fn decode_raw(bytes: &[u8]) {
     read_record(bytes);
     read_table(bytes);
     let _ = ChunkInfo::decode(bytes.get(..8).unwrap_or_default(), bytes.get(8..).unwrap_or_default());
@@ -55,21 +55,21 @@ fn read_record(bytes: &[u8]) {
 }
 
 fn read_table(bytes: &[u8]) {
-    let Some(table) = Table::parse(bytes, Seq(1), Revision(2)) else { return };
+    let Some(table) = RecordTable::parse(bytes, Seq(1), Revision(2)) else { return };
     for n in 0..2 * RECORDS {
         let _ = (table.find(Seq(n)), table.extent(Seq(n), 4096), table.last_at(Revision(n as i64)));
     }
 }
 
-fn chunk(mut input: Input<'_>, repair: bool) {
-    let mut bytes = unfinished();
+fn open_edited_chunk(mut input: Input<'_>, repair: bool) {
+    let mut bytes = active_chunk_bytes();
     while let Some(edit) = input.edit() {
         edit.apply(&mut bytes);
     }
     if repair {
         stored::repair_chunk(&mut bytes);
     }
-    let mark = Mark {
+    let mark = HistoryMark {
         last_seq: RECORDS,
         last_main: RECORDS as i64 + 1,
         segment: 0,
@@ -91,8 +91,8 @@ fn chunk(mut input: Input<'_>, repair: bool) {
 }
 
 /// Returns the blocks of a chunk that is still being written. It holds several versions of one key.
-fn unfinished() -> Vec<u8> {
-    let mut active = Active::new(Vec::new(), Seq(1), Revision(2), 100, 256 << 10);
+fn active_chunk_bytes() -> Vec<u8> {
+    let mut active = ActiveChunk::new(Vec::new(), Seq(1), Revision(2), 100, 256 << 10);
     for n in 1..=RECORDS {
         let value = vec![b'v'; 30 * n as usize];
         let change = match n % 6 {
@@ -109,8 +109,8 @@ fn unfinished() -> Vec<u8> {
 
 /// Returns a valid record, a valid table, and edits to the headers, links and lengths in a chunk.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let bytes = unfinished();
-    let edit = |at, bytes: &[u8]| Edit { part: 0, at, bytes }.encode();
+    let bytes = active_chunk_bytes();
+    let edit = |at, bytes: &[u8]| Edit { part: 0, offset: at, bytes }.encode();
     let with_mode = |mode: u8, rest: &[u8]| [&[mode][..], rest].concat();
     let rows: Vec<u8> =
         [0_u32, 0, 32, 1, 1, 136, 2, 3, 240].iter().flat_map(|word| word.to_le_bytes()).collect();

@@ -61,12 +61,12 @@ fn write(pages: Pages, root: Root) {
     let mut index = Index::new(pages, root);
     // The server never publishes or continues a batch that has found corruption, so the target stops too.
     for n in (0..KEYS).step_by(3) {
-        if let Err(Error::Damaged { .. }) = index.put(&key(n), &entry(1000 + n)) {
+        if let Err(Error::Corrupt { .. }) = index.put(&key(n), &entry(1000 + n)) {
             return;
         }
     }
     for n in 0..KEYS {
-        if let Err(Error::Damaged { .. }) = index.remove(&key(n)) {
+        if let Err(Error::Corrupt { .. }) = index.remove(&key(n)) {
             return;
         }
     }
@@ -165,7 +165,7 @@ impl WritePages for Pages {
 
 /// Returns edits to page headers, slots, entries, child pointers and overflow chains.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let edit = |part, at, bytes: &[u8]| Edit { part, at, bytes }.encode();
+    let edit = |part, at, bytes: &[u8]| Edit { part, offset: at, bytes }.encode();
     vec![
         Vec::new(),
         edit(255, 0, &[1, 1]),

@@ -37,7 +37,7 @@ pub struct Edit<'a> {
     /// The number of the file or page to change. Each target defines the numbering.
     pub part: u8,
     /// The byte offset within that file or page.
-    pub at: u16,
+    pub offset: u16,
     /// The replacement bytes, at most 15.
     pub bytes: &'a [u8],
 }
@@ -52,7 +52,7 @@ impl<'a> Input<'a> {
             return None;
         }
         let (part, at, len) = (self.byte(), self.u16(), self.byte() % 16);
-        Some(Edit { part, at, bytes: self.bytes(len.into()) })
+        Some(Edit { part, offset: at, bytes: self.bytes(len.into()) })
     }
 }
 
@@ -64,13 +64,13 @@ impl Edit<'_> {
     /// Panics if the edit has more than 15 bytes.
     pub fn encode(&self) -> Vec<u8> {
         assert!(self.bytes.len() < 16, "an edit holds at most 15 bytes, not {}", self.bytes.len());
-        let [low, high] = self.at.to_le_bytes();
+        let [low, high] = self.offset.to_le_bytes();
         [&[self.part, low, high, self.bytes.len() as u8][..], self.bytes].concat()
     }
 
     /// Overwrites bytes of `target`. Any part of the edit that lies beyond the end of `target` is ignored.
     pub fn apply(&self, target: &mut [u8]) {
-        let at = usize::from(self.at).min(target.len());
+        let at = usize::from(self.offset).min(target.len());
         let len = self.bytes.len().min(target.len() - at);
         target[at..at + len].copy_from_slice(&self.bytes[..len]);
     }

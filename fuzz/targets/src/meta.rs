@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::disk::FileName;
-use engine::membership::change::Proposed;
+use engine::membership::change::MemberProposal;
 use engine::membership::record::Row;
 use engine::mvcc::index::Root;
 use engine::mvcc::index::entry::KeyEntry;
 use engine::pager::layout::Meta;
 use engine::pager::page::{PAGE_SIZE, PageNo};
-use engine::replica::maintenance::checkpoint_meta::{Members, Payload};
+use engine::replica::maintenance::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use engine::replica::open::open;
 use raft::ConfChange;
 
@@ -35,23 +35,23 @@ pub fn target(data: &[u8]) {
             page[..len].copy_from_slice(&input.0[..len]);
             stored::repair_index(&mut page);
             for slot in [PageNo(0), PageNo(1)] {
-                let _ = Meta::decode(slot, &page).map(|meta| Payload::decode(&meta.payload));
+                let _ = Meta::decode(slot, &page).map(|meta| CheckpointMeta::decode(&meta.payload));
             }
         }
         1 => {
-            let _ = Payload::decode(input.0);
-            let _ = Members::decode(input.0);
+            let _ = CheckpointMeta::decode(input.0);
+            let _ = IndexedConfState::decode(input.0);
             let _ = input.0.split_at_checked(8).map(|(key, value)| Row::parse(key, value));
             let change = ConfChange::decode(&Bytes::copy_from_slice(input.0));
-            let _ = change.map(|change| Proposed::decode(&change));
+            let _ = change.map(|change| MemberProposal::decode(&change));
             let _ = KeyEntry::decode(input.0);
             let _ = input.0.first_chunk().map(Root::decode);
         }
-        mode => directory(input, mode == 3),
+        mode => open_edited_directory(input, mode == 3),
     }
 }
 
-fn directory(mut input: Input<'_>, repair: bool) {
+fn open_edited_directory(mut input: Input<'_>, repair: bool) {
     let mut disk = stored::directory();
     let mut index =
         disk.content(FileName::Index).expect("a data directory always has an index file").to_vec();
@@ -70,7 +70,7 @@ fn directory(mut input: Input<'_>, repair: bool) {
     // Run the replica so that it applies the entries after the checkpoint. A corrupt page must cause a fatal
     // error and not a panic.
     for _ in 0..20 {
-        if replica.turn(Instant::now()).is_err() || !stored::work(&mut replica, &mut disk) {
+        if replica.advance(Instant::now()).is_err() || !stored::complete_work(&mut replica, &mut disk) {
             return;
         }
     }
@@ -89,7 +89,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         .expect("the directory has a checkpoint");
     let page = newest.encode();
     let slot = newest.slot().0 as u8;
-    let edit = |part, at, bytes: &[u8]| Edit { part, at, bytes }.encode();
+    let edit = |part, at, bytes: &[u8]| Edit { part, offset: at, bytes }.encode();
     let with_mode = |mode: u8, rest: &[u8]| [&[mode][..], rest].concat();
     vec![
         with_mode(0, &page[..1100]),

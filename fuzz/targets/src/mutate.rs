@@ -31,7 +31,7 @@ const LEN_MAX: usize = 64 << 10;
 const CHANGES_MAX: usize = 6;
 
 /// Integer values that often reveal bugs in decoders.
-const SUSPECTS: [u64; 10] =
+const BOUNDARY_VALUES: [u64; 10] =
     [0, 1, 0x7f, 0x80, 0xff, 0x7fff_ffff, 0xffff_ffff, 0x8000_0000, 0x7fff_ffff_ffff_ffff, u64::MAX];
 
 /// Returns a copy of `input` with one to six random changes.
@@ -61,7 +61,7 @@ fn change(bytes: &mut Vec<u8>, others: &[Vec<u8>], random: &mut Random) {
             }
         }
         3 => {
-            let number = SUSPECTS[random.below(SUSPECTS.len())].to_le_bytes();
+            let number = BOUNDARY_VALUES[random.below(BOUNDARY_VALUES.len())].to_le_bytes();
             let len = [1, 2, 4, 8][random.below(4)].min(bytes.len() - at);
             bytes[at..at + len].copy_from_slice(&number[..len]);
         }
@@ -75,8 +75,8 @@ fn change(bytes: &mut Vec<u8>, others: &[Vec<u8>], random: &mut Random) {
         }
         6 => {
             let end = at + random.below(bytes.len() - at + 1);
-            let piece = bytes[at..end].to_vec();
-            bytes.splice(at..at, piece);
+            let chunk = bytes[at..end].to_vec();
+            bytes.splice(at..at, chunk);
         }
         _ => {
             let Some(other) = others.get(random.below(others.len())) else { return };

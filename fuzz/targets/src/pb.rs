@@ -1,6 +1,6 @@
 //! Fuzzes the zero-copy protobuf decoder and the validation for requests of the KV service.
 
-use engine::auth::By;
+use engine::auth::Principal;
 use engine::command::{self, RequestId};
 use engine::request::Write;
 use net::api::kv::{self, KvMethod, KvRequest};
@@ -26,7 +26,7 @@ pub fn target(data: &[u8]) {
     let Ok(request) = kv::decode(METHODS[usize::from(method) % METHODS.len()], message, OPS_MAX) else {
         return;
     };
-    let _ = request.course();
+    let _ = request.execution_path();
     if request.check(OPS_MAX).is_err() {
         return;
     }
@@ -38,7 +38,7 @@ pub fn target(data: &[u8]) {
         KvRequest::Range(_) => return,
     };
     let mut entry = Vec::new();
-    command::encode(&mut entry, RequestId(7), By::Nobody, &write);
+    command::encode(&mut entry, RequestId(7), Principal::Anonymous, &write);
     let decoded = command::decode(&entry).expect("the log entry of a valid request cannot be decoded");
     assert_eq!(decoded.write, write, "the decoded log entry differs from the request");
 }

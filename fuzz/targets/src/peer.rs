@@ -20,48 +20,48 @@ const HEAD_LEN: usize = 16;
 ///
 /// Panics if a decoded value changes when it is encoded and decoded again.
 pub fn target(data: &[u8]) {
-    let Some((&what, bytes)) = data.split_first() else { return };
-    match what % 4 {
+    let Some((&mode, bytes)) = data.split_first() else { return };
+    match mode % 4 {
         0 => {
             if let Ok(Some((hello, len))) = peer::decode_hello(bytes) {
                 assert!(len <= bytes.len());
-                let again = hello.encode();
-                assert_eq!(peer::decode_hello(&again), Ok(Some((hello, again.len()))));
+                let reencoded = hello.encode();
+                assert_eq!(peer::decode_hello(&reencoded), Ok(Some((hello, reencoded.len()))));
             }
         }
         1 => {
-            if let Ok(Some((answer, len))) = peer::decode_answer(bytes) {
+            if let Ok(Some((reply, len))) = peer::decode_hello_response(bytes) {
                 assert!(len <= bytes.len());
-                let again = answer.encode();
-                assert_eq!(peer::decode_answer(&again), Ok(Some((answer, again.len()))));
+                let reencoded = reply.encode();
+                assert_eq!(peer::decode_hello_response(&reencoded), Ok(Some((reply, reencoded.len()))));
             }
         }
-        2 => frames(bytes),
+        2 => check_frames(bytes),
         _ => {
             let mut bytes = bytes.to_vec();
-            repair(&mut bytes);
-            frames(&bytes);
+            repair_checksums(&mut bytes);
+            check_frames(&bytes);
         }
     }
 }
 
-fn frames(bytes: &[u8]) {
+fn check_frames(bytes: &[u8]) {
     let mut input = BytesMut::from(bytes);
     while let Ok(Some(message)) = peer::decode(&mut input) {
         let mut chunks = Vec::new();
         peer::encode(&message, &mut chunks);
-        let mut again = BytesMut::from(&chunks.concat()[..]);
-        assert_eq!(peer::decode(&mut again), Ok(Some(message)));
-        assert!(again.is_empty());
+        let mut reencoded = BytesMut::from(&chunks.concat()[..]);
+        assert_eq!(peer::decode(&mut reencoded), Ok(Some(message)));
+        assert!(reencoded.is_empty());
     }
 }
 
 /// Recomputes the checksums of every frame that can be found by following the length fields.
-fn repair(bytes: &mut [u8]) {
-    for at in starts(bytes) {
+fn repair_checksums(bytes: &mut [u8]) {
+    for at in frame_offsets(bytes) {
         let frame = &mut bytes[at..];
-        let behind = frame_len(frame).min(frame.len());
-        let crc = crc32c::crc32c(&frame[HEAD_LEN..behind]);
+        let end = frame_len(frame).min(frame.len());
+        let crc = crc32c::crc32c(&frame[HEAD_LEN..end]);
         frame[8..12].copy_from_slice(&crc.to_le_bytes());
         let crc = crc32c::crc32c(&frame[..12]);
         frame[12..16].copy_from_slice(&crc.to_le_bytes());
@@ -69,7 +69,7 @@ fn repair(bytes: &mut [u8]) {
 }
 
 /// Returns the offsets of the frames whose header is complete.
-fn starts(bytes: &[u8]) -> Vec<usize> {
+fn frame_offsets(bytes: &[u8]) -> Vec<usize> {
     let next = |at: &usize| {
         let next = at + frame_len(&bytes[*at..]);
         (next + HEAD_LEN <= bytes.len()).then_some(next)
@@ -94,11 +94,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
         features: 4,
         peer_urls: vec!["http://b:2380".to_owned()],
     };
-    let welcome = peer::Answer::Welcome { version, features: 4 };
-    let refused = peer::Answer::Refused { reason: peer::Refusal::Cluster { theirs: 5 } };
+    let welcome = peer::HelloResponse::Accepted { version, features: 4 };
+    let rejected = peer::HelloResponse::Rejected { reason: peer::HandshakeError::Cluster { theirs: 5 } };
     let mut seeds = vec![[&[0], &hello.encode()[..]].concat()];
-    seeds.extend([welcome, refused].map(|answer| [&[1], &answer.encode()[..]].concat()));
-    let frames = starts(FRAMES).into_iter().map(|at| &FRAMES[at..][..frame_len(&FRAMES[at..])]);
+    seeds.extend([welcome, rejected].map(|reply| [&[1], &reply.encode()[..]].concat()));
+    let frames = frame_offsets(FRAMES).into_iter().map(|at| &FRAMES[at..][..frame_len(&FRAMES[at..])]);
     seeds.extend(frames.map(|frame| [&[3], frame].concat()));
     seeds
 }

@@ -8,7 +8,7 @@ use engine::disk::{BLOCK_SIZE, Disk, FileName};
 use engine::mvcc::history;
 use engine::pager::Limits;
 use engine::pager::page::PAGE_SIZE;
-use engine::replica::open::{Opened, open};
+use engine::replica::open::{OpenedReplica, open};
 use engine::replica::{CallId, Config, Event, Replica, Work};
 use engine::request::{Put, Write};
 use engine::wal;
@@ -25,7 +25,7 @@ pub fn config() -> Config {
     config.wal = log_config();
     config.history =
         history::Config { segment_bytes: 256 << 10, chunk_bytes: 256 << 10, resident_bytes: 256 << 10 };
-    config.map = Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
+    config.index_limits = Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
     config
 }
 
@@ -37,7 +37,7 @@ pub fn log_config() -> wal::Config {
         entry_bytes_max: 20 << 10,
         segment_bytes: 64 << 10,
         segment_bytes_first: 64 << 10,
-        ahead_bytes_min: 64 << 10,
+        preallocated_bytes_min: 64 << 10,
         ..wal::Config::default()
     }
 }
@@ -67,7 +67,7 @@ pub fn files(disk: &mut MemDisk) -> Vec<FileName> {
 }
 
 fn start(disk: &mut MemDisk, nonce: u64) -> Replica {
-    let Opened { mut replica, .. } =
+    let OpenedReplica { mut replica, .. } =
         open(config(), disk, None, nonce, Instant::now()).expect("cannot open the intact data directory");
     while !replica.raft().is_leader() {
         run(&mut replica, disk);
@@ -83,7 +83,7 @@ fn put(replica: &mut Replica, disk: &mut MemDisk, n: u64) {
     loop {
         run(replica, disk);
         match replica.poll_event() {
-            Some(Event::Answer { answer, .. }) => {
+            Some(Event::Applied { result: answer, .. }) => {
                 answer.expect("the put must succeed");
                 return;
             }
@@ -95,8 +95,8 @@ fn put(replica: &mut Replica, disk: &mut MemDisk, n: u64) {
 
 /// Advances the replica once, and completes all work that it requests.
 fn run(replica: &mut Replica, disk: &mut MemDisk) {
-    replica.turn(Instant::now()).expect("the replica failed on an intact disk");
-    assert!(work(replica, disk), "the replica failed on an intact disk");
+    replica.advance(Instant::now()).expect("the replica failed on an intact disk");
+    assert!(complete_work(replica, disk), "the replica failed on an intact disk");
 }
 
 /// Completes all work that the replica has requested. Returns `false` if the replica reports a fatal error.
@@ -104,7 +104,7 @@ fn run(replica: &mut Replica, disk: &mut MemDisk) {
 /// # Panics
 ///
 /// Panics if memory for the replica cannot be prefaulted.
-pub fn work(replica: &mut Replica, disk: &mut MemDisk) -> bool {
+pub fn complete_work(replica: &mut Replica, disk: &mut MemDisk) -> bool {
     while let Some(work) = replica.poll_work() {
         let done = match work {
             Work::Disk(token, op) => {
@@ -141,18 +141,18 @@ pub fn repair_log(file: &mut [u8], chain: bool) {
         if !file[at..].starts_with(&MAGIC) {
             continue;
         }
-        let body_len = word(file, at + BODY_LENGTH) as usize;
+        let body_len = read_u32(file, at + BODY_LENGTH) as usize;
         let padded = (HEADER_BYTES + body_len.min(file.len())).next_multiple_of(BLOCK_SIZE) as u32;
-        set_word(file, at + LENGTH, padded);
+        write_u32(file, at + LENGTH, padded);
         if let Some(body) = file.get(at + HEADER_BYTES..(at + HEADER_BYTES).saturating_add(body_len)) {
             let crc = crc32fast::hash(body);
-            set_word(file, at + BODY_CRC, crc);
+            write_u32(file, at + BODY_CRC, crc);
         }
         if let (true, Some(previous)) = (chain, previous) {
-            set_word(file, at + PREVIOUS, previous);
+            write_u32(file, at + PREVIOUS, previous);
         }
         let crc = crc32fast::hash(&file[at..at + HEADER_CRC]);
-        set_word(file, at + HEADER_CRC, crc);
+        write_u32(file, at + HEADER_CRC, crc);
         previous = Some(crc);
     }
 }
@@ -162,7 +162,7 @@ pub fn repair_log(file: &mut [u8], chain: bool) {
 pub fn repair_index(file: &mut [u8]) {
     for page in file.as_chunks_mut::<PAGE_SIZE>().0.iter_mut().filter(|page| **page != [0; PAGE_SIZE]) {
         let crc = crc32fast::hash(&page[4..]);
-        set_word(page, 0, crc);
+        write_u32(page, 0, crc);
     }
 }
 
@@ -170,15 +170,15 @@ pub fn repair_index(file: &mut [u8]) {
 /// be found by following the length fields.
 pub fn repair_chunk(chunk: &mut [u8]) {
     const HEADER: usize = 32;
-    const RECORD_HEADER: usize = history::record::HEADER;
+    const RECORD_HEADER: usize = history::record::HEADER_LEN;
     if chunk.len() < HEADER {
         return;
     }
     let head: Vec<u8> = [&chunk[..12], &chunk[16..HEADER]].concat();
-    set_word(chunk, 12, crc32fast::hash(&head));
+    write_u32(chunk, 12, crc32fast::hash(&head));
     let mut at = HEADER;
     while at + RECORD_HEADER <= chunk.len() {
-        let len = word(chunk, at) as usize;
+        let len = read_u32(chunk, at) as usize;
         if len < RECORD_HEADER || len > chunk.len() - at {
             // This is padding or a corrupt length, so continue at the next block.
             at = (at + 1).next_multiple_of(BLOCK_SIZE);
@@ -196,7 +196,7 @@ pub fn repair_chunk(chunk: &mut [u8]) {
 /// Panics if `record` is shorter than 8 bytes.
 pub fn repair_record(record: &mut [u8]) {
     let crc = crc32fast::hash(&record[8..]);
-    set_word(record, 4, crc);
+    write_u32(record, 4, crc);
 }
 
 /// Builds the record table of a chunk whose first sequence number is 1. It uses `rows` as the table's rows
@@ -204,7 +204,7 @@ pub fn repair_record(record: &mut [u8]) {
 pub fn table_of(rows: &[u8]) -> Vec<u8> {
     const ROW: usize = 12;
     let rows = &rows[..rows.len() - rows.len() % ROW];
-    let last = rows.len().checked_sub(ROW).map_or(0, |at| word(rows, at));
+    let last = rows.len().checked_sub(ROW).map_or(0, |at| read_u32(rows, at));
     let mut tail = rows.to_vec();
     tail.extend(((rows.len() / ROW) as u32).to_le_bytes());
     tail.extend(crc32fast::hash(rows).to_le_bytes());
@@ -212,10 +212,10 @@ pub fn table_of(rows: &[u8]) -> Vec<u8> {
     tail
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
-    bytes[at..].first_chunk().map_or(0, |word| u32::from_le_bytes(*word))
+fn read_u32(bytes: &[u8], at: usize) -> u32 {
+    bytes[at..].first_chunk().map_or(0, |value| u32::from_le_bytes(*value))
 }
 
-fn set_word(bytes: &mut [u8], at: usize, word: u32) {
-    bytes[at..at + 4].copy_from_slice(&word.to_le_bytes());
+fn write_u32(bytes: &mut [u8], at: usize, value: u32) {
+    bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }

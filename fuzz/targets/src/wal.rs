@@ -26,9 +26,9 @@ use crate::stored;
 pub fn target(data: &[u8]) {
     let mut input = Input(data);
     let mode = input.byte();
-    let mut disk = edited(mode, input);
+    let mut disk = edited_disk(mode, input);
     let _ = inspect::check(&mut disk, 0);
-    let voters = if mode & 4 == 0 { Voters::Single } else { Voters::Group };
+    let voters = if mode & 4 == 0 { Voters::Single } else { Voters::Multiple };
     let applied = if mode & 8 == 0 { EntryId::default() } else { EntryId { index: 4, term: 2 } };
     let Ok(recovered) = recover(&mut disk, stored::IDENTITY, applied, voters) else { return };
     assert!(
@@ -38,20 +38,20 @@ pub fn target(data: &[u8]) {
     if open(&mut disk, &recovered, stored::log_config(), 1 << 42).is_err() {
         return;
     }
-    let again = recover(&mut disk, stored::IDENTITY, applied, voters)
+    let second_recovery = recover(&mut disk, stored::IDENTITY, applied, voters)
         .expect("cannot recover a WAL that was just opened");
-    assert_eq!(again.entries, recovered.entries, "a restart changed the recovered entries");
+    assert_eq!(second_recovery.entries, recovered.entries, "a restart changed the recovered entries");
 }
 
-fn edited(mode: u8, mut input: Input<'_>) -> MemDisk {
+fn edited_disk(mode: u8, mut input: Input<'_>) -> MemDisk {
     let mut disk = stored::directory();
     if mode == u8::MAX {
         let mut disk = MemDisk::new();
-        disk.put(FileName::Log(1), input.0.to_vec());
+        disk.put(FileName::Wal(1), input.0.to_vec());
         return disk;
     }
     let logs: Vec<_> =
-        stored::files(&mut disk).into_iter().filter(|name| matches!(name, FileName::Log(_))).collect();
+        stored::files(&mut disk).into_iter().filter(|name| matches!(name, FileName::Wal(_))).collect();
     let content = |name: &FileName| disk.content(*name).expect("the file was just listed").to_vec();
     let mut contents: Vec<Vec<u8>> = logs.iter().map(content).collect();
     while let Some(edit) = input.edit() {
@@ -69,7 +69,7 @@ fn edited(mode: u8, mut input: Input<'_>) -> MemDisk {
 
 /// Returns edits to block headers, entry frames, and both copies of a segment header.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let edit = |part, at, bytes: &[u8]| Edit { part, at, bytes }.encode();
+    let edit = |part, at, bytes: &[u8]| Edit { part, offset: at, bytes }.encode();
     let with_mode = |mode: u8, edits: &[Vec<u8>]| [&[mode][..], &edits.concat()].concat();
     vec![
         vec![0],

@@ -34,14 +34,14 @@ fn thread_cpu_time() -> Duration {
 }
 
 /// Runs `target` on one input. If it panics or is too slow, the failure message includes the input bytes.
-fn run(target: &Target, input: &[u8], what: &str) {
+fn run(target: &Target, input: &[u8], description: &str) {
     let start = thread_cpu_time();
     let outcome = std::panic::catch_unwind(|| (target.run)(input));
-    assert!(outcome.is_ok(), "{} panicked on {what}: b\"{}\"", target.name, input.escape_ascii());
+    assert!(outcome.is_ok(), "{} panicked on {description}: b\"{}\"", target.name, input.escape_ascii());
     let time = thread_cpu_time() - start;
     assert!(
         time < CPU_TIME_MAX,
-        "{} used {time:?} of CPU time on {what}: b\"{}\"",
+        "{} used {time:?} of CPU time on {description}: b\"{}\"",
         target.name,
         input.escape_ascii()
     );

@@ -7,8 +7,8 @@ use engine::membership::{MemberChange, id};
 use engine::types::Member;
 use prost::Message;
 
-use super::Refusal;
-use super::header::Origin;
+use super::RpcError;
+use super::header::HeaderIds;
 use crate::gocompat::url::Url;
 use crate::pb;
 use crate::pb::etcdserverpb;
@@ -31,7 +31,7 @@ pub fn decode_member_list(message: &[u8]) -> Result<bool, Malformed> {
 /// # Errors
 ///
 /// Returns [`RpcError`] if the message is malformed, or if the peer URLs are missing or invalid.
-pub fn decode_member_add(message: &[u8], unix_seconds: u64) -> Result<Member, Refusal> {
+pub fn decode_member_add(message: &[u8], unix_seconds: u64) -> Result<Member, RpcError> {
     let request: etcdserverpb::MemberAddRequest = pb::decode(message)?;
     let urls = request.peer_ur_ls.iter().map(|url| Url::parse(url)).collect::<Result<Vec<_>, _>>();
     let mut urls = urls.ok().filter(|urls| !urls.is_empty()).ok_or(ApiError::BadPeerUrls)?;
@@ -73,18 +73,18 @@ pub fn decode_member_update(message: &[u8]) -> Result<MemberChange, Malformed> {
 
 /// Encodes a `MemberList` response. The responses of `MemberRemove`, `MemberUpdate` and `MemberPromote` have
 /// the same layout.
-pub fn member_list<'a>(origin: Origin, members: impl IntoIterator<Item = &'a Member>) -> Vec<u8> {
-    let members = in_order(members);
-    etcdserverpb::MemberListResponse { header: origin.without_revision().message(), members }.encode_to_vec()
+pub fn member_list<'a>(ids: HeaderIds, members: impl IntoIterator<Item = &'a Member>) -> Vec<u8> {
+    let members = sorted_by_id(members);
+    etcdserverpb::MemberListResponse { header: ids.without_revision().message(), members }.encode_to_vec()
 }
 
 /// Encodes a `MemberAdd` response, which contains the new member and the resulting member list.
-pub fn member_add(origin: Origin, added: &Member, members: &[Member]) -> Vec<u8> {
-    let (header, member) = (origin.without_revision().message(), Some(message(added)));
-    etcdserverpb::MemberAddResponse { header, member, members: in_order(members) }.encode_to_vec()
+pub fn member_add(ids: HeaderIds, added: &Member, members: &[Member]) -> Vec<u8> {
+    let (header, member) = (ids.without_revision().message(), Some(message(added)));
+    etcdserverpb::MemberAddResponse { header, member, members: sorted_by_id(members) }.encode_to_vec()
 }
 
-fn in_order<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<etcdserverpb::Member> {
+fn sorted_by_id<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<etcdserverpb::Member> {
     let mut members: Vec<_> = members.into_iter().map(message).collect();
     members.sort_by_key(|member| member.id);
     members
@@ -107,8 +107,8 @@ mod tests {
     #[test]
     fn member_list_is_sorted_by_id_and_has_no_revision() {
         let member = |id, name: &str| Member { id, name: name.into(), ..Member::default() };
-        let origin = Origin { cluster_id: 1, member_id: 2, raft_term: 3 };
-        let message = member_list(origin, &[member(u64::MAX, "z"), member(7, "")]);
+        let ids = HeaderIds { cluster_id: 1, member_id: 2, raft_term: 3 };
+        let message = member_list(ids, &[member(u64::MAX, "z"), member(7, "")]);
         let message: etcdserverpb::MemberListResponse = pb::decode(&message).unwrap();
         assert_eq!(message.header.unwrap().revision, 0);
         assert_eq!(message.members.iter().map(|m| m.id).collect::<Vec<_>>(), [7, u64::MAX]);
@@ -125,8 +125,8 @@ mod tests {
             client_urls: vec!["http://127.0.0.1:24379".into()],
             is_learner: false,
         };
-        let origin = Origin { cluster_id: 6_001_611_773_266_757_492, member_id: id, raft_term: 2 };
-        let hex: String = member_list(origin, &[member]).iter().map(|byte| format!("{byte:02x}")).collect();
+        let ids = HeaderIds { cluster_id: 6_001_611_773_266_757_492, member_id: id, raft_term: 2 };
+        let hex: String = member_list(ids, &[member]).iter().map(|byte| format!("{byte:02x}")).collect();
         let recorded = [
             "0a1708f48ef88ac2c380a5531095a6a181bda2e78bb5012002",
             "12440895a6a181bda2e78bb501120764656661756c74",

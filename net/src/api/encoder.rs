@@ -16,14 +16,14 @@
 //! needs its next batch. [`FillStatus`] reports which of these happened, and the caller resumes after
 //! supplying what was missing.
 
-use engine::mvcc::range::LongList;
-use engine::mvcc::range_stream::Chunk;
+use engine::mvcc::range::LazyKvList;
+use engine::mvcc::range_stream::RangeChunk;
 use engine::response::{KvList, Response};
 use engine::types::Seq;
 
-use super::header::Origin;
-use super::plan::{Plan, plan, plan_chunk};
-use super::records::{Cold, RecordRef, Records};
+use super::header::HeaderIds;
+use super::plan::{ResponsePlan, plan, plan_chunk};
+use super::records::{RecordMiss, RecordRef, Records};
 use crate::pb::wire::{VARINT_LEN_MAX, len_tag, write_varint};
 
 /// Produces the bytes of one response incrementally.
@@ -34,7 +34,7 @@ pub struct Encoder {
     /// Bytes of the skeleton that have been written.
     skeleton_done: usize,
     /// Unfinished record lists in reverse order: the last element is written next.
-    cuts: Vec<Cut>,
+    lists: Vec<RecordList>,
     /// Total length of the response in bytes.
     encoded_len: u64,
     /// Bytes of the response that have not been written yet.
@@ -43,9 +43,9 @@ pub struct Encoder {
 
 /// A list of records to be inserted at one position of the skeleton.
 #[derive(Debug)]
-pub(super) struct Cut {
+pub(super) struct RecordList {
     /// The position of the list, as the number of skeleton bytes that follow it.
-    behind: usize,
+    bytes_after: usize,
     /// Protobuf field number under which each record is encoded.
     number: u32,
     /// Sequence numbers of the records, in response order. For a scanned list, this is only the current
@@ -57,22 +57,22 @@ pub(super) struct Cut {
     record_done: usize,
     keys_only: bool,
     /// The index scan that produces further batches, if the list was too long to collect in advance.
-    walk: Option<Box<LongList>>,
+    scan: Option<Box<LazyKvList>>,
     /// Bytes of the list that have not been written yet.
     remaining: u64,
 }
 
 /// The reason why [`Encoder::fill`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fill {
+pub enum FillStatus {
     /// The response is complete.
     Done,
     /// The byte budget has been used up.
     Full,
     /// The record with this sequence number must be loaded first.
-    Cold(Seq),
+    CacheMiss(Seq),
     /// The caller must advance [`Encoder::scan`] and pass the resulting batch to [`Encoder::feed`].
-    WalkBatch,
+    NeedsBatch,
 }
 
 impl Encoder {
@@ -81,18 +81,18 @@ impl Encoder {
     /// # Panics
     ///
     /// Panics for [`Response::LeaseCheckpoint`], which is never sent to a client.
-    pub fn new(origin: Origin, answer: Response) -> Encoder {
-        Encoder::of(plan(origin, answer))
+    pub fn new(ids: HeaderIds, response: Response) -> Encoder {
+        Encoder::from_plan(plan(ids, response))
     }
 
     /// Creates an encoder for one message of a `RangeStream` response.
-    pub fn of_chunk(origin: Origin, chunk: Chunk) -> Encoder {
-        Encoder::of(plan_chunk(origin, chunk))
+    pub fn for_chunk(ids: HeaderIds, chunk: RangeChunk) -> Encoder {
+        Encoder::from_plan(plan_chunk(ids, chunk))
     }
 
-    fn of(plan: Plan) -> Encoder {
-        let Plan { skeleton, cuts, encoded_len } = plan;
-        Encoder { skeleton, skeleton_done: 0, cuts, encoded_len, remaining: encoded_len }
+    fn from_plan(plan: ResponsePlan) -> Encoder {
+        let ResponsePlan { skeleton, lists, encoded_len } = plan;
+        Encoder { skeleton, skeleton_done: 0, lists, encoded_len, remaining: encoded_len }
     }
 
     /// Returns the exact length of the response in bytes.
@@ -103,11 +103,11 @@ impl Encoder {
     /// Returns an estimate of the memory that the encoder holds, in bytes. Records are not held, so their
     /// size does not matter.
     pub fn memory_bytes(&self) -> usize {
-        let lists = self.cuts.iter().map(|cut| {
-            let batch = if cut.walk.is_some() { WALK_COST_BYTES } else { 0 };
-            size_of::<Cut>() + batch + cut.seqs.capacity() * size_of::<Seq>()
+        let list_bytes = self.lists.iter().map(|record_list| {
+            let batch = if record_list.scan.is_some() { SCAN_MEMORY_BYTES } else { 0 };
+            size_of::<RecordList>() + batch + record_list.seqs.capacity() * size_of::<Seq>()
         });
-        size_of::<Encoder>() + self.skeleton.capacity() + lists.sum::<usize>()
+        size_of::<Encoder>() + self.skeleton.capacity() + list_bytes.sum::<usize>()
     }
 
     /// Returns the number of bytes that have not been written yet.
@@ -120,7 +120,12 @@ impl Encoder {
     /// # Panics
     ///
     /// Panics if the records do not add up to the length that the index reported for their list.
-    pub fn fill(&mut self, records: &(impl Records + ?Sized), out: &mut Vec<u8>, budget: usize) -> Fill {
+    pub fn fill(
+        &mut self,
+        records: &(impl Records + ?Sized),
+        out: &mut Vec<u8>,
+        budget: usize,
+    ) -> FillStatus {
         let end = out.len() + budget;
         loop {
             let before = out.len();
@@ -128,7 +133,10 @@ impl Encoder {
             self.remaining -= (out.len() - before) as u64;
             if let Some(fill) = step {
                 let left = self.remaining;
-                assert!(fill != Fill::Done || left == 0, "the response is {left} bytes shorter than planned");
+                assert!(
+                    fill != FillStatus::Done || left == 0,
+                    "the response is {left} bytes shorter than planned"
+                );
                 return fill;
             }
         }
@@ -137,13 +145,13 @@ impl Encoder {
     /// Returns the upcoming records of the current list, as far as they are known, so that they can be
     /// prefetched.
     pub fn upcoming(&self) -> &[Seq] {
-        self.cuts.last().map_or(&[], |cut| &cut.seqs[cut.seqs_done..])
+        self.lists.last().map_or(&[], |record_list| &record_list.seqs[record_list.seqs_done..])
     }
 
     /// Returns the index scan to advance after [`FillStatus::NeedsBatch`], or `None` if the current list has
     /// none.
-    pub fn walk(&mut self) -> Option<&mut LongList> {
-        self.cuts.last_mut()?.walk.as_deref_mut()
+    pub fn scan(&mut self) -> Option<&mut LazyKvList> {
+        self.lists.last_mut()?.scan.as_deref_mut()
     }
 
     /// Supplies the next records of the current scanned list. After an empty batch, [`Encoder::fill`] returns
@@ -154,77 +162,93 @@ impl Encoder {
     /// Panics if there is no current list or its previous batch has not been written completely. Call this
     /// only after [`FillStatus::NeedsBatch`].
     pub fn feed(&mut self, batch: &[Seq]) {
-        let cut = self.cuts.last_mut().expect("a batch is supplied only after the encoder requested one");
-        assert_eq!(cut.seqs_done, cut.seqs.len(), "the previous batch has not been written completely");
-        cut.seqs.clear();
-        cut.seqs.extend_from_slice(batch);
-        cut.seqs_done = 0;
+        let record_list =
+            self.lists.last_mut().expect("a batch is supplied only after the encoder requested one");
+        assert_eq!(
+            record_list.seqs_done,
+            record_list.seqs.len(),
+            "the previous batch has not been written completely"
+        );
+        record_list.seqs.clear();
+        record_list.seqs.extend_from_slice(batch);
+        record_list.seqs_done = 0;
     }
 
     /// Writes the skeleton up to the next list and then at most one record, until `out` is `end` bytes long.
     /// Returns `None` if encoding can continue.
-    fn step(&mut self, records: &(impl Records + ?Sized), out: &mut Vec<u8>, end: usize) -> Option<Fill> {
-        let skeleton_end = self.skeleton.len() - self.cuts.last().map_or(0, |cut| cut.behind);
+    fn step(
+        &mut self,
+        records: &(impl Records + ?Sized),
+        out: &mut Vec<u8>,
+        end: usize,
+    ) -> Option<FillStatus> {
+        let skeleton_end =
+            self.skeleton.len() - self.lists.last().map_or(0, |record_list| record_list.bytes_after);
         self.skeleton_done += copy(&[&self.skeleton[..skeleton_end]], self.skeleton_done, out, end);
         if self.skeleton_done < skeleton_end {
-            return Some(Fill::Full);
+            return Some(FillStatus::Full);
         }
-        let Some(cut) = self.cuts.last_mut() else { return Some(Fill::Done) };
-        if cut.remaining == 0 {
-            assert_eq!(cut.seqs_done, cut.seqs.len(), "a record list is longer than the index reported");
-            self.cuts.pop();
+        let Some(record_list) = self.lists.last_mut() else { return Some(FillStatus::Done) };
+        if record_list.remaining == 0 {
+            assert_eq!(
+                record_list.seqs_done,
+                record_list.seqs.len(),
+                "a record list is longer than the index reported"
+            );
+            self.lists.pop();
             return None;
         }
-        let Some(&seq) = cut.seqs.get(cut.seqs_done) else {
+        let Some(&seq) = record_list.seqs.get(record_list.seqs_done) else {
             assert!(
-                cut.walk.is_some(),
+                record_list.scan.is_some(),
                 "a record list is {} bytes shorter than the index reported",
-                cut.remaining
+                record_list.remaining
             );
-            return Some(Fill::WalkBatch);
+            return Some(FillStatus::NeedsBatch);
         };
         match records.record(seq) {
-            Ok(record) => cut.put(record, out, end),
-            Err(Cold(seq)) => Some(Fill::Cold(seq)),
+            Ok(record) => record_list.write_record(record, out, end),
+            Err(RecordMiss(seq)) => Some(FillStatus::CacheMiss(seq)),
         }
     }
 }
 
-impl Cut {
+impl RecordList {
     /// Creates a list whose records are encoded as field `number` and are followed by `bytes_after` bytes of
     /// the skeleton.
-    pub(super) fn list(behind: usize, number: u32, list: KvList) -> Cut {
+    pub(super) fn collected(bytes_after: usize, number: u32, list: KvList) -> RecordList {
         let KvList { seqs, encoded_len, keys_only } = list;
-        Cut {
-            behind,
+        RecordList {
+            bytes_after,
             number,
             seqs,
             seqs_done: 0,
             record_done: 0,
             keys_only,
-            walk: None,
+            scan: None,
             remaining: encoded_len,
         }
     }
 
     /// Creates a list whose records are produced in batches by an index scan.
-    pub(super) fn walk(behind: usize, number: u32, walk: Box<LongList>) -> Cut {
-        let LongList { encoded_len, keys_only, .. } = *walk;
-        let cut = Cut::list(behind, number, KvList { seqs: Vec::new(), encoded_len, keys_only });
-        Cut { walk: Some(walk), ..cut }
+    pub(super) fn scan(bytes_after: usize, number: u32, scan: Box<LazyKvList>) -> RecordList {
+        let LazyKvList { encoded_len, keys_only, .. } = *scan;
+        let record_list =
+            RecordList::collected(bytes_after, number, KvList { seqs: Vec::new(), encoded_len, keys_only });
+        RecordList { scan: Some(scan), ..record_list }
     }
 
     /// Writes the rest of the current record, or as much of it as fits before `out` is `end` bytes long.
-    fn put(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>, end: usize) -> Option<Fill> {
+    fn write_record(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>, end: usize) -> Option<FillStatus> {
         let (before, after) = record.parts(self.keys_only);
         let prefix = Prefix::new(self.number, (before.len() + after.len()) as u64);
-        let pieces = [prefix.bytes(), before, after];
-        let copied = copy(&pieces, self.record_done, out, end);
+        let slices = [prefix.bytes(), before, after];
+        let copied = copy(&slices, self.record_done, out, end);
         assert!(copied as u64 <= self.remaining, "a record is longer than the index reported");
         self.remaining -= copied as u64;
         self.record_done += copied;
-        if self.record_done < pieces.iter().map(|piece| piece.len()).sum() {
-            return Some(Fill::Full);
+        if self.record_done < slices.iter().map(|slice| slice.len()).sum() {
+            return Some(FillStatus::Full);
         }
         self.record_done = 0;
         self.seqs_done += 1;
@@ -234,11 +258,11 @@ impl Cut {
 
 /// Appends the concatenation of `slices` to `out`, skipping the first `done` bytes and stopping when `out` is
 /// `end` bytes long. Returns the number of bytes appended.
-fn copy(pieces: &[&[u8]], mut done: usize, out: &mut Vec<u8>, end: usize) -> usize {
+fn copy(slices: &[&[u8]], mut done: usize, out: &mut Vec<u8>, end: usize) -> usize {
     let start = out.len();
-    for piece in pieces {
-        let rest = &piece[done.min(piece.len())..];
-        done -= piece.len() - rest.len();
+    for slice in slices {
+        let rest = &slice[done.min(slice.len())..];
+        done -= slice.len() - rest.len();
         out.extend_from_slice(&rest[..rest.len().min(end - out.len())]);
     }
     out.len() - start
@@ -264,24 +288,24 @@ impl Prefix {
 }
 
 /// Upper bound on the memory of an index scan and one batch of its results.
-const WALK_COST_BYTES: usize = 9 << 10;
+const SCAN_MEMORY_BYTES: usize = 9 << 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::testing::{Draft, ORIGIN, Store, alarm_answer, any_draft, any_kv};
+    use crate::api::testing::{Draft, HEADER_IDS, Store, alarm_response, any_draft, any_kv};
     use crate::pb::mvccpb::KeyValue;
-    use engine::response::{Kvs, RangeAnswer};
+    use engine::response::{Kvs, RangeResponse};
     use engine::types::Revision;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     /// Encodes a response with `budget` bytes per call. Loads records on a cache miss, and feeds scanned
     /// lists `batch` records at a time.
-    fn encode(answer: Response, store: &Store, budget: usize, batch: usize) -> Vec<u8> {
-        let mut encoder = Encoder::new(ORIGIN, answer);
+    fn encode(response: Response, store: &Store, budget: usize, batch: usize) -> Vec<u8> {
+        let mut encoder = Encoder::new(HEADER_IDS, response);
         let len = encoder.encoded_len();
-        let mut batches = store.walk.seqs.chunks(batch);
+        let mut batches = store.scanned.seqs.chunks(batch);
         let mut out = Vec::new();
         loop {
             let before = out.len();
@@ -289,11 +313,11 @@ mod tests {
             assert!(out.len() - before <= budget, "{} bytes for a budget of {budget}", out.len() - before);
             assert_eq!(encoder.remaining(), len - out.len() as u64);
             match fill {
-                Fill::Done => break,
-                Fill::Full => assert_eq!(out.len() - before, budget),
-                Fill::Cold(seq) => store.bring_in(seq),
-                Fill::WalkBatch => {
-                    assert!(encoder.walk().is_some());
+                FillStatus::Done => break,
+                FillStatus::Full => assert_eq!(out.len() - before, budget),
+                FillStatus::CacheMiss(seq) => store.load(seq),
+                FillStatus::NeedsBatch => {
+                    assert!(encoder.scan().is_some());
                     encoder
                         .feed(batches.next().expect("the encoder requested more records than the list has"));
                 }
@@ -309,12 +333,12 @@ mod tests {
             draft in any_draft(), budget in 1..64usize, cold: bool,
         ) {
             let mut store = Store::default();
-            let (answer, expected) = draft.build(&mut store);
+            let (response, expected) = draft.build(&mut store);
             if cold {
-                store.chill_all();
+                store.evict_all();
             }
-            prop_assert_eq!(&encode(answer.clone(), &store, budget, 1), &expected);
-            prop_assert_eq!(&encode(answer, &store, 1 << 20, 1), &expected);
+            prop_assert_eq!(&encode(response.clone(), &store, budget, 1), &expected);
+            prop_assert_eq!(&encode(response, &store, 1 << 20, 1), &expected);
         }
 
         #[test]
@@ -324,17 +348,17 @@ mod tests {
         ) {
             let mut store = Store::default();
             let draft = Draft::Range { kvs, keys_only, more: true, count: 1000, revision: 7 };
-            let (answer, expected) = draft.build(&mut store);
-            let Response::Range(answer) = answer else { unreachable!("the draft is a range") };
-            let RangeAnswer { kvs: Kvs::List(list), .. } = answer else {
+            let (response, expected) = draft.build(&mut store);
+            let Response::Range(response) = response else { unreachable!("the draft is a range") };
+            let RangeResponse { kvs: Kvs::List(list), .. } = response else {
                 unreachable!("drafts produce collected lists")
             };
-            store.walk = list;
-            let answer = RangeAnswer { kvs: store.long_list(), ..answer };
+            store.scanned = list;
+            let response = RangeResponse { kvs: store.scanned_list(), ..response };
             if cold {
-                store.chill_all();
+                store.evict_all();
             }
-            prop_assert_eq!(encode(Response::Range(answer), &store, budget, batch), expected);
+            prop_assert_eq!(encode(Response::Range(response), &store, budget, batch), expected);
         }
     }
 
@@ -369,8 +393,8 @@ mod tests {
             Draft::Delete { prev: vec![b()], deleted: 1, revision: 124 },
         ];
         let mut store = Store::default();
-        let (answer, _) = Draft::Txn { succeeded: true, ops, revision: 124 }.build(&mut store);
-        let hex: String = encode(answer, &store, 7, 1).iter().map(|byte| format!("{byte:02x}")).collect();
+        let (response, _) = Draft::Txn { succeeded: true, ops, revision: 124 }.build(&mut store);
+        let hex: String = encode(response, &store, 7, 1).iter().map(|byte| format!("{byte:02x}")).collect();
         let recorded = [
             "1001",
             "1a1612140a02187c120e0a01611078187a20022a036f6e65",
@@ -384,27 +408,28 @@ mod tests {
 
     #[test]
     fn alarm_response_matches_prost() {
-        let (answer, expected) = alarm_answer();
-        assert_eq!(encode(answer, &Store::default(), 3, 1), expected);
+        let (response, expected) = alarm_response();
+        assert_eq!(encode(response, &Store::default(), 3, 1), expected);
     }
 
     #[test]
     fn encoder_requests_another_batch_after_an_empty_one() {
         let mut store = Store::default();
         store.records.insert(1, b"\x0a\x01k".to_vec());
-        store.walk = KvList { seqs: vec![Seq(1)], encoded_len: 5, keys_only: false };
-        let kvs = store.long_list();
+        store.scanned = KvList { seqs: vec![Seq(1)], encoded_len: 5, keys_only: false };
+        let kvs = store.scanned_list();
         let revision = Revision(1);
-        let answer = Response::Range(RangeAnswer { revision, read_at: revision, kvs, more: false, count: 1 });
-        let mut encoder = Encoder::new(Origin::default(), answer);
+        let response =
+            Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 1 });
+        let mut encoder = Encoder::new(HeaderIds::default(), response);
         let mut out = Vec::new();
         for _ in 0..2 {
-            assert_eq!(encoder.fill(&store, &mut out, 100), Fill::WalkBatch);
+            assert_eq!(encoder.fill(&store, &mut out, 100), FillStatus::NeedsBatch);
             encoder.feed(&[]);
         }
-        assert_eq!(encoder.fill(&store, &mut out, 100), Fill::WalkBatch);
+        assert_eq!(encoder.fill(&store, &mut out, 100), FillStatus::NeedsBatch);
         encoder.feed(&[Seq(1)]);
-        assert_eq!(encoder.fill(&store, &mut out, 100), Fill::Done);
+        assert_eq!(encoder.fill(&store, &mut out, 100), FillStatus::Done);
         assert_eq!(out, b"\x0a\x02\x18\x01\x12\x03\x0a\x01k\x20\x01");
     }
 
@@ -415,7 +440,8 @@ mod tests {
         store.records.insert(1, b"\x0a\x02kk".to_vec());
         let kvs = Kvs::List(KvList { seqs: vec![Seq(1)], encoded_len: 5, keys_only: false });
         let revision = Revision(1);
-        let answer = Response::Range(RangeAnswer { revision, read_at: revision, kvs, more: false, count: 1 });
-        Encoder::new(ORIGIN, answer).fill(&store, &mut Vec::new(), 100);
+        let response =
+            Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 1 });
+        Encoder::new(HEADER_IDS, response).fill(&store, &mut Vec::new(), 100);
     }
 }

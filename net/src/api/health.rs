@@ -5,7 +5,7 @@
 use engine::error::Code;
 use prost::Message;
 
-use super::Refusal;
+use super::RpcError;
 use crate::pb::health::health_check_response::ServingStatus;
 use crate::pb::health::{HealthCheckResponse, HealthListResponse};
 use crate::pb::wire::{Fields, Malformed};
@@ -15,9 +15,9 @@ use crate::pb::wire::{Fields, Malformed};
 /// # Errors
 ///
 /// Returns [`RpcError`] if the message is malformed or names a service other than the empty string.
-pub fn check(message: &[u8], serving: bool) -> Result<Vec<u8>, Refusal> {
+pub fn check(message: &[u8], serving: bool) -> Result<Vec<u8>, RpcError> {
     if !names_server(message)? {
-        return Err(Refusal::new(Code::NotFound, "unknown service"));
+        return Err(RpcError::new(Code::NotFound, "unknown service"));
     }
     Ok(response(status(serving)))
 }
@@ -34,7 +34,7 @@ impl HealthWatch {
     /// # Errors
     ///
     /// Returns [`RpcError`] if the message is malformed. An unknown service name is not an error.
-    pub fn new(message: &[u8]) -> Result<HealthWatch, Refusal> {
+    pub fn new(message: &[u8]) -> Result<HealthWatch, RpcError> {
         Ok(HealthWatch { names_server: names_server(message)? })
     }
 
@@ -83,11 +83,11 @@ mod tests {
     fn check_knows_only_the_empty_service_name() {
         assert_eq!(check(b"", true), Ok(b"\x08\x01".to_vec()));
         assert_eq!(check(b"\x0a\0", false), Ok(b"\x08\x02".to_vec()));
-        let refusal = check(b"\x0a\x01a", true).unwrap_err();
-        assert_eq!((refusal.code, refusal.message.as_ref()), (Code::NotFound, "unknown service"));
-        let refusal = check(b"\x0a\x01\xff", true).unwrap_err();
+        let error = check(b"\x0a\x01a", true).unwrap_err();
+        assert_eq!((error.code, error.message.as_ref()), (Code::NotFound, "unknown service"));
+        let error = check(b"\x0a\x01\xff", true).unwrap_err();
         let text = "grpc: error unmarshalling request: string field contains invalid UTF-8";
-        assert_eq!((refusal.code, refusal.message.as_ref()), (Code::Internal, text));
+        assert_eq!((error.code, error.message.as_ref()), (Code::Internal, text));
     }
 
     #[test]

@@ -7,18 +7,18 @@
 
 use engine::error::{ApiError, Code};
 use engine::request::{Compact, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
-use engine::response::{DeleteAnswer, KvList, Kvs, Previous, RangeAnswer, Response};
+use engine::response::{DeleteResponse, KvList, Kvs, PrevKv, RangeResponse, Response};
 use engine::validate;
 
-use super::Refusal;
-use super::header::{Header, Origin};
+use super::RpcError;
+use super::header::{Header, HeaderIds};
 use super::plan::field;
 use super::records::Records;
 use crate::pb::hot;
 use crate::pb::wire::{Malformed, put_len_prefix, put_varint_field};
 
 /// Maximum size in bytes of a record list or a previous value that [`encode_small`] accepts.
-pub const WHOLE_LEN_MAX: u64 = 64 << 10;
+pub const SMALL_RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
 /// A decoded request of the KV service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,12 +57,12 @@ pub enum KvMethod {
 /// # Errors
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this method.
-pub fn decode(method: KvMethod, message: &[u8], ops_max: usize) -> Result<KvRequest<'_>, Malformed> {
+pub fn decode(method: KvMethod, message: &[u8], txn_ops_max: usize) -> Result<KvRequest<'_>, Malformed> {
     match method {
         KvMethod::Range | KvMethod::RangeStream => hot::decode_range(message).map(KvRequest::Range),
         KvMethod::Put => hot::decode_put(message).map(KvRequest::Put),
         KvMethod::DeleteRange => hot::decode_delete_range(message).map(KvRequest::DeleteRange),
-        KvMethod::Txn => hot::decode_txn(message, ops_max).map(KvRequest::Txn),
+        KvMethod::Txn => hot::decode_txn(message, txn_ops_max).map(KvRequest::Txn),
         KvMethod::Compact => hot::decode_compact(message).map(KvRequest::Compact),
     }
 }
@@ -74,12 +74,12 @@ impl KvRequest<'_> {
     /// # Errors
     ///
     /// Returns the [`ApiError`] of the first check that fails.
-    pub fn check(&self, ops_max: usize) -> Result<(), ApiError> {
+    pub fn check(&self, txn_ops_max: usize) -> Result<(), ApiError> {
         match self {
             KvRequest::Range(range) => validate::check_range(range),
             KvRequest::Put(put) => validate::check_put(put),
             KvRequest::DeleteRange(delete) => validate::check_delete(delete),
-            KvRequest::Txn(txn) => validate::check_txn(txn, ops_max),
+            KvRequest::Txn(txn) => validate::check_txn(txn, txn_ops_max),
             KvRequest::Compact(_) => Ok(()),
         }
     }
@@ -91,20 +91,20 @@ impl KvRequest<'_> {
 /// # Errors
 ///
 /// Returns an `UNIMPLEMENTED` error if the request has a custom sort order or a revision filter.
-pub fn check_streamed(range: &Range<'_>) -> Result<(), Refusal> {
-    let refuse = |text: &'static str| Err(Refusal::new(Code::Unimplemented, text));
+pub fn check_range_stream(range: &Range<'_>) -> Result<(), RpcError> {
+    let reject = |text: &'static str| Err(RpcError::new(Code::Unimplemented, text));
     match (range.order, range.target) {
-        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) if range.filter.is_off() => Ok(()),
+        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) if range.filter.is_disabled() => Ok(()),
         (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) => {
-            refuse("RangeStream does not support revision filters")
+            reject("RangeStream does not support revision filters")
         }
-        _ => refuse("RangeStream does not support custom sort orders"),
+        _ => reject("RangeStream does not support custom sort orders"),
     }
 }
 
 /// The way in which a KV request is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Course {
+pub enum ExecutionPath {
     /// The request reads this member's store immediately.
     Serializable,
     /// The request reads this member's store after a read index has shown that it is up to date.
@@ -118,26 +118,26 @@ impl KvRequest<'_> {
     ///
     /// A transaction is a read if both branches contain only ranges. One with no operations is serializable,
     /// and a nested transaction always makes it a write.
-    pub fn course(&self) -> Course {
+    pub fn execution_path(&self) -> ExecutionPath {
         match self {
-            KvRequest::Range(range) if range.serializable => Course::Serializable,
-            KvRequest::Range(_) => Course::Linearizable,
-            KvRequest::Txn(txn) => txn_course(txn),
-            KvRequest::Put(_) | KvRequest::DeleteRange(_) | KvRequest::Compact(_) => Course::Proposed,
+            KvRequest::Range(range) if range.serializable => ExecutionPath::Serializable,
+            KvRequest::Range(_) => ExecutionPath::Linearizable,
+            KvRequest::Txn(txn) => txn_execution_path(txn),
+            KvRequest::Put(_) | KvRequest::DeleteRange(_) | KvRequest::Compact(_) => ExecutionPath::Proposed,
         }
     }
 }
 
-fn txn_course(txn: &Txn<'_>) -> Course {
-    let mut course = Course::Serializable;
+fn txn_execution_path(txn: &Txn<'_>) -> ExecutionPath {
+    let mut path = ExecutionPath::Serializable;
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
             Op::Range(range) if range.serializable => {}
-            Op::Range(_) => course = Course::Linearizable,
-            Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Unset => return Course::Proposed,
+            Op::Range(_) => path = ExecutionPath::Linearizable,
+            Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Unset => return ExecutionPath::Proposed,
         }
     }
-    course
+    path
 }
 
 /// Appends a put, range or delete response to `out` if it is small and its records are in memory. Otherwise
@@ -146,24 +146,24 @@ fn txn_course(txn: &Txn<'_>) -> Course {
 /// # Panics
 ///
 /// Panics if the records do not add up to the length that the index reported for their list.
-pub fn encode_whole(
-    origin: Origin,
-    answer: &Response,
+pub fn encode_small(
+    ids: HeaderIds,
+    response: &Response,
     records: &(impl Records + ?Sized),
     out: &mut Vec<u8>,
 ) -> bool {
-    match answer {
-        Response::Put(answer) => put(origin.at(answer.revision), answer.prev, records, out),
-        Response::Range(RangeAnswer { kvs: Kvs::List(list), revision, more, count, .. }) => {
-            range(origin.at(*revision), list, *more, *count, records, out)
+    match response {
+        Response::Put(response) => put(ids.at(response.revision), response.prev, records, out),
+        Response::Range(RangeResponse { kvs: Kvs::List(list), revision, more, count, .. }) => {
+            range(ids.at(*revision), list, *more, *count, records, out)
         }
-        Response::DeleteRange(answer) => delete_range(origin.at(answer.revision), answer, records, out),
+        Response::DeleteRange(response) => delete_range(ids.at(response.revision), response, records, out),
         _ => false,
     }
 }
 
-fn put(header: Header, prev: Option<Previous>, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
-    if prev.is_some_and(|prev| u64::from(prev.wire_len) > WHOLE_LEN_MAX) {
+fn put(header: Header, prev: Option<PrevKv>, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
+    if prev.is_some_and(|prev| u64::from(prev.wire_len) > SMALL_RESPONSE_BYTES_MAX) {
         return false;
     }
     let Ok(prev) = prev.map(|prev| records.record(prev.seq)).transpose() else { return false };
@@ -195,13 +195,13 @@ fn range(
 
 fn delete_range(
     header: Header,
-    answer: &DeleteAnswer,
+    response: &DeleteResponse,
     records: &(impl Records + ?Sized),
     out: &mut Vec<u8>,
 ) -> bool {
-    head_and_list(field::DELETE_PREV_KVS, &answer.prev, records, out, |out| {
+    head_and_list(field::DELETE_PREV_KVS, &response.prev, records, out, |out| {
         out.extend_from_slice(header.field().as_slice());
-        put_varint_field(out, field::DELETE_DELETED, answer.deleted as u64);
+        put_varint_field(out, field::DELETE_DELETED, response.deleted as u64);
     })
 }
 
@@ -214,7 +214,7 @@ fn head_and_list(
     out: &mut Vec<u8>,
     put_before: impl FnOnce(&mut Vec<u8>),
 ) -> bool {
-    if list.encoded_len > WHOLE_LEN_MAX {
+    if list.encoded_len > SMALL_RESPONSE_BYTES_MAX {
         return false;
     }
     let start = out.len();
@@ -241,9 +241,9 @@ fn head_and_list(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::encoder::{Encoder, Fill};
-    use crate::api::testing::{ORIGIN, Store, any_draft};
-    use engine::response::PutAnswer;
+    use crate::api::encoder::{Encoder, FillStatus};
+    use crate::api::testing::{HEADER_IDS, Store, any_draft};
+    use engine::response::PutResponse;
     use engine::types::{Revision, Seq};
     use proptest::prelude::*;
 
@@ -253,12 +253,12 @@ mod tests {
             draft in any_draft(), head in proptest::collection::vec(any::<u8>(), 0..9),
         ) {
             let mut store = Store::default();
-            let (answer, expected) = draft.build(&mut store);
+            let (response, expected) = draft.build(&mut store);
             let mut out = head.clone();
-            if encode_whole(ORIGIN, &answer, &store, &mut out) {
+            if encode_small(HEADER_IDS, &response, &store, &mut out) {
                 prop_assert_eq!(&out, &[head, expected].concat());
             } else {
-                prop_assert!(matches!(answer, Response::Txn(_)));
+                prop_assert!(matches!(response, Response::Txn(_)));
                 prop_assert_eq!(&out, &head);
             }
         }
@@ -266,52 +266,53 @@ mod tests {
         #[test]
         fn cache_miss_leaves_the_output_unchanged(draft in any_draft()) {
             let mut store = Store::default();
-            let (answer, expected) = draft.build(&mut store);
-            store.chill_all();
+            let (response, expected) = draft.build(&mut store);
+            store.evict_all();
             let mut out = b"before".to_vec();
-            let encoded = encode_whole(ORIGIN, &answer, &store, &mut out);
+            let encoded = encode_small(HEADER_IDS, &response, &store, &mut out);
             prop_assert_eq!(&out[6..], if encoded { &expected[..] } else { &[] });
         }
     }
 
     #[test]
     fn encode_small_declines_long_lists_and_values() {
-        let list = KvList { seqs: vec![Seq(1)], encoded_len: WHOLE_LEN_MAX + 1, keys_only: false };
-        let answer = Response::DeleteRange(DeleteAnswer { revision: Revision(2), deleted: 1, prev: list });
-        assert!(!encode_whole(ORIGIN, &answer, &Store::default(), &mut Vec::new()));
-        let prev = Previous { seq: Seq(1), wire_len: WHOLE_LEN_MAX as u32 + 1 };
-        let answer = Response::Put(PutAnswer { revision: Revision(2), prev: Some(prev) });
-        assert!(!encode_whole(ORIGIN, &answer, &Store::default(), &mut Vec::new()));
+        let list = KvList { seqs: vec![Seq(1)], encoded_len: SMALL_RESPONSE_BYTES_MAX + 1, keys_only: false };
+        let response =
+            Response::DeleteRange(DeleteResponse { revision: Revision(2), deleted: 1, prev: list });
+        assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
+        let prev = PrevKv { seq: Seq(1), wire_len: SMALL_RESPONSE_BYTES_MAX as u32 + 1 };
+        let response = Response::Put(PutResponse { revision: Revision(2), prev: Some(prev) });
+        assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
     }
 
     #[test]
     fn compaction_response_contains_only_a_header() {
-        let answer = Response::Compact { revision: Revision(5) };
-        let mut encoder = Encoder::new(ORIGIN, answer);
+        let response = Response::Compact { revision: Revision(5) };
+        let mut encoder = Encoder::new(HEADER_IDS, response);
         let mut out = Vec::new();
-        assert_eq!(encoder.fill(&Store::default(), &mut out, 1000), Fill::Done);
-        assert_eq!(out, ORIGIN.at(Revision(5)).field().as_slice());
+        assert_eq!(encoder.fill(&Store::default(), &mut out, 1000), FillStatus::Done);
+        assert_eq!(out, HEADER_IDS.at(Revision(5)).field().as_slice());
     }
 
     #[test]
     fn requests_are_classified_as_serializable_linearizable_or_proposed() {
         let check = |method, message: &[u8], expected| {
-            assert_eq!(decode(method, message, 128).unwrap().course(), expected, "{message:?}");
+            assert_eq!(decode(method, message, 128).unwrap().execution_path(), expected, "{message:?}");
         };
-        check(KvMethod::Range, b"", Course::Linearizable);
-        check(KvMethod::Range, b"\x38\x01", Course::Serializable);
+        check(KvMethod::Range, b"", ExecutionPath::Linearizable);
+        check(KvMethod::Range, b"\x38\x01", ExecutionPath::Serializable);
         for method in [KvMethod::Put, KvMethod::DeleteRange, KvMethod::Compact] {
-            check(method, b"", Course::Proposed);
+            check(method, b"", ExecutionPath::Proposed);
         }
         let (range, serializable) = (b"\x12\x02\x0a\0", b"\x12\x04\x0a\x02\x38\x01");
         let in_failure = b"\x1a\x02\x0a\0";
         let (put, nested) = (b"\x12\x02\x12\0", b"\x12\x02\x22\0");
-        check(KvMethod::Txn, b"", Course::Serializable);
-        check(KvMethod::Txn, serializable, Course::Serializable);
-        check(KvMethod::Txn, range, Course::Linearizable);
-        check(KvMethod::Txn, &[&serializable[..], in_failure].concat(), Course::Linearizable);
-        check(KvMethod::Txn, &[&range[..], put].concat(), Course::Proposed);
-        check(KvMethod::Txn, nested, Course::Proposed);
+        check(KvMethod::Txn, b"", ExecutionPath::Serializable);
+        check(KvMethod::Txn, serializable, ExecutionPath::Serializable);
+        check(KvMethod::Txn, range, ExecutionPath::Linearizable);
+        check(KvMethod::Txn, &[&serializable[..], in_failure].concat(), ExecutionPath::Linearizable);
+        check(KvMethod::Txn, &[&range[..], put].concat(), ExecutionPath::Proposed);
+        check(KvMethod::Txn, nested, ExecutionPath::Proposed);
     }
 
     #[test]

@@ -116,13 +116,13 @@ pub fn leases(header: Header, ids: Vec<LeaseId>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::header::Origin;
+    use crate::api::header::HeaderIds;
     use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveResponse};
     use engine::types::Revision;
     use proptest::prelude::*;
 
     fn header() -> Header {
-        Origin { cluster_id: 10, member_id: u64::MAX, raft_term: 2 }.at(Revision(77))
+        HeaderIds { cluster_id: 10, member_id: u64::MAX, raft_term: 2 }.at(Revision(77))
     }
 
     proptest! {
@@ -134,16 +134,16 @@ mod tests {
             let header = header();
             let request = LeaseKeepAliveRequest { id }.encode_to_vec();
             prop_assert_eq!(decode_keep_alive(&request), Ok(LeaseId(id)));
-            let answer = LeaseKeepAliveResponse { header: header.message(), id, ttl };
-            prop_assert_eq!(keep_alive(header, LeaseId(id), ttl), answer.encode_to_vec());
+            let response = LeaseKeepAliveResponse { header: header.message(), id, ttl };
+            prop_assert_eq!(keep_alive(header, LeaseId(id), ttl), response.encode_to_vec());
 
             let mut attached = AttachedKeys::default();
             keys.iter().for_each(|key| attached.push(key));
             let keys: Vec<_> = keys.into_iter().map(Into::into).collect();
-            let answer =
+            let response =
                 LeaseTimeToLiveResponse { header: header.message(), id, ttl, granted_ttl: granted, keys };
             let encoded = time_to_live(header, LeaseId(id), Some((ttl, granted)), &attached);
-            prop_assert_eq!(encoded, answer.encode_to_vec());
+            prop_assert_eq!(encoded, response.encode_to_vec());
         }
 
         #[test]

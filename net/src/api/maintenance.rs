@@ -8,7 +8,7 @@ use engine::mvcc::hash::KvHash;
 use engine::request::{Alarm, AlarmAction, AlarmKind};
 use prost::Message;
 
-use super::Refusal;
+use super::RpcError;
 use super::header::Header;
 use crate::pb;
 use crate::pb::etcdserverpb::{
@@ -87,7 +87,7 @@ fn status_errors(info: &StatusInfo) -> Vec<String> {
 /// # Errors
 ///
 /// Returns [`RpcError`] if the message is malformed or is not a valid alarm request.
-pub fn decode_alarm(message: &[u8]) -> Result<Alarm, Refusal> {
+pub fn decode_alarm(message: &[u8]) -> Result<Alarm, RpcError> {
     let request: AlarmRequest = pb::decode(message)?;
     let action = match alarm_request::AlarmAction::try_from(request.action) {
         Ok(alarm_request::AlarmAction::Get) => AlarmAction::Get,
@@ -119,8 +119,8 @@ pub fn decode_hash_kv(message: &[u8]) -> Result<i64, Malformed> {
 }
 
 /// Encodes a `HashKV` response.
-pub fn hash_kv(header: Header, answer: KvHash) -> Vec<u8> {
-    let KvHash { hash, compacted, revision } = answer;
+pub fn hash_kv(header: Header, response: KvHash) -> Vec<u8> {
+    let KvHash { hash, compacted, revision } = response;
     let (compact_revision, hash_revision) = (compacted.0, revision.0);
     HashKvResponse { header: header.message(), hash, compact_revision, hash_revision }.encode_to_vec()
 }
@@ -147,16 +147,16 @@ pub fn move_leader() -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::header::Origin;
+    use crate::api::header::HeaderIds;
     use engine::error::Code;
     use engine::types::Revision;
 
-    const ORIGIN: Origin = Origin { cluster_id: 10, member_id: 20, raft_term: 2 };
+    const HEADER_IDS: HeaderIds = HeaderIds { cluster_id: 10, member_id: 20, raft_term: 2 };
 
     #[test]
     fn alarm_requests_are_decoded_and_validated() {
         let check = |message: &[u8], expected: Result<Alarm, Code>| {
-            assert_eq!(decode_alarm(message).map_err(|refusal| refusal.code), expected, "{message:?}");
+            assert_eq!(decode_alarm(message).map_err(|error| error.code), expected, "{message:?}");
         };
         let alarm = |action, member, kind| Ok(Alarm { action, member, kind });
         check(b"", alarm(AlarmAction::Get, 0, AlarmKind::None));
@@ -178,7 +178,7 @@ mod tests {
     fn status_formats_its_errors_as_etcd_does() {
         let check = |leader, alarms: &[(u64, AlarmKind)], expected: &[&str]| {
             let info = StatusInfo { leader, alarms: alarms.to_vec(), ..StatusInfo::default() };
-            let message: StatusResponse = pb::decode(&status(ORIGIN.at(Revision(1)), &info)).unwrap();
+            let message: StatusResponse = pb::decode(&status(HEADER_IDS.at(Revision(1)), &info)).unwrap();
             assert_eq!(message.errors, expected);
             assert_eq!(message.downgrade_info, Some(DowngradeInfo::default()));
         };
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn status_response_matches_etcd_byte_for_byte() {
         let member_id = 13_049_071_153_751_544_597;
-        let origin = Origin { cluster_id: 6_001_611_773_266_757_492, member_id, raft_term: 2 };
+        let ids = HeaderIds { cluster_id: 6_001_611_773_266_757_492, member_id, raft_term: 2 };
         let info = StatusInfo {
             version: "3.6.16".into(),
             storage_version: "3.6.0".into(),
@@ -209,7 +209,7 @@ mod tests {
             raft_applied_index: 4,
             ..StatusInfo::default()
         };
-        let hex: String = status(origin.at(Revision(1)), &info).iter().map(|b| format!("{b:02x}")).collect();
+        let hex: String = status(ids.at(Revision(1)), &info).iter().map(|b| format!("{b:02x}")).collect();
         let expected = [
             "0a1908f48ef88ac2c380a5531095a6a181bda2e78bb50118012002",
             "1206332e362e313618",
@@ -228,9 +228,9 @@ mod tests {
     fn hash_messages_match_the_expected_bytes() {
         assert_eq!(decode_hash_kv(b"\x08\x22"), Ok(34));
         // The bytes after the header were recorded from an empty etcd 3.6.16.
-        let answer = KvHash { hash: 1_084_519_789, compacted: Revision(-1), revision: Revision(1) };
+        let response = KvHash { hash: 1_084_519_789, compacted: Revision(-1), revision: Revision(1) };
         let expected = b"\x0a\0\x10\xed\xea\x91\x85\x04\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x20\x01";
-        assert_eq!(hash_kv(Header::default(), answer), expected);
-        assert_eq!(hash(Origin::default().at(Revision(5)), 9), b"\x0a\x02\x18\x05\x10\x09");
+        assert_eq!(hash_kv(Header::default(), response), expected);
+        assert_eq!(hash(HeaderIds::default().at(Revision(5)), 9), b"\x0a\x02\x18\x05\x10\x09");
     }
 }

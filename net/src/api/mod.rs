@@ -33,40 +33,40 @@ pub mod watch;
 
 /// The error with which a call fails: the status code and message of its gRPC trailers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct RpcError {
     /// The gRPC status code.
     pub code: Code,
     /// The status message, before percent-encoding.
     pub message: Cow<'static, str>,
 }
 
-impl Refusal {
-    fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Refusal {
-        Refusal { code, message: message.into() }
+impl RpcError {
+    fn new(code: Code, message: impl Into<Cow<'static, str>>) -> RpcError {
+        RpcError { code, message: message.into() }
     }
 
     /// Returns the error for a malformed message in a request stream. grpc-go uses a different text here than
     /// for a unary call.
-    pub fn of_streamed(error: &Malformed) -> Refusal {
-        Refusal::new(Code::Internal, format!("grpc: failed to unmarshal the received message: {error}"))
+    pub fn malformed_stream_message(error: &Malformed) -> RpcError {
+        RpcError::new(Code::Internal, format!("grpc: failed to unmarshal the received message: {error}"))
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Status {
-        Status { code: refusal.code, message: refusal.message }
+impl From<RpcError> for Status {
+    fn from(error: RpcError) -> Status {
+        Status { code: error.code, message: error.message }
     }
 }
 
-impl From<ApiError> for Refusal {
-    fn from(error: ApiError) -> Refusal {
-        Refusal::new(error.code(), error.text())
+impl From<ApiError> for RpcError {
+    fn from(error: ApiError) -> RpcError {
+        RpcError::new(error.code(), error.text())
     }
 }
 
-impl From<Malformed> for Refusal {
-    fn from(error: Malformed) -> Refusal {
-        Refusal::new(Code::Internal, format!("grpc: error unmarshalling request: {error}"))
+impl From<Malformed> for RpcError {
+    fn from(error: Malformed) -> RpcError {
+        RpcError::new(Code::Internal, format!("grpc: error unmarshalling request: {error}"))
     }
 }
 

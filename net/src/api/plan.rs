@@ -4,16 +4,16 @@
 //! The response is written from its last byte to its first, because the length of a nested message precedes
 //! the message (see `pb::reverse`). One pass is therefore enough, however deeply transactions are nested.
 
-use engine::mvcc::range_stream::Chunk;
+use engine::mvcc::range_stream::RangeChunk;
 use engine::request::AlarmKind;
 use engine::response::{
-    DeleteAnswer, KvList, Kvs, OpAnswer, Previous, PutAnswer, RangeAnswer, Response, TxnAnswer,
+    DeleteResponse, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,
 };
 
-use super::encoder::Cut;
-use super::header::{Header, Origin};
+use super::encoder::RecordList;
+use super::header::{Header, HeaderIds};
 use super::{auth, cluster};
-use crate::pb::reverse::Back;
+use crate::pb::reverse::ReverseWriter;
 use crate::pb::wire::len_field_len;
 
 /// Protobuf field numbers of the response messages.
@@ -39,36 +39,36 @@ pub(super) mod field {
 }
 
 /// The layout of an encoded response.
-pub(super) struct Plan {
+pub(super) struct ResponsePlan {
     /// The encoded response without its records.
     pub skeleton: Vec<u8>,
     /// The record lists in reverse order: the last element comes first in the response.
-    pub cuts: Vec<Cut>,
+    pub lists: Vec<RecordList>,
     /// Total length of the response in bytes, including the records.
     pub encoded_len: u64,
 }
 
 /// Plans the encoding of a response.
-pub(super) fn plan(origin: Origin, answer: Response) -> Plan {
+pub(super) fn plan(ids: HeaderIds, response: Response) -> ResponsePlan {
     let mut planner = Planner::default();
-    planner.response(origin, answer);
+    planner.response(ids, response);
     planner.finish()
 }
 
 /// Plans one `RangeStreamResponse`, which wraps a `RangeResponse`. Only the last chunk has a header, `more`
 /// and `count`.
-pub(super) fn plan_chunk(origin: Origin, chunk: Chunk) -> Plan {
+pub(super) fn plan_chunk(ids: HeaderIds, chunk: RangeChunk) -> ResponsePlan {
     let mut planner = Planner::default();
-    let end = planner.back.mark();
-    if let Some(whole) = chunk.end {
-        planner.back.varint_field(field::RANGE_COUNT, whole.count as u64);
-        planner.back.varint_field(field::RANGE_MORE, u64::from(whole.more));
+    let end = planner.writer.mark();
+    if let Some(summary) = chunk.end {
+        planner.writer.varint_field(field::RANGE_COUNT, summary.count as u64);
+        planner.writer.varint_field(field::RANGE_MORE, u64::from(summary.more));
     }
     planner.list(field::RANGE_KVS, chunk.kvs);
-    if let Some(whole) = chunk.end {
-        planner.header(origin.at(whole.revision));
+    if let Some(summary) = chunk.end {
+        planner.header(ids.at(summary.revision));
     }
-    planner.back.close(field::RANGE_STREAM_PART, end);
+    planner.writer.close(field::RANGE_STREAM_PART, end);
     planner.finish()
 }
 
@@ -76,96 +76,96 @@ pub(super) fn plan_chunk(origin: Origin, chunk: Chunk) -> Plan {
 /// order.
 #[derive(Default)]
 struct Planner {
-    back: Back,
-    cuts: Vec<Cut>,
+    writer: ReverseWriter,
+    lists: Vec<RecordList>,
 }
 
 impl Planner {
-    fn finish(self) -> Plan {
-        let Planner { back, cuts } = self;
-        Plan { encoded_len: back.encoded_len(), skeleton: back.finish(), cuts }
+    fn finish(self) -> ResponsePlan {
+        let Planner { writer, lists } = self;
+        ResponsePlan { encoded_len: writer.encoded_len(), skeleton: writer.finish(), lists }
     }
 
-    fn response(&mut self, origin: Origin, answer: Response) {
-        match answer {
-            Response::Range(answer) => self.range(origin.at(answer.revision), answer),
-            Response::Put(answer) => self.put(origin.at(answer.revision), answer),
-            Response::DeleteRange(answer) => self.delete_range(origin.at(answer.revision), answer),
-            Response::Txn(answer) => self.txn(origin.at(answer.revision), answer),
-            Response::Compact { revision } => self.header(origin.at(revision)),
-            Response::Alarm { revision, alarms } => self.alarm(origin.at(revision), &alarms),
+    fn response(&mut self, ids: HeaderIds, response: Response) {
+        match response {
+            Response::Range(response) => self.range(ids.at(response.revision), response),
+            Response::Put(response) => self.put(ids.at(response.revision), response),
+            Response::DeleteRange(response) => self.delete_range(ids.at(response.revision), response),
+            Response::Txn(response) => self.txn(ids.at(response.revision), response),
+            Response::Compact { revision } => self.header(ids.at(revision)),
+            Response::Alarm { revision, alarms } => self.alarm(ids.at(revision), &alarms),
             Response::LeaseGrant { revision, id, ttl } => {
-                self.back.varint_field(field::LEASE_GRANT_TTL, ttl as u64);
-                self.back.varint_field(field::LEASE_GRANT_ID, id.0 as u64);
-                self.header(origin.at(revision));
+                self.writer.varint_field(field::LEASE_GRANT_TTL, ttl as u64);
+                self.writer.varint_field(field::LEASE_GRANT_ID, id.0 as u64);
+                self.header(ids.at(revision));
             }
-            Response::LeaseRevoke { revision, .. } => self.header(origin.at(revision)),
+            Response::LeaseRevoke { revision, .. } => self.header(ids.at(revision)),
             Response::LeaseCheckpoint { .. } => {
                 unreachable!("lease checkpoints are internal and have no client response")
             }
             // These membership changes all respond with the resulting member list.
-            Response::Members { members, .. } => self.back.bytes(&cluster::member_list(origin, &members)),
-            Response::Auth { revision, answer, .. } => {
-                self.back.bytes(&auth::answer(origin.at(revision), &answer));
+            Response::Members { members, .. } => self.writer.bytes(&cluster::member_list(ids, &members)),
+            Response::Auth { revision, response, .. } => {
+                self.writer.bytes(&auth::encode_response(ids.at(revision), &response));
             }
         }
     }
 
-    fn range(&mut self, header: Header, answer: RangeAnswer) {
-        self.back.varint_field(field::RANGE_COUNT, answer.count as u64);
-        self.back.varint_field(field::RANGE_MORE, u64::from(answer.more));
-        match answer.kvs {
+    fn range(&mut self, header: Header, response: RangeResponse) {
+        self.writer.varint_field(field::RANGE_COUNT, response.count as u64);
+        self.writer.varint_field(field::RANGE_MORE, u64::from(response.more));
+        match response.kvs {
             Kvs::List(list) => self.list(field::RANGE_KVS, list),
-            Kvs::Walk(walk) => {
-                let behind = self.back.gap(walk.encoded_len);
-                self.cuts.push(Cut::walk(behind, field::RANGE_KVS, walk));
+            Kvs::Scan(scan) => {
+                let bytes_after = self.writer.gap(scan.encoded_len);
+                self.lists.push(RecordList::scan(bytes_after, field::RANGE_KVS, scan));
             }
         }
         self.header(header);
     }
 
-    fn put(&mut self, header: Header, answer: PutAnswer) {
-        if let Some(Previous { seq, wire_len }) = answer.prev {
+    fn put(&mut self, header: Header, response: PutResponse) {
+        if let Some(PrevKv { seq, wire_len }) = response.prev {
             let encoded_len = len_field_len(u64::from(wire_len));
             self.list(field::PUT_PREV_KV, KvList { seqs: vec![seq], encoded_len, keys_only: false });
         }
         self.header(header);
     }
 
-    fn delete_range(&mut self, header: Header, answer: DeleteAnswer) {
-        self.list(field::DELETE_PREV_KVS, answer.prev);
-        self.back.varint_field(field::DELETE_DELETED, answer.deleted as u64);
+    fn delete_range(&mut self, header: Header, response: DeleteResponse) {
+        self.list(field::DELETE_PREV_KVS, response.prev);
+        self.writer.varint_field(field::DELETE_DELETED, response.deleted as u64);
         self.header(header);
     }
 
-    fn txn(&mut self, header: Header, answer: TxnAnswer) {
-        for op in answer.ops.into_iter().rev() {
-            let end = self.back.mark();
+    fn txn(&mut self, header: Header, response: TxnResponse) {
+        for op in response.ops.into_iter().rev() {
+            let end = self.writer.mark();
             let kind = self.op(op);
-            self.back.close(kind, end);
-            self.back.close(field::TXN_RESPONSES, end);
+            self.writer.close(kind, end);
+            self.writer.close(field::TXN_RESPONSES, end);
         }
-        self.back.varint_field(field::TXN_SUCCEEDED, u64::from(answer.succeeded));
+        self.writer.varint_field(field::TXN_SUCCEEDED, u64::from(response.succeeded));
         self.header(header);
     }
 
     /// Plans the response of one transaction operation and returns its field number in `ResponseOp`.
-    fn op(&mut self, answer: OpAnswer) -> u32 {
-        match answer {
-            OpAnswer::Range(answer) => {
-                self.range(Header::nested(answer.revision), answer);
+    fn op(&mut self, response: OpResponse) -> u32 {
+        match response {
+            OpResponse::Range(response) => {
+                self.range(Header::nested(response.revision), response);
                 1
             }
-            OpAnswer::Put(answer) => {
-                self.put(Header::nested(answer.revision), answer);
+            OpResponse::Put(response) => {
+                self.put(Header::nested(response.revision), response);
                 2
             }
-            OpAnswer::DeleteRange(answer) => {
-                self.delete_range(Header::nested(answer.revision), answer);
+            OpResponse::DeleteRange(response) => {
+                self.delete_range(Header::nested(response.revision), response);
                 3
             }
-            OpAnswer::Txn(answer) => {
-                self.txn(Header::default(), answer);
+            OpResponse::Txn(response) => {
+                self.txn(Header::default(), response);
                 4
             }
         }
@@ -173,20 +173,20 @@ impl Planner {
 
     fn alarm(&mut self, header: Header, alarms: &[(u64, AlarmKind)]) {
         for &(member, kind) in alarms.iter().rev() {
-            let end = self.back.mark();
-            self.back.varint_field(2, kind as u64);
-            self.back.varint_field(1, member);
-            self.back.close(field::ALARM_ALARMS, end);
+            let end = self.writer.mark();
+            self.writer.varint_field(2, kind as u64);
+            self.writer.varint_field(1, member);
+            self.writer.close(field::ALARM_ALARMS, end);
         }
         self.header(header);
     }
 
     fn header(&mut self, header: Header) {
-        self.back.bytes(header.field().as_slice());
+        self.writer.bytes(header.field().as_slice());
     }
 
     fn list(&mut self, number: u32, list: KvList) {
-        let behind = self.back.gap(list.encoded_len);
-        self.cuts.push(Cut::list(behind, number, list));
+        let bytes_after = self.writer.gap(list.encoded_len);
+        self.lists.push(RecordList::collected(bytes_after, number, list));
     }
 }

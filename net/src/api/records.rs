@@ -20,13 +20,13 @@ pub trait Records {
     /// # Errors
     ///
     /// Returns [`RecordMiss`] if the record must be loaded from disk first.
-    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, Cold>;
+    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, RecordMiss>;
 }
 
 /// A cache miss for the record with this sequence number. Nothing has been changed, so the caller can load
 /// the record and try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cold(pub Seq);
+pub struct RecordMiss(pub Seq);
 
 /// A record that is in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,11 +50,11 @@ fn without_value(wire: &[u8]) -> (&[u8], &[u8]) {
     let mut before = 0;
     while let Some(tag) = fields.next_tag().expect(CHECKED) {
         fields.skip(tag).expect(CHECKED);
-        let behind = wire.len() - fields.rest_len();
+        let field_end = wire.len() - fields.remaining();
         if tag.number == VALUE_FIELD {
-            return (&wire[..before], &wire[behind..]);
+            return (&wire[..before], &wire[field_end..]);
         }
-        before = behind;
+        before = field_end;
     }
     (wire, &[])
 }

@@ -5,7 +5,7 @@
 
 use engine::error::Code;
 
-use super::Refusal;
+use super::RpcError;
 use super::kv::KvMethod;
 use crate::gocompat::quote::quote;
 use crate::grpc::MethodId;
@@ -112,7 +112,7 @@ pub enum Method {
 
 /// Distinguishes unary from streaming methods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RpcKind {
     /// One request and one response.
     Unary,
     /// One request and a stream of responses.
@@ -121,13 +121,13 @@ pub enum Kind {
     BidiStream,
 }
 
-impl Kind {
+impl RpcKind {
     /// Returns the value of the `grpc_type` metric label.
     pub fn label(self) -> &'static str {
         match self {
-            Kind::Unary => "unary",
-            Kind::ServerStream => "server_stream",
-            Kind::BidiStream => "bidi_stream",
+            RpcKind::Unary => "unary",
+            RpcKind::ServerStream => "server_stream",
+            RpcKind::BidiStream => "bidi_stream",
         }
     }
 }
@@ -140,7 +140,7 @@ pub enum OnLearner {
     /// A learner serves the request only if it is a serializable range.
     IfSerializable,
     /// A learner rejects the method with `etcdserver: rpc not supported for learner`.
-    Refused,
+    Rejected,
 }
 
 /// One row of the route table, [`ROUTES`].
@@ -151,7 +151,7 @@ pub struct Route {
     /// The `:path` of the method, such as `/etcdserverpb.KV/Put`.
     pub path: &'static str,
     /// Whether the method is unary or streaming.
-    pub kind: Kind,
+    pub kind: RpcKind,
 }
 
 impl Route {
@@ -171,7 +171,7 @@ impl Route {
 
     /// Returns the error for a method that is known but not implemented. It is the same as for an unknown
     /// method.
-    pub fn unimplemented(&self) -> Refusal {
+    pub fn unimplemented(&self) -> RpcError {
         unknown_method(self.name(), self.service())
     }
 }
@@ -182,7 +182,7 @@ impl Method {
         match self {
             Method::Status | Method::Snapshot => OnLearner::Served,
             Method::Kv(KvMethod::Range) => OnLearner::IfSerializable,
-            _ => OnLearner::Refused,
+            _ => OnLearner::Rejected,
         }
     }
 }
@@ -193,7 +193,7 @@ impl Method {
 ///
 /// Returns an `UNIMPLEMENTED` error with grpc-go's text if the path is malformed or unknown.
 #[inline]
-pub fn find(path: &[u8]) -> Result<&'static Route, Refusal> {
+pub fn find(path: &[u8]) -> Result<&'static Route, RpcError> {
     if let Some(hash) = hash(path)
         && let Some(route) = ROUTES.get(usize::from(SLOTS[usize::from(hash)]))
         && route.path.as_bytes() == path
@@ -237,7 +237,7 @@ pub fn method_of(row: MethodId) -> Method {
 /// # Panics
 ///
 /// Panics if the index is out of range.
-pub fn kind_of(row: MethodId) -> Kind {
+pub fn kind_of(row: MethodId) -> RpcKind {
     ROUTES[usize::from(row.0)].kind
 }
 
@@ -248,22 +248,22 @@ pub fn has_service(service: &str) -> bool {
 
 /// Returns grpc-go's error for a path that is not in the route table.
 #[cold]
-fn unknown(path: &[u8]) -> Refusal {
+fn unknown(path: &[u8]) -> RpcError {
     let inner = path.strip_prefix(b"/").unwrap_or(path);
     let Some(slash) = inner.iter().rposition(|byte| *byte == b'/') else {
-        return Refusal::new(Code::Unimplemented, format!("malformed method name: {}", quote(path)));
+        return RpcError::new(Code::Unimplemented, format!("malformed method name: {}", quote(path)));
     };
     let service = String::from_utf8_lossy(&inner[..slash]);
     let name = String::from_utf8_lossy(&inner[slash + 1..]);
     if has_service(&service) {
         unknown_method(&name, &service)
     } else {
-        Refusal::new(Code::Unimplemented, format!("unknown service {service}"))
+        RpcError::new(Code::Unimplemented, format!("unknown service {service}"))
     }
 }
 
-fn unknown_method(name: &str, service: &str) -> Refusal {
-    Refusal::new(Code::Unimplemented, format!("unknown method {name} for service {service}"))
+fn unknown_method(name: &str, service: &str) -> RpcError {
+    RpcError::new(Code::Unimplemented, format!("unknown method {name} for service {service}"))
 }
 
 /// Hashes a path, or returns `None` if it is too short to be in the route table.
@@ -301,64 +301,64 @@ const fn slots() -> [u8; 256] {
     slots
 }
 
-const fn row(method: Method, path: &'static str, kind: Kind) -> Route {
+const fn row(method: Method, path: &'static str, kind: RpcKind) -> Route {
     Route { method, path, kind }
 }
 
 /// The route table: every method, grouped by service. A [`MethodId`] is an index into it.
 pub const ROUTES: &[Route] = &[
-    row(Method::Kv(KvMethod::Range), "/etcdserverpb.KV/Range", Kind::Unary),
-    row(Method::Kv(KvMethod::RangeStream), "/etcdserverpb.KV/RangeStream", Kind::ServerStream),
-    row(Method::Kv(KvMethod::Put), "/etcdserverpb.KV/Put", Kind::Unary),
-    row(Method::Kv(KvMethod::DeleteRange), "/etcdserverpb.KV/DeleteRange", Kind::Unary),
-    row(Method::Kv(KvMethod::Txn), "/etcdserverpb.KV/Txn", Kind::Unary),
-    row(Method::Kv(KvMethod::Compact), "/etcdserverpb.KV/Compact", Kind::Unary),
-    row(Method::Watch, "/etcdserverpb.Watch/Watch", Kind::BidiStream),
-    row(Method::LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", Kind::Unary),
-    row(Method::LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", Kind::Unary),
-    row(Method::LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", Kind::BidiStream),
-    row(Method::LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", Kind::Unary),
-    row(Method::LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", Kind::Unary),
-    row(Method::MemberAdd, "/etcdserverpb.Cluster/MemberAdd", Kind::Unary),
-    row(Method::MemberRemove, "/etcdserverpb.Cluster/MemberRemove", Kind::Unary),
-    row(Method::MemberUpdate, "/etcdserverpb.Cluster/MemberUpdate", Kind::Unary),
-    row(Method::MemberList, "/etcdserverpb.Cluster/MemberList", Kind::Unary),
-    row(Method::MemberPromote, "/etcdserverpb.Cluster/MemberPromote", Kind::Unary),
-    row(Method::Alarm, "/etcdserverpb.Maintenance/Alarm", Kind::Unary),
-    row(Method::Status, "/etcdserverpb.Maintenance/Status", Kind::Unary),
-    row(Method::Defragment, "/etcdserverpb.Maintenance/Defragment", Kind::Unary),
-    row(Method::Hash, "/etcdserverpb.Maintenance/Hash", Kind::Unary),
-    row(Method::HashKV, "/etcdserverpb.Maintenance/HashKV", Kind::Unary),
-    row(Method::Snapshot, "/etcdserverpb.Maintenance/Snapshot", Kind::ServerStream),
-    row(Method::MoveLeader, "/etcdserverpb.Maintenance/MoveLeader", Kind::Unary),
-    row(Method::Downgrade, "/etcdserverpb.Maintenance/Downgrade", Kind::Unary),
-    row(Method::AuthEnable, "/etcdserverpb.Auth/AuthEnable", Kind::Unary),
-    row(Method::AuthDisable, "/etcdserverpb.Auth/AuthDisable", Kind::Unary),
-    row(Method::AuthStatus, "/etcdserverpb.Auth/AuthStatus", Kind::Unary),
-    row(Method::Authenticate, "/etcdserverpb.Auth/Authenticate", Kind::Unary),
-    row(Method::AuthUserAdd, "/etcdserverpb.Auth/UserAdd", Kind::Unary),
-    row(Method::AuthUserGet, "/etcdserverpb.Auth/UserGet", Kind::Unary),
-    row(Method::AuthUserList, "/etcdserverpb.Auth/UserList", Kind::Unary),
-    row(Method::AuthUserDelete, "/etcdserverpb.Auth/UserDelete", Kind::Unary),
-    row(Method::AuthUserChangePassword, "/etcdserverpb.Auth/UserChangePassword", Kind::Unary),
-    row(Method::AuthUserGrantRole, "/etcdserverpb.Auth/UserGrantRole", Kind::Unary),
-    row(Method::AuthUserRevokeRole, "/etcdserverpb.Auth/UserRevokeRole", Kind::Unary),
-    row(Method::AuthRoleAdd, "/etcdserverpb.Auth/RoleAdd", Kind::Unary),
-    row(Method::AuthRoleGet, "/etcdserverpb.Auth/RoleGet", Kind::Unary),
-    row(Method::AuthRoleList, "/etcdserverpb.Auth/RoleList", Kind::Unary),
-    row(Method::AuthRoleDelete, "/etcdserverpb.Auth/RoleDelete", Kind::Unary),
-    row(Method::AuthRoleGrantPermission, "/etcdserverpb.Auth/RoleGrantPermission", Kind::Unary),
-    row(Method::AuthRoleRevokePermission, "/etcdserverpb.Auth/RoleRevokePermission", Kind::Unary),
-    row(Method::Lock, "/v3lockpb.Lock/Lock", Kind::Unary),
-    row(Method::Unlock, "/v3lockpb.Lock/Unlock", Kind::Unary),
-    row(Method::ElectionCampaign, "/v3electionpb.Election/Campaign", Kind::Unary),
-    row(Method::ElectionProclaim, "/v3electionpb.Election/Proclaim", Kind::Unary),
-    row(Method::ElectionLeader, "/v3electionpb.Election/Leader", Kind::Unary),
-    row(Method::ElectionObserve, "/v3electionpb.Election/Observe", Kind::ServerStream),
-    row(Method::ElectionResign, "/v3electionpb.Election/Resign", Kind::Unary),
-    row(Method::HealthCheck, "/grpc.health.v1.Health/Check", Kind::Unary),
-    row(Method::HealthList, "/grpc.health.v1.Health/List", Kind::Unary),
-    row(Method::HealthWatch, "/grpc.health.v1.Health/Watch", Kind::ServerStream),
+    row(Method::Kv(KvMethod::Range), "/etcdserverpb.KV/Range", RpcKind::Unary),
+    row(Method::Kv(KvMethod::RangeStream), "/etcdserverpb.KV/RangeStream", RpcKind::ServerStream),
+    row(Method::Kv(KvMethod::Put), "/etcdserverpb.KV/Put", RpcKind::Unary),
+    row(Method::Kv(KvMethod::DeleteRange), "/etcdserverpb.KV/DeleteRange", RpcKind::Unary),
+    row(Method::Kv(KvMethod::Txn), "/etcdserverpb.KV/Txn", RpcKind::Unary),
+    row(Method::Kv(KvMethod::Compact), "/etcdserverpb.KV/Compact", RpcKind::Unary),
+    row(Method::Watch, "/etcdserverpb.Watch/Watch", RpcKind::BidiStream),
+    row(Method::LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", RpcKind::Unary),
+    row(Method::LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", RpcKind::Unary),
+    row(Method::LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", RpcKind::BidiStream),
+    row(Method::LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", RpcKind::Unary),
+    row(Method::LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", RpcKind::Unary),
+    row(Method::MemberAdd, "/etcdserverpb.Cluster/MemberAdd", RpcKind::Unary),
+    row(Method::MemberRemove, "/etcdserverpb.Cluster/MemberRemove", RpcKind::Unary),
+    row(Method::MemberUpdate, "/etcdserverpb.Cluster/MemberUpdate", RpcKind::Unary),
+    row(Method::MemberList, "/etcdserverpb.Cluster/MemberList", RpcKind::Unary),
+    row(Method::MemberPromote, "/etcdserverpb.Cluster/MemberPromote", RpcKind::Unary),
+    row(Method::Alarm, "/etcdserverpb.Maintenance/Alarm", RpcKind::Unary),
+    row(Method::Status, "/etcdserverpb.Maintenance/Status", RpcKind::Unary),
+    row(Method::Defragment, "/etcdserverpb.Maintenance/Defragment", RpcKind::Unary),
+    row(Method::Hash, "/etcdserverpb.Maintenance/Hash", RpcKind::Unary),
+    row(Method::HashKV, "/etcdserverpb.Maintenance/HashKV", RpcKind::Unary),
+    row(Method::Snapshot, "/etcdserverpb.Maintenance/Snapshot", RpcKind::ServerStream),
+    row(Method::MoveLeader, "/etcdserverpb.Maintenance/MoveLeader", RpcKind::Unary),
+    row(Method::Downgrade, "/etcdserverpb.Maintenance/Downgrade", RpcKind::Unary),
+    row(Method::AuthEnable, "/etcdserverpb.Auth/AuthEnable", RpcKind::Unary),
+    row(Method::AuthDisable, "/etcdserverpb.Auth/AuthDisable", RpcKind::Unary),
+    row(Method::AuthStatus, "/etcdserverpb.Auth/AuthStatus", RpcKind::Unary),
+    row(Method::Authenticate, "/etcdserverpb.Auth/Authenticate", RpcKind::Unary),
+    row(Method::AuthUserAdd, "/etcdserverpb.Auth/UserAdd", RpcKind::Unary),
+    row(Method::AuthUserGet, "/etcdserverpb.Auth/UserGet", RpcKind::Unary),
+    row(Method::AuthUserList, "/etcdserverpb.Auth/UserList", RpcKind::Unary),
+    row(Method::AuthUserDelete, "/etcdserverpb.Auth/UserDelete", RpcKind::Unary),
+    row(Method::AuthUserChangePassword, "/etcdserverpb.Auth/UserChangePassword", RpcKind::Unary),
+    row(Method::AuthUserGrantRole, "/etcdserverpb.Auth/UserGrantRole", RpcKind::Unary),
+    row(Method::AuthUserRevokeRole, "/etcdserverpb.Auth/UserRevokeRole", RpcKind::Unary),
+    row(Method::AuthRoleAdd, "/etcdserverpb.Auth/RoleAdd", RpcKind::Unary),
+    row(Method::AuthRoleGet, "/etcdserverpb.Auth/RoleGet", RpcKind::Unary),
+    row(Method::AuthRoleList, "/etcdserverpb.Auth/RoleList", RpcKind::Unary),
+    row(Method::AuthRoleDelete, "/etcdserverpb.Auth/RoleDelete", RpcKind::Unary),
+    row(Method::AuthRoleGrantPermission, "/etcdserverpb.Auth/RoleGrantPermission", RpcKind::Unary),
+    row(Method::AuthRoleRevokePermission, "/etcdserverpb.Auth/RoleRevokePermission", RpcKind::Unary),
+    row(Method::Lock, "/v3lockpb.Lock/Lock", RpcKind::Unary),
+    row(Method::Unlock, "/v3lockpb.Lock/Unlock", RpcKind::Unary),
+    row(Method::ElectionCampaign, "/v3electionpb.Election/Campaign", RpcKind::Unary),
+    row(Method::ElectionProclaim, "/v3electionpb.Election/Proclaim", RpcKind::Unary),
+    row(Method::ElectionLeader, "/v3electionpb.Election/Leader", RpcKind::Unary),
+    row(Method::ElectionObserve, "/v3electionpb.Election/Observe", RpcKind::ServerStream),
+    row(Method::ElectionResign, "/v3electionpb.Election/Resign", RpcKind::Unary),
+    row(Method::HealthCheck, "/grpc.health.v1.Health/Check", RpcKind::Unary),
+    row(Method::HealthList, "/grpc.health.v1.Health/List", RpcKind::Unary),
+    row(Method::HealthWatch, "/grpc.health.v1.Health/Watch", RpcKind::ServerStream),
 ];
 
 #[cfg(test)]
@@ -376,9 +376,9 @@ mod tests {
                 for method in &service.method {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                     let kind = match (method.client_streaming(), method.server_streaming()) {
-                        (false, false) => Kind::Unary,
-                        (false, true) => Kind::ServerStream,
-                        (true, true) => Kind::BidiStream,
+                        (false, false) => RpcKind::Unary,
+                        (false, true) => RpcKind::ServerStream,
+                        (true, true) => RpcKind::BidiStream,
                         (true, false) => panic!("{path} is client-streaming, which is not supported"),
                     };
                     declared.push((path, kind));
@@ -403,8 +403,8 @@ mod tests {
     #[test]
     fn unknown_paths_get_the_same_errors_as_in_grpc_go() {
         let check = |path: &[u8], text: &str| {
-            let refusal = find(path).unwrap_err();
-            assert_eq!((refusal.code, refusal.message.as_ref()), (Code::Unimplemented, text), "{path:?}");
+            let error = find(path).unwrap_err();
+            assert_eq!((error.code, error.message.as_ref()), (Code::Unimplemented, text), "{path:?}");
         };
         check(b"/etcdserverpb.KV/Nope", "unknown method Nope for service etcdserverpb.KV");
         check(b"/etcdserverpb.KV/RangeStreams", "unknown method RangeStreams for service etcdserverpb.KV");

@@ -4,12 +4,12 @@
 //! its SHA-256 digest. Each message reports the number of image bytes that remain and the storage version,
 //! and has no header.
 
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::mvcc::range::Progress;
 use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
 use engine::pager::page::ReadPages;
-use engine::snapshot::bbolt::contents::Facts;
+use engine::snapshot::bbolt::contents::SnapshotMetadata;
 use engine::snapshot::bbolt::image::Image;
 use engine::types::Revision;
 use prost::Message;
@@ -19,7 +19,7 @@ use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::pb::wire::Malformed;
 
 /// Bytes of the image per message.
-const PIECE: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// Validates a `Snapshot` request, which has no fields.
 ///
@@ -46,11 +46,11 @@ pub struct Snapshot {
 
 /// The result of [`Snapshot::next`].
 #[derive(Debug)]
-pub enum Next {
+pub enum SnapshotStep {
     /// An encoded `SnapshotResponse`.
     Message(Vec<u8>),
     /// The budget was used up before the next message was ready.
-    Later,
+    BudgetExhausted,
     /// All messages have been produced.
     End,
 }
@@ -58,14 +58,14 @@ pub enum Next {
 impl Snapshot {
     /// Creates a snapshot of the store up to `revision`. `metadata` must describe the store at that same
     /// revision.
-    pub fn new(facts: Facts, revision: Revision) -> Snapshot {
-        let version = facts.storage_version.clone();
-        Snapshot { image: Image::new(facts, revision), version, remaining: 0, finished: false }
+    pub fn new(metadata: SnapshotMetadata, revision: Revision) -> Snapshot {
+        let version = metadata.storage_version.clone();
+        Snapshot { image: Image::new(metadata, revision), version, remaining: 0, finished: false }
     }
 
     /// Returns the revision that must stay pinned until the snapshot has been sent. The snapshot needs every
     /// record that is not obsolete at this revision.
-    pub fn pin(&self) -> Revision {
+    pub fn pinned_revision(&self) -> Revision {
         self.image.pin()
     }
 
@@ -75,11 +75,11 @@ impl Snapshot {
     /// # Errors
     ///
     /// Returns [`CacheMiss`] if data must be loaded first. The call can then be repeated.
-    pub fn count<R: ReadPages>(
+    pub fn compute_size<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Progress<()>, Cold> {
+    ) -> Result<Progress<()>, CacheMiss> {
         let counted = self.image.count(view, budget)?;
         if matches!(counted, Progress::Done(())) {
             self.remaining = self.image.encoded_len();
@@ -92,29 +92,33 @@ impl Snapshot {
     /// # Errors
     ///
     /// Returns [`CacheMiss`] if data must be loaded first. The call can then be repeated.
-    pub fn next<R: ReadPages>(&mut self, view: &View<'_, R>, budget: &mut Budget) -> Result<Next, Cold> {
+    pub fn next<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+    ) -> Result<SnapshotStep, CacheMiss> {
         if self.finished {
-            return Ok(Next::End);
+            return Ok(SnapshotStep::End);
         }
         if self.remaining == 0 {
             self.finished = true;
             let digest = self.image.digest();
-            return Ok(Next::Message(self.message(digest.to_vec())));
+            return Ok(SnapshotStep::Message(self.message(digest.to_vec())));
         }
-        if budget.0 == 0 || matches!(self.image.write(view, budget, PIECE)?, Progress::More) {
-            return Ok(Next::Later);
+        if budget.0 == 0 || matches!(self.image.write(view, budget, CHUNK_BYTES)?, Progress::More) {
+            return Ok(SnapshotStep::BudgetExhausted);
         }
-        let piece = self.image.at_hand();
-        let piece = piece[..piece.len().min(PIECE)].to_vec();
+        let chunk = self.image.buffered();
+        let chunk = chunk[..chunk.len().min(CHUNK_BYTES)].to_vec();
         assert!(
-            !piece.is_empty(),
+            !chunk.is_empty(),
             "the snapshot image is {} bytes shorter than its computed size",
             self.remaining
         );
-        self.image.consume(piece.len());
-        self.remaining -= piece.len() as u64;
-        budget.charge(piece.len());
-        Ok(Next::Message(self.message(piece)))
+        self.image.consume(chunk.len());
+        self.remaining -= chunk.len() as u64;
+        budget.charge(chunk.len());
+        Ok(SnapshotStep::Message(self.message(chunk)))
     }
 
     fn message(&self, blob: Vec<u8>) -> Vec<u8> {

@@ -4,26 +4,26 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::mvcc::range::LongList;
-use engine::mvcc::scan::Walk;
-use engine::mvcc::view::At;
+use engine::mvcc::range::LazyKvList;
+use engine::mvcc::scan::KeyScan;
+use engine::mvcc::view::ReadPoint;
 use engine::request::{AlarmKind, Filter, KeyRange};
 use engine::response::{
-    DeleteAnswer, KvList, Kvs, OpAnswer, Previous, PutAnswer, RangeAnswer, Response, TxnAnswer,
+    DeleteResponse, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,
 };
 use engine::types::{Revision, Seq};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use prost::Message;
 
-use super::header::Origin;
-use super::records::{Cold, RecordRef, Records};
+use super::header::HeaderIds;
+use super::records::{RecordMiss, RecordRef, Records};
 use crate::pb::etcdserverpb as pb;
 use crate::pb::etcdserverpb::response_op;
 use crate::pb::mvccpb::KeyValue;
 use crate::pb::wire::len_field_len;
 
-pub const ORIGIN: Origin = Origin { cluster_id: 1 << 60, member_id: 77, raft_term: 300 };
+pub const HEADER_IDS: HeaderIds = HeaderIds { cluster_id: 1 << 60, member_id: 77, raft_term: 300 };
 
 /// An in-memory record store.
 #[derive(Debug, Default)]
@@ -32,13 +32,13 @@ pub struct Store {
     /// Sequence numbers of the records that cause a cache miss until they are loaded.
     pub cold: RefCell<BTreeSet<u64>>,
     /// The records that a scanned list produces.
-    pub walk: KvList,
+    pub scanned: KvList,
 }
 
 impl Records for Store {
-    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, Cold> {
+    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, RecordMiss> {
         if self.cold.borrow().contains(&seq.0) {
-            return Err(Cold(seq));
+            return Err(RecordMiss(seq));
         }
         Ok(RecordRef { wire: &self.records[&seq.0] })
     }
@@ -46,21 +46,21 @@ impl Records for Store {
 
 impl Store {
     /// Returns a scanned list with the size of `self.scanned`. The test feeds it those records.
-    pub fn long_list(&self) -> Kvs {
-        let at = At { revision: Revision::INITIAL, last: Seq(0) };
-        Kvs::Walk(Box::new(LongList {
-            walk: Walk::new(KeyRange::new(b"k", b""), at, Filter::default()),
-            left: self.walk.seqs.len() as u64,
-            encoded_len: self.walk.encoded_len,
-            keys_only: self.walk.keys_only,
+    pub fn scanned_list(&self) -> Kvs {
+        let at = ReadPoint { revision: Revision::INITIAL, last: Seq(0) };
+        Kvs::Scan(Box::new(LazyKvList {
+            scan: KeyScan::new(KeyRange::new(b"k", b""), at, Filter::default()),
+            remaining: self.scanned.seqs.len() as u64,
+            encoded_len: self.scanned.encoded_len,
+            keys_only: self.scanned.keys_only,
         }))
     }
 
-    pub fn bring_in(&self, seq: Seq) {
+    pub fn load(&self, seq: Seq) {
         assert!(self.cold.borrow_mut().remove(&seq.0), "record {seq} was already loaded");
     }
 
-    pub fn chill_all(&self) {
+    pub fn evict_all(&self) {
         self.cold.borrow_mut().extend(self.records.keys());
     }
 
@@ -73,14 +73,14 @@ impl Store {
     /// Stores `kvs`, and returns their list and the key-value pairs that the response should contain.
     fn list(&mut self, kvs: &[KeyValue], keys_only: bool) -> (KvList, Vec<KeyValue>) {
         let seqs = kvs.iter().map(|kv| self.add(kv)).collect();
-        let shown: Vec<KeyValue> =
+        let expected: Vec<KeyValue> =
             kvs.iter()
                 .map(|kv| {
                     if keys_only { KeyValue { value: Default::default(), ..kv.clone() } } else { kv.clone() }
                 })
                 .collect();
-        let encoded_len = shown.iter().map(|kv| len_field_len(kv.encoded_len() as u64)).sum();
-        (KvList { seqs, encoded_len, keys_only }, shown)
+        let encoded_len = expected.iter().map(|kv| len_field_len(kv.encoded_len() as u64)).sum();
+        (KvList { seqs, encoded_len, keys_only }, expected)
     }
 }
 
@@ -96,20 +96,22 @@ pub enum Draft {
 impl Draft {
     /// Stores the records and returns the top-level response with its expected encoding.
     pub fn build(self, store: &mut Store) -> (Response, Vec<u8>) {
-        match self.op(store, |revision| ORIGIN.at(Revision(revision)).message()) {
-            (OpAnswer::Range(answer), response_op::Response::ResponseRange(message)) => {
-                (Response::Range(answer), message.encode_to_vec())
+        match self.op(store, |revision| HEADER_IDS.at(Revision(revision)).message()) {
+            (OpResponse::Range(response), response_op::Response::ResponseRange(message)) => {
+                (Response::Range(response), message.encode_to_vec())
             }
-            (OpAnswer::Put(answer), response_op::Response::ResponsePut(message)) => {
-                (Response::Put(answer), message.encode_to_vec())
+            (OpResponse::Put(response), response_op::Response::ResponsePut(message)) => {
+                (Response::Put(response), message.encode_to_vec())
             }
-            (OpAnswer::DeleteRange(answer), response_op::Response::ResponseDeleteRange(message)) => {
-                (Response::DeleteRange(answer), message.encode_to_vec())
+            (OpResponse::DeleteRange(response), response_op::Response::ResponseDeleteRange(message)) => {
+                (Response::DeleteRange(response), message.encode_to_vec())
             }
-            (OpAnswer::Txn(answer), response_op::Response::ResponseTxn(message)) => {
-                (Response::Txn(answer), message.encode_to_vec())
+            (OpResponse::Txn(response), response_op::Response::ResponseTxn(message)) => {
+                (Response::Txn(response), message.encode_to_vec())
             }
-            (answer, message) => unreachable!("{answer:?} and {message:?} are different kinds of response"),
+            (response, message) => {
+                unreachable!("{response:?} and {message:?} are different kinds of response")
+            }
         }
     }
 
@@ -117,30 +119,30 @@ impl Draft {
         self,
         store: &mut Store,
         header: impl Fn(i64) -> Option<pb::ResponseHeader>,
-    ) -> (OpAnswer, response_op::Response) {
+    ) -> (OpResponse, response_op::Response) {
         match self {
             Draft::Range { kvs, keys_only, more, count, revision } => {
                 let (list, kvs) = store.list(&kvs, keys_only);
                 let message = pb::RangeResponse { header: header(revision), kvs, more, count };
                 let revision = Revision(revision);
                 let kvs = Kvs::List(list);
-                let answer = RangeAnswer { revision, read_at: revision, kvs, more, count };
-                (OpAnswer::Range(answer), response_op::Response::ResponseRange(message))
+                let response = RangeResponse { revision, read_at: revision, kvs, more, count };
+                (OpResponse::Range(response), response_op::Response::ResponseRange(message))
             }
             Draft::Put { prev, revision } => {
                 let previous = prev.as_ref().map(|kv| {
                     let seq = store.add(kv);
-                    Previous { seq, wire_len: kv.encoded_len() as u32 }
+                    PrevKv { seq, wire_len: kv.encoded_len() as u32 }
                 });
                 let message = pb::PutResponse { header: header(revision), prev_kv: prev };
-                let answer = PutAnswer { revision: Revision(revision), prev: previous };
-                (OpAnswer::Put(answer), response_op::Response::ResponsePut(message))
+                let response = PutResponse { revision: Revision(revision), prev: previous };
+                (OpResponse::Put(response), response_op::Response::ResponsePut(message))
             }
             Draft::Delete { prev, deleted, revision } => {
                 let (list, prev_kvs) = store.list(&prev, false);
                 let message = pb::DeleteRangeResponse { header: header(revision), deleted, prev_kvs };
-                let answer = DeleteAnswer { revision: Revision(revision), deleted, prev: list };
-                (OpAnswer::DeleteRange(answer), response_op::Response::ResponseDeleteRange(message))
+                let response = DeleteResponse { revision: Revision(revision), deleted, prev: list };
+                (OpResponse::DeleteRange(response), response_op::Response::ResponseDeleteRange(message))
             }
             Draft::Txn { succeeded, ops, revision } => {
                 Draft::txn(store, succeeded, ops, revision, header(revision))
@@ -154,7 +156,7 @@ impl Draft {
         ops: Vec<Draft>,
         revision: i64,
         header: Option<pb::ResponseHeader>,
-    ) -> (OpAnswer, response_op::Response) {
+    ) -> (OpResponse, response_op::Response) {
         let (mut op_responses, mut responses) = (Vec::new(), Vec::new());
         for op in ops {
             let nested = matches!(op, Draft::Txn { .. });
@@ -166,8 +168,8 @@ impl Draft {
             responses.push(pb::ResponseOp { response: Some(response) });
         }
         let message = pb::TxnResponse { header, succeeded, responses };
-        let answer = TxnAnswer { revision: Revision(revision), succeeded, ops: op_responses };
-        (OpAnswer::Txn(answer), response_op::Response::ResponseTxn(message))
+        let response = TxnResponse { revision: Revision(revision), succeeded, ops: op_responses };
+        (OpResponse::Txn(response), response_op::Response::ResponseTxn(message))
     }
 }
 
@@ -212,10 +214,10 @@ pub fn any_draft() -> impl Strategy<Value = Draft> {
 }
 
 /// Returns an `Alarm` response with its expected encoding.
-pub fn alarm_answer() -> (Response, Vec<u8>) {
+pub fn alarm_response() -> (Response, Vec<u8>) {
     let alarms = vec![(0, AlarmKind::NoSpace), (u64::MAX, AlarmKind::Corrupt)];
     let message = pb::AlarmResponse {
-        header: ORIGIN.at(Revision(9)).message(),
+        header: HEADER_IDS.at(Revision(9)).message(),
         alarms: alarms
             .iter()
             .map(|(id, kind)| pb::AlarmMember { member_id: *id, alarm: *kind as i32 })

@@ -8,28 +8,28 @@
 use std::borrow::Cow;
 
 use engine::error::ApiError;
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
 use engine::pager::page::ReadPages;
 use engine::request::KeyRange;
 use engine::types::Revision;
-use engine::watch::{Batch, Create, Event, Events, Filter, Message, Next, Options, Refusal};
+use engine::watch::{Batch, CreateError, CreateRequest, Event, Events, Filter, Message, Next, Options};
 
-use super::header::Origin;
+use super::header::HeaderIds;
 use crate::pb::wire::{Fields, Malformed, len_field_len, put_len_prefix, put_varint_field, varint_len};
 
 /// A decoded `WatchRequest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request<'a> {
     /// Creates a watcher.
-    Create(Create<'a>),
+    Create(CreateRequest<'a>),
     /// Cancels the watcher with this ID.
     Cancel(i64),
     /// Requests a progress notification for the stream.
     Progress,
     /// The request is empty or of an unknown kind, and is ignored.
-    Nothing,
+    Unknown,
 }
 
 /// Decodes a `WatchRequest`. If several fields of the `oneof` are present, the last one wins.
@@ -39,7 +39,7 @@ pub enum Request<'a> {
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode(bytes: &[u8]) -> Result<Request<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "WatchRequest");
-    let mut request = Request::Nothing;
+    let mut request = Request::Unknown;
     while let Some(tag) = fields.next_tag()? {
         match tag.number {
             1 => request = Request::Create(decode_create(fields.bytes(tag, "CreateRequest")?)?),
@@ -54,7 +54,7 @@ pub fn decode(bytes: &[u8]) -> Result<Request<'_>, Malformed> {
     Ok(request)
 }
 
-fn decode_create(bytes: &[u8]) -> Result<Create<'_>, Malformed> {
+fn decode_create(bytes: &[u8]) -> Result<CreateRequest<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "WatchCreateRequest");
     let (mut key, mut range_end): (&[u8], &[u8]) = (&[], &[]);
     let (mut start, mut id, mut options) = (0, 0, Options::default());
@@ -74,7 +74,7 @@ fn decode_create(bytes: &[u8]) -> Result<Create<'_>, Malformed> {
             _ => fields.skip(tag)?,
         }
     }
-    Ok(Create { keys: KeyRange::new(key, range_end), start, id, options })
+    Ok(CreateRequest { keys: KeyRange::new(key, range_end), start, id, options })
 }
 
 fn add_filter(filter: &mut Filter, number: i32) {
@@ -129,55 +129,55 @@ const NO_ID: i64 = -1;
 /// # Panics
 ///
 /// Panics if `message` is a batch of events.
-pub fn encode_word(origin: Origin, message: &Message, out: &mut Vec<u8>) {
+pub fn encode_control_response(ids: HeaderIds, message: &Message, out: &mut Vec<u8>) {
     match *message {
         Message::Created { id, revision } => {
-            head(origin, revision, id, out);
+            head(ids, revision, id, out);
             put_varint_field(out, field::CREATED, 1);
         }
-        Message::Refused { why, revision } => {
-            head(origin, revision, NO_ID, out);
+        Message::Rejected { reason: rejection, revision } => {
+            head(ids, revision, NO_ID, out);
             put_varint_field(out, field::CREATED, 1);
             put_varint_field(out, field::CANCELED, 1);
-            let reason = reason(why);
+            let reason = reason(rejection);
             put_len_prefix(out, field::CANCEL_REASON, reason.len() as u64);
             out.extend_from_slice(reason.as_bytes());
         }
         Message::Canceled { id, revision } => {
-            head(origin, revision, id, out);
+            head(ids, revision, id, out);
             put_varint_field(out, field::CANCELED, 1);
         }
         Message::Compacted { id, compacted } => {
             // As in etcd, the header of this response has no revision.
-            head(origin, Revision(0), id, out);
+            head(ids, Revision(0), id, out);
             put_varint_field(out, field::CANCELED, 1);
             put_varint_field(out, field::COMPACT_REVISION, compacted.0 as u64);
         }
-        Message::Progress { id, revision } => head(origin, revision, id, out),
+        Message::Progress { id, revision } => head(ids, revision, id, out),
         Message::Events(ref batch) => unreachable!("{batch:?} has events and is not a control response"),
     }
 }
 
-fn reason(why: Refusal) -> Cow<'static, str> {
-    match why {
-        Refusal::EmptyRange => "mvcc: watcher range is empty".into(),
-        Refusal::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream".into(),
-        Refusal::Compacted => ApiError::Compacted.text().into(),
+fn reason(rejection: CreateError) -> Cow<'static, str> {
+    match rejection {
+        CreateError::EmptyRange => "mvcc: watcher range is empty".into(),
+        CreateError::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream".into(),
+        CreateError::Compacted => ApiError::Compacted.text().into(),
         // This is how grpc-go formats a status.
-        Refusal::Denied(error) => format!("rpc error: code = {:?} desc = {error}", error.code()).into(),
+        CreateError::Denied(error) => format!("rpc error: code = {:?} desc = {error}", error.code()).into(),
     }
 }
 
-fn head(origin: Origin, revision: Revision, id: i64, out: &mut Vec<u8>) {
-    out.extend_from_slice(origin.at(revision).field().as_slice());
+fn head(ids: HeaderIds, revision: Revision, id: i64, out: &mut Vec<u8>) {
+    out.extend_from_slice(ids.at(revision).field().as_slice());
     put_varint_field(out, field::WATCH_ID, id as u64);
 }
 
 /// Appends the fields that precede the events of a response. `more_fragments` sets the `fragment` flag, which
 /// tells the client that the batch continues in the next response.
-pub fn encode_events_head(origin: Origin, batch: &Batch, more_parts: bool, out: &mut Vec<u8>) {
-    head(origin, batch.revision, batch.id, out);
-    put_varint_field(out, field::FRAGMENT, u64::from(more_parts));
+pub fn encode_events_head(ids: HeaderIds, batch: &Batch, more_fragments: bool, out: &mut Vec<u8>) {
+    head(ids, batch.revision, batch.id, out);
+    put_varint_field(out, field::FRAGMENT, u64::from(more_fragments));
 }
 
 /// Returns the encoded length of an event in a response, including its tag and length prefix.
@@ -194,16 +194,16 @@ fn event_body_len(event: &Event<'_>) -> u64 {
 /// An encoded event as a sequence of slices, so that it can be written incrementally without first copying
 /// its records.
 #[derive(Debug)]
-pub struct Pieces<'a> {
+pub struct EventSlices<'a> {
     /// The bytes that precede `kv` and `prev_kv`.
     heads: [Vec<u8>; 2],
     /// The stored bytes of `kv` and `prev_kv`.
     wires: [&'a [u8]; 2],
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> EventSlices<'a> {
     /// Splits `event` into slices.
-    pub fn of(event: &Event<'a>) -> Pieces<'a> {
+    pub fn new(event: &Event<'a>) -> EventSlices<'a> {
         let (mut head, mut prev_head) = (Vec::with_capacity(HEAD_LEN_MAX), Vec::new());
         let wire = event.record.wire();
         put_event_head(event, &mut head);
@@ -211,16 +211,16 @@ impl<'a> Pieces<'a> {
         if event.prev.is_some() {
             put_len_prefix(&mut prev_head, field::EVENT_PREV_KV, prev.len() as u64);
         }
-        Pieces { heads: [head, prev_head], wires: [wire, prev] }
+        EventSlices { heads: [head, prev_head], wires: [wire, prev] }
     }
 
     /// Appends up to `max` bytes of the event, starting at offset `skip`. Returns the number of bytes
     /// appended.
-    pub fn put(&self, mut skip: usize, max: usize, out: &mut Vec<u8>) -> usize {
+    pub fn write(&self, mut skip: usize, max: usize, out: &mut Vec<u8>) -> usize {
         let start = out.len();
-        for piece in [&self.heads[0][..], self.wires[0], &self.heads[1][..], self.wires[1]] {
-            let rest = &piece[skip.min(piece.len())..];
-            skip = skip.saturating_sub(piece.len());
+        for slice in [&self.heads[0][..], self.wires[0], &self.heads[1][..], self.wires[1]] {
+            let rest = &slice[skip.min(slice.len())..];
+            skip = skip.saturating_sub(slice.len());
             out.extend_from_slice(&rest[..rest.len().min(max - (out.len() - start))]);
         }
         out.len() - start
@@ -249,18 +249,18 @@ fn put_event_head(event: &Event<'_>, out: &mut Vec<u8>) {
 
 /// The result of [`EventCache::encode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encoded<'a> {
+pub enum EncodedEvents<'a> {
     /// The encoded events and their number.
-    Whole(&'a [u8], u64),
+    Complete(&'a [u8], u64),
     /// The events are too large, or too far apart in the history, to be encoded in one step.
-    Long,
+    TooLarge,
     /// The events are no longer in the history.
     Lost,
 }
 
 /// A cache of recently encoded event batches, for other watchers that receive the same events.
 #[derive(Debug)]
-pub struct Memo {
+pub struct EventCache {
     /// A direct-mapped table of small batches.
     entries: Vec<Option<Entry>>,
     /// The most recent batch, even if it is too large for the table. Watchers that became unsynced together
@@ -275,53 +275,57 @@ struct Entry {
     count: u64,
 }
 
-impl Default for Memo {
-    fn default() -> Memo {
-        Memo { entries: (0..MEMO_ENTRIES).map(|_| None).collect(), last: None }
+impl Default for EventCache {
+    fn default() -> EventCache {
+        EventCache { entries: (0..CACHE_ENTRIES).map(|_| None).collect(), last: None }
     }
 }
 
-impl Memo {
+impl EventCache {
     /// Returns the encoding of `events`, from the cache if possible. Batches of more than
     /// [`SMALL_BATCH_BYTES_MAX`] bytes are not encoded.
     ///
     /// # Errors
     ///
     /// Returns [`CacheMiss`] if a record must be loaded first.
-    pub fn encode<R: ReadPages>(&mut self, events: &Events, view: &View<'_, R>) -> Result<Encoded<'_>, Cold> {
-        let index = events.number() as usize % MEMO_ENTRIES;
-        let is_it = |entry: &Option<Entry>| entry.as_ref().is_some_and(|entry| entry.events == *events);
-        if !is_it(&self.entries[index]) && !is_it(&self.last) {
-            let mut last = Entry::in_place_of(self.last.take(), events);
+    pub fn encode<R: ReadPages>(
+        &mut self,
+        events: &Events,
+        view: &View<'_, R>,
+    ) -> Result<EncodedEvents<'_>, CacheMiss> {
+        let index = events.cache_hash() as usize % CACHE_ENTRIES;
+        let is_hit = |entry: &Option<Entry>| entry.as_ref().is_some_and(|entry| entry.events == *events);
+        if !is_hit(&self.entries[index]) && !is_hit(&self.last) {
+            let mut last = Entry::reusing(self.last.take(), events);
             let (mut left, mut budget) = (events.clone(), Budget::SLICE);
             loop {
                 match left.next(view, &mut budget)? {
                     Next::Event(event) => put_event(&event, &mut last.bytes),
                     Next::End => break,
-                    Next::More => return Ok(Encoded::Long),
-                    Next::Lost => return Ok(Encoded::Lost),
+                    Next::More => return Ok(EncodedEvents::TooLarge),
+                    Next::Lost => return Ok(EncodedEvents::Lost),
                 }
                 last.count += 1;
-                if last.bytes.len() > WHOLE_LEN_MAX {
-                    return Ok(Encoded::Long);
+                if last.bytes.len() > SMALL_BATCH_BYTES_MAX {
+                    return Ok(EncodedEvents::TooLarge);
                 }
             }
-            if last.bytes.len() <= MEMO_LEN_MAX {
-                let mut entry = Entry::in_place_of(self.entries[index].take(), events);
+            if last.bytes.len() <= CACHE_ENTRY_BYTES_MAX {
+                let mut entry = Entry::reusing(self.entries[index].take(), events);
                 entry.bytes.extend_from_slice(&last.bytes);
                 self.entries[index] = Some(Entry { count: last.count, ..entry });
             }
             self.last = Some(last);
         }
-        let entry = if is_it(&self.last) { &self.last } else { &self.entries[index] };
+        let entry = if is_hit(&self.last) { &self.last } else { &self.entries[index] };
         let entry = entry.as_ref().expect("the entry was just found or inserted");
-        Ok(Encoded::Whole(&entry.bytes, entry.count))
+        Ok(EncodedEvents::Complete(&entry.bytes, entry.count))
     }
 }
 
 impl Entry {
     /// Creates an empty entry that reuses the buffer of `old`.
-    fn in_place_of(old: Option<Entry>, events: &Events) -> Entry {
+    fn reusing(old: Option<Entry>, events: &Events) -> Entry {
         let mut bytes = old.map(|old| old.bytes).unwrap_or_default();
         bytes.clear();
         Entry { events: events.clone(), bytes, count: 0 }
@@ -329,20 +333,20 @@ impl Entry {
 }
 
 /// Maximum size in bytes of the events that are encoded in one step. Larger batches are sent incrementally.
-pub const WHOLE_LEN_MAX: usize = 64 << 10;
+pub const SMALL_BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// Number of entries in the table of an [`EventCache`].
-const MEMO_ENTRIES: usize = 64;
+const CACHE_ENTRIES: usize = 64;
 
 /// Maximum size in bytes of an entry in the table of an [`EventCache`].
-const MEMO_LEN_MAX: usize = 4 << 10;
+const CACHE_ENTRY_BYTES_MAX: usize = 4 << 10;
 
 /// Measures the events of one response before they are sent, because gRPC sends the length of a message
 /// first.
 #[derive(Clone, Debug)]
-pub struct Plan {
-    from: Events,
-    left: Events,
+pub struct EventSizer {
+    start: Events,
+    remaining: Events,
     /// Encoded length in bytes of the events measured so far.
     pub len: u64,
     /// Number of events measured so far.
@@ -351,21 +355,21 @@ pub struct Plan {
 
 /// The result of [`EventSizer::advance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Planned {
+pub enum SizeProgress {
     /// All events have been measured.
-    All,
+    Complete,
     /// The measured events fill one fragment. The remaining events belong to later fragments.
-    Part,
+    Fragment,
     /// The budget has been used up. Call again later.
-    More,
+    BudgetExhausted,
     /// The events are no longer in the history.
     Lost,
 }
 
-impl Plan {
+impl EventSizer {
     /// Creates a sizer that starts at the first of `events`.
-    pub fn new(events: Events) -> Plan {
-        Plan { from: events.clone(), left: events, len: 0, count: 0 }
+    pub fn new(events: Events) -> EventSizer {
+        EventSizer { start: events.clone(), remaining: events, len: 0, count: 0 }
     }
 
     /// Measures further events within `budget`.
@@ -381,37 +385,37 @@ impl Plan {
         limit: Option<u64>,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Planned, Cold> {
+    ) -> Result<SizeProgress, CacheMiss> {
         loop {
-            let before = self.left.clone();
-            match self.left.next(view, budget)? {
+            let before = self.remaining.clone();
+            match self.remaining.next(view, budget)? {
                 Next::Event(event) => {
                     let len = event_len(&event);
                     if self.count > 0 && limit.is_some_and(|limit| self.len + len >= limit) {
-                        self.left = before;
-                        return Ok(Planned::Part);
+                        self.remaining = before;
+                        return Ok(SizeProgress::Fragment);
                     }
                     (self.len, self.count) = (self.len + len, self.count + 1);
                 }
-                Next::End => return Ok(Planned::All),
-                Next::More => return Ok(Planned::More),
-                Next::Lost => return Ok(Planned::Lost),
+                Next::End => return Ok(SizeProgress::Complete),
+                Next::More => return Ok(SizeProgress::BudgetExhausted),
+                Next::Lost => return Ok(SizeProgress::Lost),
             }
             if !budget.spend() {
-                return Ok(Planned::More);
+                return Ok(SizeProgress::BudgetExhausted);
             }
         }
     }
 
     /// Returns the events, starting at the first one that was measured.
-    pub fn from(&self) -> &Events {
-        &self.from
+    pub fn start(&self) -> &Events {
+        &self.start
     }
 }
 
 /// Returns the length in bytes of the head of a fragment other than the last, including its `fragment` flag.
-pub fn part_head_len(origin: Origin, batch: &Batch) -> u64 {
-    let header = origin.at(batch.revision).field().as_slice().len();
+pub fn fragment_head_len(ids: HeaderIds, batch: &Batch) -> u64 {
+    let header = ids.at(batch.revision).field().as_slice().len();
     let id = if batch.id == 0 { 0 } else { 1 + varint_len(batch.id as u64) };
     (header + id) as u64 + 2
 }
@@ -447,30 +451,30 @@ mod tests {
             fragment: true,
             progress_notify: true,
         };
-        let expected = Create { keys: KeyRange::new(b"k", b"l"), start: 7, id: -7, options };
+        let expected = CreateRequest { keys: KeyRange::new(b"k", b"l"), start: 7, id: -7, options };
         let bytes = request(RequestUnion::CreateRequest(create));
         assert_eq!(decode(&bytes), Ok(Request::Create(expected)));
         let check = |bytes: &[u8], expected| assert_eq!(decode(bytes), Ok(expected), "{bytes:?}");
         let cancel = WatchCancelRequest { watch_id: 3 };
         check(&request(RequestUnion::CancelRequest(cancel)), Request::Cancel(3));
         check(&request(RequestUnion::ProgressRequest(WatchProgressRequest {})), Request::Progress);
-        check(b"", Request::Nothing);
-        check(b"\x22\x01\x00", Request::Nothing);
+        check(b"", Request::Unknown);
+        check(b"\x22\x01\x00", Request::Unknown);
         // Old clients send the filters as an unpacked repeated field.
         let filter = Filter { no_put: false, no_delete: true };
         let options = Options { filter, ..Options::default() };
-        let create = Create { keys: KeyRange::new(b"", b""), start: 0, id: 0, options };
+        let create = CreateRequest { keys: KeyRange::new(b"", b""), start: 0, id: 0, options };
         check(b"\x0a\x02\x28\x01", Request::Create(create));
         assert!(decode(b"\x0a\x02\x28").is_err() && decode(b"\x08\x01").is_err());
     }
 
     #[test]
     fn control_responses_match_prost() {
-        let origin = Origin { cluster_id: 300, member_id: 2, raft_term: 3 };
+        let ids = HeaderIds { cluster_id: 300, member_id: 2, raft_term: 3 };
         let check = |message: Message, revision, response: WatchResponse| {
             let mut out = Vec::new();
-            encode_word(origin, &message, &mut out);
-            let header = origin.at(Revision(revision)).message();
+            encode_control_response(ids, &message, &mut out);
+            let header = ids.at(Revision(revision)).message();
             assert_eq!(out, WatchResponse { header, ..response }.encode_to_vec(), "{message:?}");
         };
         let revision = Revision(9);
@@ -484,7 +488,7 @@ mod tests {
             cancel_reason,
             ..WatchResponse::default()
         };
-        check(Message::Refused { why: Refusal::EmptyRange, revision }, 9, response);
+        check(Message::Rejected { reason: CreateError::EmptyRange, revision }, 9, response);
         let response = WatchResponse { watch_id: 5, canceled: true, ..WatchResponse::default() };
         check(Message::Canceled { id: 5, revision }, 9, response.clone());
         let response = WatchResponse { compact_revision: 8, ..response };

@@ -12,40 +12,40 @@ use std::task::{Poll, Waker};
 /// Lets a task observe that its call has been cancelled. Only one task may wait on a token and its clones at
 /// a time.
 #[derive(Clone, Debug, Default)]
-pub struct Gone(Rc<State>);
+pub struct CancelToken(Rc<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    is_gone: Cell<bool>,
+    is_cancelled: Cell<bool>,
     waiter: RefCell<Option<Waker>>,
 }
 
 /// Cancels its [`CancelToken`] when it is dropped.
 #[derive(Debug, Default)]
-pub struct Presence(Gone);
+pub struct CancelGuard(CancelToken);
 
-impl Presence {
+impl CancelGuard {
     /// Returns the token that this guard cancels.
-    pub fn gone(&self) -> Gone {
+    pub fn token(&self) -> CancelToken {
         self.0.clone()
     }
 }
 
-impl Drop for Presence {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
-        self.0.0.is_gone.set(true);
+        self.0.0.is_cancelled.set(true);
         if let Some(waiter) = self.0.0.waiter.take() {
             waiter.wake();
         }
     }
 }
 
-impl Gone {
+impl CancelToken {
     /// Runs `work` and returns its output, or drops it and returns `None` if the call is cancelled first.
-    pub async fn or<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn run_until_cancelled<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         poll_fn(|context| {
-            if self.0.is_gone.get() {
+            if self.0.is_cancelled.get() {
                 return Poll::Ready(None);
             }
             *self.0.waiter.borrow_mut() = Some(context.waker().clone());

@@ -5,10 +5,13 @@ use std::io;
 
 use futures_io::{AsyncRead, AsyncWrite};
 
-use super::cancel::Gone;
+use super::cancel::CancelToken;
 use super::error::ConcurrencyError;
-use super::lock::{created_at, range_in};
-use super::session::{Session, created, delete, end_of, get, if_created, is_delete, key_of, prefix_of, put};
+use super::lock::{create_revision_of, range_response_at};
+use super::session::{
+    Session, contender_key, delete, first_by_create_revision, get, if_create_revision, is_delete, key_prefix,
+    prefix_end, put,
+};
 use crate::pb;
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::pb::etcdserverpb::range_request::SortOrder;
@@ -25,27 +28,32 @@ where
 {
     /// Handles `Campaign`: creates the candidate's key, or updates its value if it exists, and returns once
     /// the candidate is the leader.
-    pub async fn campaign(&self, message: &[u8], gone: &Gone) -> Result<CampaignResponse, ConcurrencyError> {
+    pub async fn campaign(
+        &self,
+        message: &[u8],
+        cancel: &CancelToken,
+    ) -> Result<CampaignResponse, ConcurrencyError> {
         let CampaignRequest { name, lease, value } = pb::decode(message)?;
         let lease = self.lease(lease).await?;
-        let prefix = prefix_of(&name);
-        let key = key_of(&prefix, lease);
-        let (stand, look) = (Request::RequestPut(put(&key, &value, lease)), Request::RequestRange(get(&key)));
-        let answer = self.txn(&if_created(&key, 0, vec![stand], vec![look])).await?;
-        let leader = LeaderKey { name, key: key.into(), rev: created_at(&answer), lease };
-        let before = range_in(&answer, 0).and_then(|range| range.kvs.first());
+        let prefix = key_prefix(&name);
+        let key = contender_key(&prefix, lease);
+        let (create_key, read_key) =
+            (Request::RequestPut(put(&key, &value, lease)), Request::RequestRange(get(&key)));
+        let response = self.txn(&if_create_revision(&key, 0, vec![create_key], vec![read_key])).await?;
+        let leader = LeaderKey { name, key: key.into(), rev: create_revision_of(&response), lease };
+        let before = range_response_at(&response, 0).and_then(|range| range.kvs.first());
         let waited = async {
             if before.is_some_and(|before| before.value != value) {
-                self.say(&leader, &value).await?;
+                self.put_leader_value(&leader, &value).await?;
             }
             self.wait_for_older(&prefix, leader.rev - 1).await
         };
-        match gone.or(waited).await {
-            Some(Ok(())) => Ok(CampaignResponse { header: answer.header, leader: Some(leader) }),
-            Some(Err(why)) => Err(why),
+        match cancel.run_until_cancelled(waited).await {
+            Some(Ok(())) => Ok(CampaignResponse { header: response.header, leader: Some(leader) }),
+            Some(Err(error)) => Err(error),
             None => {
                 // Withdraw the candidacy. If this fails, the key is deleted when its lease expires.
-                let _ = self.step_down(&leader).await;
+                let _ = self.delete_leader_key(&leader).await;
                 Err(ConcurrencyError::Cancelled)
             }
         }
@@ -57,38 +65,43 @@ where
         let mut leader = leader.ok_or(ConcurrencyError::MissingLeader)?;
         // Without a lease, the key would never be deleted.
         leader.lease = self.lease(leader.lease).await?;
-        let header = self.say(&leader, &value).await?;
+        let header = self.put_leader_value(&leader, &value).await?;
         Ok(ProclaimResponse { header })
     }
 
     /// Writes `value` to the leader's key, provided that the key still has the leader's create revision.
-    async fn say(
+    async fn put_leader_value(
         &self,
         leader: &LeaderKey,
         value: &[u8],
     ) -> Result<Option<ResponseHeader>, ConcurrencyError> {
-        let said = Request::RequestPut(put(&leader.key, value, leader.lease));
-        let answer = self.txn(&if_created(&leader.key, leader.rev, vec![said], Vec::new())).await?;
-        if answer.succeeded { Ok(answer.header) } else { Err(ConcurrencyError::NotLeader) }
+        let update = Request::RequestPut(put(&leader.key, value, leader.lease));
+        let response =
+            self.txn(&if_create_revision(&leader.key, leader.rev, vec![update], Vec::new())).await?;
+        if response.succeeded { Ok(response.header) } else { Err(ConcurrencyError::NotLeader) }
     }
 
     /// Handles `Resign`: deletes the given leader key. Nothing changes if that key has already been deleted
     /// or recreated.
     pub async fn resign(&self, message: &[u8]) -> Result<ResignResponse, ConcurrencyError> {
         let request: ResignRequest = pb::decode(message)?;
-        let header = self.step_down(&request.leader.ok_or(ConcurrencyError::MissingLeader)?).await?;
+        let header = self.delete_leader_key(&request.leader.ok_or(ConcurrencyError::MissingLeader)?).await?;
         Ok(ResignResponse { header })
     }
 
-    async fn step_down(&self, leader: &LeaderKey) -> Result<Option<ResponseHeader>, ConcurrencyError> {
+    async fn delete_leader_key(
+        &self,
+        leader: &LeaderKey,
+    ) -> Result<Option<ResponseHeader>, ConcurrencyError> {
         let end = Request::RequestDeleteRange(delete(&leader.key));
-        Ok(self.txn(&if_created(&leader.key, leader.rev, vec![end], Vec::new())).await?.header)
+        Ok(self.txn(&if_create_revision(&leader.key, leader.rev, vec![end], Vec::new())).await?.header)
     }
 
     /// Handles `Leader`: returns the current leader's key and value.
     pub async fn leader(&self, message: &[u8]) -> Result<LeaderResponse, ConcurrencyError> {
         let request: LeaderRequest = pb::decode(message)?;
-        let found = self.range(&created(&prefix_of(&request.name), SortOrder::Ascend)).await?;
+        let found =
+            self.range(&first_by_create_revision(&key_prefix(&request.name), SortOrder::Ascend)).await?;
         let kv = found.kvs.into_iter().next().ok_or(ConcurrencyError::NoLeader)?;
         Ok(LeaderResponse { header: found.header, kv: Some(kv) })
     }
@@ -98,29 +111,29 @@ where
     pub async fn observe(
         &self,
         message: &[u8],
-        mut tell: impl FnMut(LeaderResponse),
+        mut send: impl FnMut(LeaderResponse),
     ) -> Result<(), ConcurrencyError> {
         let request: LeaderRequest = pb::decode(message)?;
-        let prefix = prefix_of(&request.name);
+        let prefix = key_prefix(&request.name);
         loop {
-            let found = self.range(&created(&prefix, SortOrder::Ascend)).await?;
+            let found = self.range(&first_by_create_revision(&prefix, SortOrder::Ascend)).await?;
             let revision =
                 |header: &Option<ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
             let Some(kv) = found.kvs.into_iter().next() else {
                 // There is no leader. Wait for a candidate, which the next range will find.
-                let mut watching = self.watch(&prefix, &end_of(&prefix), revision(&found.header) + 1)?;
-                while watching.next().await?.events.iter().all(is_delete) {}
+                let mut stream = self.watch(&prefix, &prefix_end(&prefix), revision(&found.header) + 1)?;
+                while stream.next().await?.events.iter().all(is_delete) {}
                 continue;
             };
-            let mut watching = self.watch(&kv.key, &[], revision(&found.header) + 1)?;
-            tell(LeaderResponse { header: found.header, kv: Some(kv) });
-            let mut leads = true;
-            while leads {
-                let answer = watching.next().await?;
-                for event in answer.events {
-                    leads &= !is_delete(&event);
-                    if leads {
-                        tell(LeaderResponse { header: answer.header, kv: event.kv });
+            let mut stream = self.watch(&kv.key, &[], revision(&found.header) + 1)?;
+            send(LeaderResponse { header: found.header, kv: Some(kv) });
+            let mut is_leader = true;
+            while is_leader {
+                let response = stream.next().await?;
+                for event in response.events {
+                    is_leader &= !is_delete(&event);
+                    if is_leader {
+                        send(LeaderResponse { header: response.header, kv: event.kv });
                     }
                 }
             }

@@ -25,12 +25,12 @@ use prost::Message;
 
 use crate::api::route::Method;
 use crate::grpc::{Code, Status};
-use cancel::Gone;
+use cancel::CancelToken;
 use error::ConcurrencyError;
 use session::Session;
 
 /// Returns whether a method belongs to the Lock or Election service.
-pub fn is_recipe(method: Method) -> bool {
+pub fn is_concurrency_method(method: Method) -> bool {
     use Method::*;
     matches!(
         method,
@@ -62,22 +62,22 @@ pub async fn serve<C: AsyncRead + AsyncWrite + Unpin>(
     message: &[u8],
     connect: impl Fn() -> io::Result<C>,
     token: Option<&str>,
-    gone: &Gone,
+    cancel: &CancelToken,
     mut send: impl FnMut(Vec<u8>),
 ) -> Result<(), Status> {
     let session = Session::new(connect, token);
     let outcome = match method {
-        Method::Lock => session.lock(message, gone).await.map(|answer| answer.encode_to_vec()),
-        Method::Unlock => session.unlock(message).await.map(|answer| answer.encode_to_vec()),
+        Method::Lock => session.lock(message, cancel).await.map(|response| response.encode_to_vec()),
+        Method::Unlock => session.unlock(message).await.map(|response| response.encode_to_vec()),
         Method::ElectionCampaign => {
-            session.campaign(message, gone).await.map(|answer| answer.encode_to_vec())
+            session.campaign(message, cancel).await.map(|response| response.encode_to_vec())
         }
-        Method::ElectionProclaim => session.proclaim(message).await.map(|answer| answer.encode_to_vec()),
-        Method::ElectionLeader => session.leader(message).await.map(|answer| answer.encode_to_vec()),
-        Method::ElectionResign => session.resign(message).await.map(|answer| answer.encode_to_vec()),
+        Method::ElectionProclaim => session.proclaim(message).await.map(|response| response.encode_to_vec()),
+        Method::ElectionLeader => session.leader(message).await.map(|response| response.encode_to_vec()),
+        Method::ElectionResign => session.resign(message).await.map(|response| response.encode_to_vec()),
         Method::ElectionObserve => {
-            let observed = session.observe(message, |answer| send(answer.encode_to_vec()));
-            return gone.or(observed).await.unwrap_or(Ok(())).map_err(to_status);
+            let observed = session.observe(message, |response| send(response.encode_to_vec()));
+            return cancel.run_until_cancelled(observed).await.unwrap_or(Ok(())).map_err(to_status);
         }
         method => unreachable!("{method:?} is not a Lock or Election method"),
     };

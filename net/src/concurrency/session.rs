@@ -10,7 +10,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use prost::Message;
 
 use super::error::ConcurrencyError;
-use crate::grpc::client_call::Asking;
+use crate::grpc::client_call::ClientCall;
 use crate::hpack::encode::Field;
 use crate::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest,
@@ -20,7 +20,7 @@ use crate::pb::etcdserverpb::{
 use crate::pb::mvccpb::{Event, event::EventType};
 
 /// TTL in seconds of the lease that is granted when a request does not name one.
-const TTL: i64 = 60;
+const DEFAULT_TTL_SECONDS: i64 = 60;
 
 /// Makes calls to this server on behalf of one user.
 pub struct Session<D> {
@@ -29,7 +29,7 @@ pub struct Session<D> {
 }
 
 /// An open `Watch` call with one watcher.
-pub struct Watching<C>(Asking<C>);
+pub struct WatchStream<C>(ClientCall<C>);
 
 impl<C, D> Session<D>
 where
@@ -40,33 +40,33 @@ where
         Session { connect, token: token.map(|token| token.as_bytes().to_vec()) }
     }
 
-    fn begin(&self, path: &str, request: &impl Message) -> Result<Asking<C>, ConcurrencyError> {
+    fn begin(&self, path: &str, request: &impl Message) -> Result<ClientCall<C>, ConcurrencyError> {
         let connection = (self.connect)()?;
         let fields: Option<Field<'_>> = self.token.as_ref().map(|token| ("token", &token[..]));
-        Ok(Asking::begin(connection, path, fields.as_slice(), &[request.encode_to_vec()]))
+        Ok(ClientCall::begin(connection, path, fields.as_slice(), &[request.encode_to_vec()]))
     }
 
-    async fn ask<A: Message + Default>(
+    async fn call<A: Message + Default>(
         &self,
         path: &str,
         request: &impl Message,
     ) -> Result<A, ConcurrencyError> {
-        let mut asking = self.begin(path, request)?;
-        let answer = poll_fn(|context| asking.poll_whole(context)).await;
-        let answer = answer.map_err(ConcurrencyError::Call)?;
-        Ok(A::decode(&answer[..])?)
+        let mut call = self.begin(path, request)?;
+        let response = poll_fn(|context| call.poll_unary(context)).await;
+        let response = response.map_err(ConcurrencyError::Call)?;
+        Ok(A::decode(&response[..])?)
     }
 
     pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ConcurrencyError> {
-        self.ask("/etcdserverpb.KV/Range", request).await
+        self.call("/etcdserverpb.KV/Range", request).await
     }
 
     pub async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ConcurrencyError> {
-        self.ask("/etcdserverpb.KV/Txn", request).await
+        self.call("/etcdserverpb.KV/Txn", request).await
     }
 
     pub async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, ConcurrencyError> {
-        self.ask("/etcdserverpb.KV/DeleteRange", &delete(key)).await
+        self.call("/etcdserverpb.KV/DeleteRange", &delete(key)).await
     }
 
     /// Returns `id`, or the ID of a newly granted lease if `id` is 0.
@@ -74,8 +74,8 @@ where
         if id != 0 {
             return Ok(id);
         }
-        let grant = LeaseGrantRequest { id, ttl: TTL };
-        let granted: LeaseGrantResponse = self.ask("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
+        let grant = LeaseGrantRequest { id, ttl: DEFAULT_TTL_SECONDS };
+        let granted: LeaseGrantResponse = self.call("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
         Ok(granted.id)
     }
 
@@ -85,39 +85,39 @@ where
         key: &[u8],
         range_end: &[u8],
         start_revision: i64,
-    ) -> Result<Watching<C>, ConcurrencyError> {
+    ) -> Result<WatchStream<C>, ConcurrencyError> {
         let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
         let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        self.begin("/etcdserverpb.Watch/Watch", &request).map(Watching)
+        self.begin("/etcdserverpb.Watch/Watch", &request).map(WatchStream)
     }
 
     /// Waits until no key under `prefix` has a create revision of `revision` or lower.
     pub async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), ConcurrencyError> {
         let older = RangeRequest {
             max_create_revision: revision,
-            ..created(prefix, range_request::SortOrder::Descend)
+            ..first_by_create_revision(prefix, range_request::SortOrder::Descend)
         };
         loop {
             let found = self.range(&older).await?;
             let Some(last) = found.kvs.first() else { return Ok(()) };
             let since = found.header.as_ref().map_or(0, |header| header.revision);
-            let mut watching = self.watch(&last.key, &[], since)?;
-            while !watching.next().await?.events.iter().any(is_delete) {}
+            let mut stream = self.watch(&last.key, &[], since)?;
+            while !stream.next().await?.events.iter().any(is_delete) {}
         }
     }
 }
 
-impl<C: AsyncRead + AsyncWrite + Unpin> Watching<C> {
+impl<C: AsyncRead + AsyncWrite + Unpin> WatchStream<C> {
     /// Waits for the next response. Fails if the stream ends or the watcher is cancelled.
     pub async fn next(&mut self) -> Result<WatchResponse, ConcurrencyError> {
-        let answer = poll_fn(|context| self.0.poll_message(context)).await;
-        let answer = answer.ok_or(ConcurrencyError::WatchLost)?.map_err(ConcurrencyError::Call)?;
-        let answer = WatchResponse::decode(&answer[..])?;
-        match answer.canceled {
-            true if answer.cancel_reason.is_empty() => Err(ConcurrencyError::WatchLost),
-            true => Err(ConcurrencyError::WatchCancelled(answer.cancel_reason)),
-            false => Ok(answer),
+        let response = poll_fn(|context| self.0.poll_message(context)).await;
+        let response = response.ok_or(ConcurrencyError::WatchLost)?.map_err(ConcurrencyError::Call)?;
+        let response = WatchResponse::decode(&response[..])?;
+        match response.canceled {
+            true if response.cancel_reason.is_empty() => Err(ConcurrencyError::WatchLost),
+            true => Err(ConcurrencyError::WatchCancelled(response.cancel_reason)),
+            false => Ok(response),
         }
     }
 }
@@ -128,28 +128,28 @@ pub fn is_delete(event: &Event) -> bool {
 }
 
 /// Returns the key prefix of the lock or election called `name`.
-pub fn prefix_of(name: &[u8]) -> Vec<u8> {
+pub fn key_prefix(name: &[u8]) -> Vec<u8> {
     [name, b"/"].concat()
 }
 
-/// Returns the range end that covers all keys with a prefix from [`prefix_of`].
-pub fn end_of(prefix: &[u8]) -> Vec<u8> {
+/// Returns the range end that covers all keys with a prefix from [`key_prefix`].
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let (last, rest) = prefix.split_last().expect("a prefix ends with a slash");
     [rest, &[last + 1]].concat()
 }
 
 /// Returns the key of the contender that uses `lease`.
-pub fn key_of(prefix: &[u8], lease: i64) -> Vec<u8> {
+pub fn contender_key(prefix: &[u8], lease: i64) -> Vec<u8> {
     // Match Go's `%x`, which prints a negative number with a sign instead of in two's complement.
     let sign = if lease < 0 { "-" } else { "" };
     [prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat()
 }
 
 /// Builds a request for the oldest (`Ascend`) or newest (`Descend`) key under `prefix`, by create revision.
-pub fn created(prefix: &[u8], order: range_request::SortOrder) -> RangeRequest {
+pub fn first_by_create_revision(prefix: &[u8], order: range_request::SortOrder) -> RangeRequest {
     RangeRequest {
         key: Bytes::copy_from_slice(prefix),
-        range_end: end_of(prefix).into(),
+        range_end: prefix_end(prefix).into(),
         limit: 1,
         sort_order: order as i32,
         sort_target: range_request::SortTarget::Create as i32,
@@ -172,11 +172,11 @@ pub fn delete(key: &[u8]) -> DeleteRangeRequest {
 
 /// Builds a transaction that runs `then` if `key` has the create revision `revision`, and `otherwise` if it
 /// does not. A revision of 0 means that the key does not exist.
-pub fn if_created(
+pub fn if_create_revision(
     key: &[u8],
     revision: i64,
     then: Vec<request_op::Request>,
-    or: Vec<request_op::Request>,
+    otherwise: Vec<request_op::Request>,
 ) -> TxnRequest {
     let compare = Compare {
         result: compare::CompareResult::Equal as i32,
@@ -186,5 +186,5 @@ pub fn if_created(
         ..Default::default()
     };
     let ops = |ops: Vec<_>| ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
-    TxnRequest { compare: vec![compare], success: ops(then), failure: ops(or) }
+    TxnRequest { compare: vec![compare], success: ops(then), failure: ops(otherwise) }
 }

@@ -89,10 +89,10 @@ impl GoDuration {
         }
         let mut total: u64 = 0;
         while !rest.is_empty() {
-            let (part, after) = leading_part(rest).map_err(|refusal| match refusal {
-                Refusal::Number => invalid(),
-                Refusal::NoUnit => ParseDurationError::MissingUnit(text.to_owned()),
-                Refusal::Unit(unit) => {
+            let (part, after) = leading_part(rest).map_err(|error| match error {
+                PartError::InvalidNumber => invalid(),
+                PartError::MissingUnit => ParseDurationError::MissingUnit(text.to_owned()),
+                PartError::UnknownUnit(unit) => {
                     ParseDurationError::UnknownUnit { unit: unit.to_owned(), input: text.to_owned() }
                 }
             })?;
@@ -109,31 +109,32 @@ impl GoDuration {
 }
 
 /// The reason why one number and its unit could not be parsed.
-enum Refusal<'a> {
-    Number,
-    NoUnit,
-    Unit(&'a str),
+enum PartError<'a> {
+    InvalidNumber,
+    MissingUnit,
+    UnknownUnit(&'a str),
 }
 
 /// Parses one number with its unit. Returns the value in nanoseconds and the remaining text.
-fn leading_part(text: &str) -> Result<(u64, &str), Refusal<'_>> {
+fn leading_part(text: &str) -> Result<(u64, &str), PartError<'_>> {
     let (whole, after) = split_digits(text);
     let (fraction, after) = match after.strip_prefix('.') {
         Some(after) => split_digits(after),
         None => ("", after),
     };
     if whole.is_empty() && fraction.is_empty() {
-        return Err(Refusal::Number);
+        return Err(PartError::InvalidNumber);
     }
     let unit_len = after.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(after.len());
     let (unit, after) = after.split_at(unit_len);
     if unit.is_empty() {
-        return Err(Refusal::NoUnit);
+        return Err(PartError::MissingUnit);
     }
-    let (_, nanos) = UNITS.iter().find(|(name, _)| *name == unit).ok_or(Refusal::Unit(unit))?;
-    let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| Refusal::Number)? };
+    let (_, nanos) = UNITS.iter().find(|(name, _)| *name == unit).ok_or(PartError::UnknownUnit(unit))?;
+    let whole: u64 =
+        if whole.is_empty() { 0 } else { whole.parse().map_err(|_| PartError::InvalidNumber)? };
     let sum = whole.checked_mul(*nanos).and_then(|sum| sum.checked_add(fraction_of(fraction, *nanos)));
-    Ok((sum.ok_or(Refusal::Number)?, after))
+    Ok((sum.ok_or(PartError::InvalidNumber)?, after))
 }
 
 /// Returns the fraction `0.<digits>` of a unit, truncated to whole nanoseconds.
@@ -262,7 +263,7 @@ mod tests {
     /// The expected texts were produced by Go.
     #[test]
     fn error_texts_match_go() {
-        for (text, complaint) in [
+        for (text, expected) in [
             ("", "time: invalid duration \"\""),
             ("abc", "time: invalid duration \"abc\""),
             ("-5", "time: missing unit in duration \"-5\""),
@@ -271,7 +272,7 @@ mod tests {
             ("1h2d", "time: unknown unit \"d\" in duration \"1h2d\""),
             ("99999999999999999999s", "time: invalid duration \"99999999999999999999s\""),
         ] {
-            assert_eq!(GoDuration::parse(text).unwrap_err().to_string(), complaint);
+            assert_eq!(GoDuration::parse(text).unwrap_err().to_string(), expected);
         }
     }
 

@@ -5,10 +5,10 @@ use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
 use x509_cert::der::DateTime;
 
-use crate::tls::verifier::Refusal;
+use crate::tls::verifier::CertError;
 
 /// Returns Go's text for `error`. An error that has no Go equivalent keeps the text from rustls.
-pub fn say(error: &Error) -> String {
+pub fn describe(error: &Error) -> String {
     match error {
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
         Error::InvalidMessage(
@@ -31,8 +31,8 @@ pub fn say(error: &Error) -> String {
         Error::NoApplicationProtocol => "tls: client requested unsupported application protocols".to_owned(),
         Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_name(*alert)),
         Error::InvalidCertificate(CertificateError::Other(other)) => {
-            match other.0.downcast_ref::<Refusal>() {
-                Some(refusal) => refusal.why.clone(),
+            match other.0.downcast_ref::<CertError>() {
+                Some(rejection) => rejection.reason.clone(),
                 None => format!("tls: failed to verify certificate: x509: {}", other.0),
             }
         }
@@ -45,13 +45,13 @@ pub fn say(error: &Error) -> String {
 
 /// Returns whether `error` means that the peer is not using TLS at all. Such a peer would not understand an
 /// alert, so none should be sent.
-pub fn is_foreign(error: &Error) -> bool {
-    say(error) == NOT_TLS
+pub fn is_not_tls(error: &Error) -> bool {
+    describe(error) == NOT_TLS
 }
 
 /// Returns the [`CertError`] inside `error`, if a certificate was rejected because of its name or because it
 /// is revoked.
-pub fn refused(error: &Error) -> Option<&Refusal> {
+pub fn cert_error(error: &Error) -> Option<&CertError> {
     match error {
         Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
         _ => None,
@@ -125,7 +125,7 @@ mod tests {
     fn error_texts_match_go() {
         let day = |days: u64| UnixTime::since_unix_epoch(core::time::Duration::from_secs(days * 86_400));
         let expired = CertificateError::ExpiredContext { time: day(2), not_after: day(1) };
-        for (error, sentence) in [
+        for (error, expected) in [
             (Error::NoCertificatesPresented, "tls: client didn't provide a certificate"),
             (Error::InvalidMessage(InvalidMessage::InvalidContentType), NOT_TLS),
             (Error::AlertReceived(AlertDescription::BadCertificate), "remote error: tls: bad certificate"),
@@ -139,9 +139,9 @@ mod tests {
                 "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: \
                  current time 1970-01-03T00:00:00Z is after 1970-01-02T00:00:00Z",
             ),
-            (Refusal::new("why", b"").into(), "why"),
+            (CertError::new("why", b"").into(), "why"),
         ] {
-            assert_eq!(say(&error), sentence);
+            assert_eq!(describe(&error), expected);
         }
     }
 }

@@ -206,9 +206,9 @@ fn check_authority(input: &str, host: &str) -> Result<(), String> {
 
 /// Splits `address` like Go's `net.SplitHostPort`, with the same error texts.
 fn split_host_port(address: &str) -> Result<(&str, &str), String> {
-    let fail = |why: &str| match address {
-        "" => Err(why.to_owned()),
-        _ => Err(format!("address {address}: {why}")),
+    let fail = |reason: &str| match address {
+        "" => Err(reason.to_owned()),
+        _ => Err(format!("address {address}: {reason}")),
     };
     let Some(colon) = address.rfind(':') else { return fail("missing port in address") };
     let host = match address.strip_prefix('[') {

@@ -10,7 +10,7 @@
 
 use super::frame::PREFIX_LEN;
 use super::metadata::{Metadata, MethodId, MethodKind};
-use super::stats::{Ended, Stages, Tally};
+use super::stats::{CallStats, CallTimings, CompletedCall};
 use super::status::Code;
 use crate::h2::{Connection, StreamKey, abuse::STREAM_COST_BYTES};
 use std::time::Instant;
@@ -34,11 +34,11 @@ impl CallId {
 
 /// The lifecycle of a call. The module documentation has a diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum CallPhase {
     /// The request is incomplete, and the service layer does not know about the call yet.
     Receiving,
     /// The call has been reported to the service layer, which must respond.
-    Announced,
+    Reported,
     /// The call has ended, and its slot can be reused.
     Done,
 }
@@ -47,7 +47,7 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) id: CallId,
-    pub(super) stage: Stage,
+    pub(super) phase: CallPhase,
     pub(super) method: MethodId,
     pub(super) kind: MethodKind,
     pub(super) metadata: Metadata,
@@ -56,20 +56,20 @@ pub(super) struct Call {
     pub(super) inbox: Vec<u8>,
     pub(super) inbox_read: usize,
     /// The memory currently accounted to the connection for `inbox`, `metadata` and `charged_bytes`.
-    pub(super) noted_bytes: usize,
+    pub(super) accounted_bytes: usize,
     /// The memory that the service layer holds for this call.
     pub(super) charged_bytes: usize,
     /// The time at which the call was reported, or `None` if [`CallStats`] has not been given the time.
-    pub(super) begun: Option<Instant>,
+    pub(super) received_at: Option<Instant>,
     /// The timestamps of the call's later processing stages.
-    pub(super) stages: Stages,
+    pub(super) timings: CallTimings,
     /// The length of the most recent request message.
     pub(super) request_bytes: usize,
     /// For a streaming call, the deadline for completing the partially received message.
-    pub(super) message_due: Option<Instant>,
+    pub(super) message_deadline: Option<Instant>,
     /// Whether the server's heap of message deadlines has an entry for this streaming call, possibly for an
     /// earlier message.
-    pub(super) timed: bool,
+    pub(super) has_timer: bool,
     pub(super) half_closed: bool,
     pub(super) headers_sent: bool,
     /// Bytes of the response message announced by `begin_message` that have not been pushed yet.
@@ -82,19 +82,19 @@ impl Call {
     pub(super) fn vacant() -> Call {
         Call {
             id: CallId::from_u64(0),
-            stage: Stage::Done,
+            phase: CallPhase::Done,
             method: MethodId(0),
             kind: MethodKind::OneMessage,
             metadata: Metadata::default(),
             inbox: Vec::new(),
             inbox_read: 0,
-            noted_bytes: 0,
+            accounted_bytes: 0,
             charged_bytes: 0,
-            begun: None,
-            stages: Stages::default(),
+            received_at: None,
+            timings: CallTimings::default(),
             request_bytes: 0,
-            message_due: None,
-            timed: false,
+            message_deadline: None,
+            has_timer: false,
             half_closed: false,
             headers_sent: false,
             message_left: 0,
@@ -105,15 +105,15 @@ impl Call {
     /// Reinitializes the slot for a new call.
     pub(super) fn restart(&mut self, id: CallId, half_closed: bool) {
         debug_assert!(
-            self.noted_bytes == 0,
+            self.accounted_bytes == 0,
             "{} bytes of the previous call are still accounted",
-            self.noted_bytes
+            self.accounted_bytes
         );
         self.id = id;
-        self.stage = Stage::Receiving;
-        self.begun = None;
-        self.stages = Stages::default();
-        (self.message_due, self.timed) = (None, false);
+        self.phase = CallPhase::Receiving;
+        self.received_at = None;
+        self.timings = CallTimings::default();
+        (self.message_deadline, self.has_timer) = (None, false);
         self.half_closed = half_closed;
         self.headers_sent = false;
         self.message_left = 0;
@@ -121,56 +121,56 @@ impl Call {
     }
 
     pub(super) fn is_live(&self, id: CallId) -> bool {
-        self.id == id && self.stage != Stage::Done
+        self.id == id && self.phase != CallPhase::Done
     }
 
     /// Marks the call as reported to the service layer and counts it as started. Later calls do nothing.
-    pub(super) fn announce(&mut self, tally: &Tally) {
-        if self.stage == Stage::Receiving {
-            self.stage = Stage::Announced;
-            self.begun = tally.now();
-            tally.on_started(self.method);
+    pub(super) fn mark_reported(&mut self, stats: &CallStats) {
+        if self.phase == CallPhase::Receiving {
+            self.phase = CallPhase::Reported;
+            self.received_at = stats.now();
+            stats.on_started(self.method);
         }
     }
 
     /// Marks the call as done. If it had been reported, also records `code` in the statistics.
-    pub(super) fn end(&mut self, code: Code, tally: &Tally) {
-        if std::mem::replace(&mut self.stage, Stage::Done) != Stage::Announced {
+    pub(super) fn end(&mut self, code: Code, stats: &CallStats) {
+        if std::mem::replace(&mut self.phase, CallPhase::Done) != CallPhase::Reported {
             return;
         }
-        tally.on_handled(self.method, code);
-        if let Some(begun) = self.begun {
-            let Call { method, stages, request_bytes, .. } = *self;
-            tally.on_ended(Ended { method, begun, stages, request_bytes, code });
+        stats.on_handled(self.method, code);
+        if let Some(received_at) = self.received_at {
+            let Call { method, timings, request_bytes, .. } = *self;
+            stats.on_completed(CompletedCall { method, received_at, timings, request_bytes, code });
         }
     }
 
     /// Records that a complete request message of `len` bytes has arrived.
-    pub(super) fn note_message(&mut self, len: usize, tally: &Tally) {
-        self.announce(tally);
-        self.message_due = None;
+    pub(super) fn on_message(&mut self, len: usize, stats: &CallStats) {
+        self.mark_reported(stats);
+        self.message_deadline = None;
         self.request_bytes = len;
-        tally.on_received(self.method, len);
+        stats.on_received(self.method, len);
     }
 
     /// Returns whether this streaming call has a partial message that has no deadline yet.
-    pub(super) fn needs_time(&self) -> bool {
+    pub(super) fn needs_message_deadline(&self) -> bool {
         let has_partial_message = self.inbox.len() > self.inbox_read;
-        self.kind == MethodKind::Streaming && has_partial_message && self.message_due.is_none()
+        self.kind == MethodKind::Streaming && has_partial_message && self.message_deadline.is_none()
     }
 
     /// Updates the connection's memory accounting with the memory that the call holds now.
-    pub(super) fn note(&mut self, http: &mut Connection) {
+    pub(super) fn account_memory(&mut self, http: &mut Connection) {
         let held = self.inbox.len() + self.metadata.text.len() + self.charged_bytes;
-        http.note_held(held, std::mem::replace(&mut self.noted_bytes, held));
+        http.account_memory(held, std::mem::replace(&mut self.accounted_bytes, held));
     }
 
     /// Discards delivered messages from the inbox. If undelivered bytes follow, they are moved only after
     /// [`INBOX_READ_BYTES_MAX`] bytes have been delivered, to amortize the copy.
-    pub(super) fn forget_read(&mut self) {
+    pub(super) fn discard_delivered(&mut self) {
         if self.inbox_read == self.inbox.len() || self.kind == MethodKind::OneMessage {
             self.inbox.clear();
-            self.inbox.shrink_to(KEPT_BYTES_MAX);
+            self.inbox.shrink_to(RETAINED_BYTES_MAX);
             self.inbox_read = 0;
         } else if self.inbox_read >= INBOX_READ_BYTES_MAX {
             self.inbox.drain(..self.inbox_read);
@@ -181,28 +181,28 @@ impl Call {
     /// Frees the buffers of a finished call and removes them from the connection's memory accounting.
     pub(super) fn release(&mut self, http: &mut Connection) {
         self.inbox.clear();
-        self.inbox.shrink_to(KEPT_BYTES_MAX);
+        self.inbox.shrink_to(RETAINED_BYTES_MAX);
         self.inbox_read = 0;
         self.metadata.text.clear();
-        self.metadata.text.shrink_to(KEPT_BYTES_MAX);
+        self.metadata.text.shrink_to(RETAINED_BYTES_MAX);
         self.charged_bytes = 0;
-        http.note_held(0, std::mem::take(&mut self.noted_bytes));
+        http.account_memory(0, std::mem::take(&mut self.accounted_bytes));
     }
 }
 
 /// Returns the call with this ID, or `None` if it has ended.
-pub(super) fn live(calls: &mut [Call], id: CallId) -> Option<&mut Call> {
+pub(super) fn live_call_mut(calls: &mut [Call], id: CallId) -> Option<&mut Call> {
     calls.get_mut(id.0.slot()).filter(|call| call.is_live(id))
 }
 
 /// Returns a shared reference to the call with this ID, or `None` if it has ended.
-pub(super) fn live_in(calls: &[Call], id: CallId) -> Option<&Call> {
+pub(super) fn live_call(calls: &[Call], id: CallId) -> Option<&Call> {
     calls.get(id.0.slot()).filter(|call| call.is_live(id))
 }
 
 /// Capacity that each buffer of a free slot retains. [`STREAM_COST_BYTES`] covers this memory.
-pub(super) const KEPT_BYTES_MAX: usize = 512;
+pub(super) const RETAINED_BYTES_MAX: usize = 512;
 /// Number of delivered bytes at which an inbox is compacted.
 const INBOX_READ_BYTES_MAX: usize = 16 << 10;
 
-const _: () = assert!(3 * KEPT_BYTES_MAX + size_of::<Call>() <= STREAM_COST_BYTES);
+const _: () = assert!(3 * RETAINED_BYTES_MAX + size_of::<Call>() <= STREAM_COST_BYTES);

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_io::{AsyncRead, AsyncWrite};
 
-use super::client::{Client, Event, Ticket};
+use super::client::{Client, ClientCallId, Event};
 use super::{Code, Status};
 use crate::hpack::encode::Field;
 
@@ -18,10 +18,10 @@ const READ_LEN: usize = 64 << 10;
 const READ_LEN_MIN: usize = 2 << 10;
 
 /// A gRPC call in flight, together with the connection that it owns.
-pub struct Asking<C> {
+pub struct ClientCall<C> {
     connection: C,
     client: Client,
-    ticket: Ticket,
+    id: ClientCallId,
     /// Received bytes that have not been parsed yet.
     input: Vec<u8>,
     /// The received part of the current response message. It needs `missing` more bytes.
@@ -31,19 +31,19 @@ pub struct Asking<C> {
     ended: bool,
 }
 
-impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
+impl<C: AsyncRead + AsyncWrite + Unpin> ClientCall<C> {
     /// Starts a call to the method at `path`, with `fields` as additional headers. The request consists of
     /// `messages`, which must not be empty.
     ///
     /// Nothing is written to `connection` until the call is polled.
-    pub fn begin(connection: C, path: &str, fields: &[Field<'_>], messages: &[Vec<u8>]) -> Asking<C> {
+    pub fn begin(connection: C, path: &str, fields: &[Field<'_>], messages: &[Vec<u8>]) -> ClientCall<C> {
         let mut client = Client::new();
-        let ticket = client.begin(path, fields);
+        let id = client.begin(path, fields);
         for (index, message) in messages.iter().enumerate() {
-            client.send(ticket, message, index + 1 == messages.len());
+            client.send(id, message, index + 1 == messages.len());
         }
         let (input, message) = (Vec::new(), Vec::new());
-        Asking { connection, client, ticket, input, message, missing: 0, ended: false }
+        ClientCall { connection, client, id, input, message, missing: 0, ended: false }
     }
 
     /// Polls for the response of a unary call.
@@ -52,10 +52,10 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
     ///
     /// Returns the errors of [`Self::poll_message`], or `Internal` if the call succeeds without a response
     /// message.
-    pub fn poll_whole(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<u8>, Status>> {
-        let answer = ready!(self.poll_message(context));
+    pub fn poll_unary(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<u8>, Status>> {
+        let response = ready!(self.poll_message(context));
         Poll::Ready(
-            answer.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call ended without a response"))),
+            response.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call ended without a response"))),
         )
     }
 
@@ -70,13 +70,13 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
             if self.ended {
                 return Poll::Ready(None);
             }
-            let heard = match self.hear() {
-                Ok(heard) => heard,
+            let parsed = match self.parse_input() {
+                Ok(parsed) => parsed,
                 Err(text) => Some(Err(Status::new(Code::Unavailable, text))),
             };
-            self.ended |= matches!(heard, Some(Err(_)));
-            if heard.is_some() {
-                return Poll::Ready(heard);
+            self.ended |= matches!(parsed, Some(Err(_)));
+            if parsed.is_some() {
+                return Poll::Ready(parsed);
             }
             if !self.ended && ready!(self.poll_connection(context)).is_err() {
                 self.ended = true;
@@ -87,10 +87,10 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
 
     /// Parses buffered input until a message is complete or the call ends. The outer error is a connection
     /// error, and the inner one is the status of a failed call.
-    fn hear(&mut self) -> Result<Option<Result<Vec<u8>, Status>>, &'static str> {
+    fn parse_input(&mut self) -> Result<Option<Result<Vec<u8>, Status>>, &'static str> {
         let input = std::mem::take(&mut self.input);
         let mut rest = &input[..];
-        let heard = loop {
+        let parsed = loop {
             match self.client.poll_event(&mut rest).map_err(|error| error.text)? {
                 None => break None,
                 Some(Event::Message { len, .. }) => {
@@ -100,7 +100,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
                 Some(Event::Bytes { bytes, .. }) => {
                     self.missing -= bytes.len() as u64;
                     self.message.extend_from_slice(bytes);
-                    self.client.release(self.ticket);
+                    self.client.release(self.id);
                 }
                 Some(Event::End { status, .. }) => {
                     self.ended = true;
@@ -112,7 +112,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
             }
         };
         self.input = rest.to_vec();
-        Ok(heard)
+        Ok(parsed)
     }
 
     /// Writes as much pending output as the connection accepts, and then polls for more input.
@@ -123,11 +123,11 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Asking<C> {
                 Poll::Pending => break,
             }
         }
-        let held = self.input.len();
-        let room = if self.missing > READ_LEN_MIN as u64 { READ_LEN } else { READ_LEN_MIN };
-        self.input.resize(held + room, 0);
-        let received = Pin::new(&mut self.connection).poll_read(context, &mut self.input[held..]);
-        self.input.truncate(held + if let Poll::Ready(Ok(len)) = received { len } else { 0 });
+        let buffered = self.input.len();
+        let read_len = if self.missing > READ_LEN_MIN as u64 { READ_LEN } else { READ_LEN_MIN };
+        self.input.resize(buffered + read_len, 0);
+        let received = Pin::new(&mut self.connection).poll_read(context, &mut self.input[buffered..]);
+        self.input.truncate(buffered + if let Poll::Ready(Ok(len)) = received { len } else { 0 });
         match ready!(received)? {
             0 => Poll::Ready(Err(std::io::ErrorKind::UnexpectedEof.into())),
             _ => Poll::Ready(Ok(())),

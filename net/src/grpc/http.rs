@@ -9,11 +9,11 @@ use crate::h2::{Connection, Reason, abuse::MEMORY_FULL};
 use crate::hpack::{FieldList, FieldName};
 
 /// Maximum number of plain HTTP requests in flight on one connection. Further streams are refused.
-pub const PAGES_MAX: usize = 4096;
+pub const HTTP_REQUESTS_MAX: usize = 4096;
 
 /// A plain (non-gRPC) HTTP request received over HTTP/2.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct HttpRequest {
     /// Identifies the stream on which to respond.
     pub call: CallId,
     /// The request method, such as `GET`.
@@ -25,46 +25,46 @@ pub struct Page {
     /// The `origin` header, or an empty string.
     pub origin: String,
     /// The headers that the JSON gateway forwards to its gRPC call, with lowercase names.
-    pub credentials: Vec<(&'static str, Vec<u8>)>,
+    pub forwarded_headers: Vec<(&'static str, Vec<u8>)>,
     /// The request body. An oversized body is cut off just after it exceeds the size limit.
     pub body: Vec<u8>,
 }
 
-impl Page {
+impl HttpRequest {
     /// Builds a request from its headers. Returns `None` for a gRPC call, which is recognized by its content
     /// type as in etcd's `grpcHandlerFunc`.
-    pub(super) fn read(call: CallId, fields: &FieldList) -> Option<Page> {
+    pub(super) fn from_headers(call: CallId, fields: &FieldList) -> Option<HttpRequest> {
         let is_grpc = |value: &[u8]| value.windows(GRPC.len()).any(|part| part == GRPC);
         if fields.iter().any(|(name, value)| name == FieldName::ContentType && is_grpc(value)) {
             return None;
         }
-        let mut page = Page {
+        let mut request = HttpRequest {
             call,
             method: String::new(),
             target: String::new(),
             host: String::new(),
             origin: String::new(),
-            credentials: Vec::new(),
+            forwarded_headers: Vec::new(),
             body: Vec::new(),
         };
         for (name, value) in fields.iter() {
             let text = || String::from_utf8_lossy(value).into_owned();
             match name {
-                FieldName::Method => page.method = text(),
-                FieldName::Path => page.target = text(),
-                FieldName::Authority => page.host = text(),
-                FieldName::Host if page.host.is_empty() => page.host = text(),
-                FieldName::Origin => page.origin = text(),
+                FieldName::Method => request.method = text(),
+                FieldName::Path => request.target = text(),
+                FieldName::Authority => request.host = text(),
+                FieldName::Host if request.host.is_empty() => request.host = text(),
+                FieldName::Origin => request.origin = text(),
                 FieldName::Authorization
                 | FieldName::MetadataToken
                 | FieldName::MetadataHasLeader
                 | FieldName::GrpcTimeout => {
-                    page.credentials.extend(name.text().map(|name| (name, value.to_vec())));
+                    request.forwarded_headers.extend(name.text().map(|name| (name, value.to_vec())));
                 }
                 _ => {}
             }
         }
-        Some(page)
+        Some(request)
     }
 }
 
@@ -73,26 +73,31 @@ impl Page {
 /// A request whose body never ends occupies one of the [`HTTP_REQUESTS_MAX`] entries, and its body counts
 /// towards the connection's memory limit.
 #[derive(Debug, Default)]
-pub(super) struct Pages(Vec<Open>);
+pub(super) struct HttpRequests(Vec<PendingRequest>);
 
 #[derive(Debug)]
-struct Open {
+struct PendingRequest {
     call: CallId,
     /// The request, until [`HttpRequests::poll`] passes it to the caller.
-    page: Option<Page>,
+    request: Option<HttpRequest>,
     /// Whether the body has ended or has exceeded the size limit.
-    is_whole: bool,
+    is_complete: bool,
     /// The memory accounted to the connection for the body.
-    noted_bytes: usize,
+    accounted_bytes: usize,
 }
 
-impl Pages {
+impl HttpRequests {
     /// Adds a request whose headers have arrived. `is_complete` is true if it has no body.
-    pub(super) fn begin(&mut self, page: Page, is_whole: bool, http: &mut Connection) {
-        if self.0.len() == PAGES_MAX {
-            return http.reset(page.call.0, Reason::RefusedStream);
+    pub(super) fn begin(&mut self, request: HttpRequest, is_complete: bool, http: &mut Connection) {
+        if self.0.len() == HTTP_REQUESTS_MAX {
+            return http.reset(request.call.0, Reason::RefusedStream);
         }
-        self.0.push(Open { call: page.call, page: Some(page), is_whole, noted_bytes: 0 });
+        self.0.push(PendingRequest {
+            call: request.call,
+            request: Some(request),
+            is_complete,
+            accounted_bytes: 0,
+        });
     }
 
     /// Appends `payload` to the body of a request. Once the body exceeds `len_max` bytes, the request is
@@ -105,36 +110,36 @@ impl Pages {
         len_max: usize,
         http: &mut Connection,
     ) {
-        let Some(open) = self.0.iter_mut().find(|open| open.call == call) else { return };
-        let Some(page) = open.page.as_mut().filter(|_| !open.is_whole) else { return };
+        let Some(pending) = self.0.iter_mut().find(|pending| pending.call == call) else { return };
+        let Some(request) = pending.request.as_mut().filter(|_| !pending.is_complete) else { return };
         if http.is_full() {
-            http.note_limit(MEMORY_FULL);
+            http.record_limit(MEMORY_FULL);
             http.reset(call.0, Reason::EnhanceYourCalm);
             return self.end(call, http);
         }
-        page.body.extend_from_slice(payload);
-        http.note_held(payload.len(), 0);
-        open.noted_bytes += payload.len();
-        open.is_whole = is_end || page.body.len() > len_max;
+        request.body.extend_from_slice(payload);
+        http.account_memory(payload.len(), 0);
+        pending.accounted_bytes += payload.len();
+        pending.is_complete = is_end || request.body.len() > len_max;
     }
 
     /// Drops a request whose stream was reset. A request that the caller already has is kept until the caller
     /// ends its response.
     pub(super) fn on_reset(&mut self, call: CallId, http: &mut Connection) {
-        if self.0.iter().any(|open| open.call == call && open.page.is_some()) {
+        if self.0.iter().any(|pending| pending.call == call && pending.request.is_some()) {
             self.end(call, http);
         }
     }
 
     /// Takes the next complete request.
-    pub(super) fn poll(&mut self) -> Option<Page> {
-        self.0.iter_mut().find(|open| open.is_whole && open.page.is_some())?.page.take()
+    pub(super) fn poll(&mut self) -> Option<HttpRequest> {
+        self.0.iter_mut().find(|pending| pending.is_complete && pending.request.is_some())?.request.take()
     }
 
     /// Removes a request and releases the memory accounted for it.
     pub(super) fn end(&mut self, call: CallId, http: &mut Connection) {
-        let Some(at) = self.0.iter().position(|open| open.call == call) else { return };
-        http.note_held(0, self.0.remove(at).noted_bytes);
+        let Some(at) = self.0.iter().position(|pending| pending.call == call) else { return };
+        http.account_memory(0, self.0.remove(at).accounted_bytes);
     }
 }
 

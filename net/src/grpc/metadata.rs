@@ -39,7 +39,7 @@ pub type Route = fn(service: &str, method: &str) -> Lookup;
 /// The request headers that are kept for the lifetime of a call.
 #[derive(Debug, Default)]
 pub struct Metadata {
-    has_leader: bool,
+    requires_leader: bool,
     from_gateway: bool,
     /// Whether requests may be compressed with gzip. If so, responses are compressed too.
     pub(super) gzip: bool,
@@ -56,8 +56,8 @@ pub struct Metadata {
 impl Metadata {
     /// Returns whether the client sent `hasleader: true`, which asks for the call to fail if this member has
     /// no leader.
-    pub fn has_leader(&self) -> bool {
-        self.has_leader
+    pub fn requires_leader(&self) -> bool {
+        self.requires_leader
     }
 
     /// Returns whether the call came through the JSON gateway. If so, the client certificate does not
@@ -91,7 +91,7 @@ impl Metadata {
         *self = Metadata { text, ..Metadata::default() };
     }
 
-    fn keep(&mut self, value: &[u8]) -> Option<Range<usize>> {
+    fn store(&mut self, value: &[u8]) -> Option<Range<usize>> {
         let start = self.text.len();
         self.text.extend_from_slice(value);
         Some(start..self.text.len())
@@ -109,7 +109,7 @@ impl Metadata {
             // The response echoes the subtype after a `+`, even if the request used `;`.
             Some([b'+' | b';', subtype @ ..]) => {
                 if !subtype.is_empty() {
-                    self.content_type = self.keep(&[CONTENT_TYPE, b"+", subtype].concat());
+                    self.content_type = self.store(&[CONTENT_TYPE, b"+", subtype].concat());
                 }
                 true
             }
@@ -120,7 +120,7 @@ impl Metadata {
 
 /// The response to a request that is rejected because of its headers.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct RpcError {
     pub(super) http_status: &'static [u8],
     pub(super) status: Status,
     /// Whether to add an explanatory text body, because the request appears to come from a browser or `curl`.
@@ -132,7 +132,7 @@ pub(super) fn read(
     fields: &FieldList,
     route: Route,
     metadata: &mut Metadata,
-) -> Result<(MethodId, MethodKind), Refusal> {
+) -> Result<(MethodId, MethodKind), RpcError> {
     metadata.clear();
     let (mut method, mut path, mut encoding): (&[u8], &[u8], &[u8]) = (b"", b"", b"");
     let (mut is_grpc, mut other_content_type): (bool, &[u8]) = (false, b"");
@@ -151,14 +151,14 @@ pub(super) fn read(
                 Ok(timeout) => metadata.timeout = Some(timeout),
                 Err(text) => bad_timeout = Some(text),
             },
-            FieldName::HasLeader => metadata.has_leader |= value == b"true",
+            FieldName::HasLeader => metadata.requires_leader |= value == b"true",
             FieldName::GatewayAccept => metadata.from_gateway = true,
-            FieldName::Token if metadata.token.is_none() => metadata.token = metadata.keep(value),
+            FieldName::Token if metadata.token.is_none() => metadata.token = metadata.store(value),
             FieldName::Authorization if metadata.authorization.is_none() => {
-                metadata.authorization = metadata.keep(value);
+                metadata.authorization = metadata.store(value);
             }
             FieldName::ClientApiVersion if metadata.client_api_version.is_none() => {
-                metadata.client_api_version = metadata.keep(value);
+                metadata.client_api_version = metadata.store(value);
             }
             _ => {}
         }
@@ -168,20 +168,20 @@ pub(super) fn read(
             "num values of :authority: {authority_count}, num values of host: {host_count}, both must only \
              have 1 value as per HTTP/2 spec"
         );
-        return Err(refusal(b"400", Code::Internal, text));
+        return Err(rpc_error(b"400", Code::Internal, text));
     }
     if !is_grpc {
         let text = format!("invalid gRPC request content-type {}", quoted(other_content_type));
         let explain = method == b"GET" && other_content_type.is_empty();
-        return Err(Refusal { explain, ..refusal(b"415", Code::InvalidArgument, text) });
+        return Err(RpcError { explain, ..rpc_error(b"415", Code::InvalidArgument, text) });
     }
     if let Some(text) = bad_timeout {
-        return Err(refusal(b"400", Code::Internal, format!("malformed grpc-timeout: {text}")));
+        return Err(rpc_error(b"400", Code::Internal, format!("malformed grpc-timeout: {text}")));
     }
     if method != b"POST" {
         let method = quoted(method);
         let text = format!("Received a HEADERS frame with :method {method} which should be POST");
-        return Err(refusal(b"405", Code::Internal, text));
+        return Err(rpc_error(b"405", Code::Internal, text));
     }
     let found = find_method(path, route)?;
     metadata.gzip = match encoding {
@@ -189,14 +189,14 @@ pub(super) fn read(
         b"gzip" => true,
         other => {
             let text = format!("grpc: Decompressor is not installed for grpc-encoding {}", quoted(other));
-            return Err(refusal(b"200", Code::Unimplemented, text));
+            return Err(rpc_error(b"200", Code::Unimplemented, text));
         }
     };
     Ok(found)
 }
 
-fn find_method(path: &[u8], route: Route) -> Result<(MethodId, MethodKind), Refusal> {
-    let unimplemented = |text| refusal(b"200", Code::Unimplemented, text);
+fn find_method(path: &[u8], route: Route) -> Result<(MethodId, MethodKind), RpcError> {
+    let unimplemented = |text| rpc_error(b"200", Code::Unimplemented, text);
     let name = path.strip_prefix(b"/").unwrap_or(path);
     let Some(slash) = name.iter().rposition(|&byte| byte == b'/') else {
         return Err(unimplemented(format!("malformed method name: {}", quoted(path))));
@@ -216,8 +216,8 @@ fn find_method(path: &[u8], route: Route) -> Result<(MethodId, MethodKind), Refu
     }))
 }
 
-fn refusal(http_status: &'static [u8], code: Code, text: String) -> Refusal {
-    Refusal { http_status, status: Status::new(code, text), explain: false }
+fn rpc_error(http_status: &'static [u8], code: Code, text: String) -> RpcError {
+    RpcError { http_status, status: Status::new(code, text), explain: false }
 }
 
 /// Parses a `grpc-timeout` value, which is up to eight digits followed by a unit. The error texts are
@@ -285,7 +285,7 @@ mod tests {
         }
     }
 
-    fn read_lines(lines: &[(&'static str, &str)]) -> (Result<(MethodId, MethodKind), Refusal>, Metadata) {
+    fn read_lines(lines: &[(&'static str, &str)]) -> (Result<(MethodId, MethodKind), RpcError>, Metadata) {
         let fields: Vec<(&str, &[u8])> =
             lines.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
         let (mut block, mut list) = (Vec::new(), FieldList::new(1 << 16));
@@ -311,7 +311,7 @@ mod tests {
         let (found, metadata) = read_lines(&[&GOOD[..], &more[..]].concat());
         assert_eq!(found.unwrap(), (MethodId(7), MethodKind::OneMessage));
         assert_eq!(metadata.timeout, Some(Duration::from_millis(250)));
-        assert!(metadata.gzip && metadata.has_leader() && !metadata.from_gateway());
+        assert!(metadata.gzip && metadata.requires_leader() && !metadata.from_gateway());
         assert_eq!(metadata.auth_token(), Some(&b"first"[..]));
         assert_eq!(metadata.client_api_version(), Some(&b"3.6"[..]));
         let (_, metadata) =
@@ -328,7 +328,7 @@ mod tests {
             } else {
                 lines.push(line)
             }
-            let expected = refusal(http.to_owned().leak().as_bytes(), code, text.to_owned());
+            let expected = rpc_error(http.to_owned().leak().as_bytes(), code, text.to_owned());
             assert_eq!(read_lines(&lines).0, Err(expected));
         };
         let unimplemented = Code::Unimplemented;

@@ -85,8 +85,8 @@ pub mod status;
 
 pub use call::CallId;
 pub use client::Client;
-pub use http::Page;
+pub use http::HttpRequest;
 pub use metadata::{Lookup, Metadata, MethodId, MethodKind, Route};
 pub use server::{Config, Event, Server};
-pub use stats::Tally;
+pub use stats::CallStats;
 pub use status::{Code, Status};

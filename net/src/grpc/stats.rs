@@ -13,11 +13,11 @@ use std::time::Instant;
 /// The number of gRPC status codes.
 pub const CODE_COUNT: usize = 17;
 /// Capacity that the list of completed calls retains after it is drained.
-const ENDED_KEPT_MAX: usize = 1024;
+const COMPLETED_RETAINED_MAX: usize = 1024;
 
 /// The counters of one method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct MethodCounts {
     /// Calls started. A call starts when its headers have arrived and, if the method takes a single request,
     /// that message too.
     pub started: u64,
@@ -32,25 +32,25 @@ pub struct Counts {
 /// The times at which a call reached each processing stage, with the resolution of an event-loop iteration. A
 /// field is `None` if the call did not reach that stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stages {
+pub struct CallTimings {
     /// The time at which a write was passed to the WAL, or at which a read finished its last wait. It is
     /// `None` for a read that never waited.
     pub started: Option<Instant>,
     /// The time at which a write became durable.
     pub durable: Option<Instant>,
     /// The time at which the response was built from applied and published state.
-    pub answered: Option<Instant>,
+    pub responded: Option<Instant>,
 }
 
 /// The record of one completed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ended {
+pub struct CompletedCall {
     /// The method that was called.
     pub method: MethodId,
     /// The time at which the request arrived.
-    pub begun: Instant,
+    pub received_at: Instant,
     /// The times of the intermediate processing stages.
-    pub stages: Stages,
+    pub timings: CallTimings,
     /// The length of the last request message.
     pub request_bytes: usize,
     /// The final status code.
@@ -59,25 +59,25 @@ pub struct Ended {
 
 /// The call statistics of one thread, shared by all of its connections.
 #[derive(Debug, Default)]
-pub struct Tally {
-    methods: RefCell<Vec<Counts>>,
+pub struct CallStats {
+    methods: RefCell<Vec<MethodCounts>>,
     /// Total length of the received messages, without their prefixes.
     received_bytes: Cell<u64>,
     sent_bytes: Cell<u64>,
     /// The time of the current event-loop iteration, if it has been set.
     now: Cell<Option<Instant>>,
     /// Whether completed calls are recorded in `completed`.
-    keeps: Cell<bool>,
+    records_completed: Cell<bool>,
     /// Calls completed since the last drain. The list is drained in every iteration, so its length is bounded
     /// by the number of calls in flight.
-    ended: RefCell<Vec<Ended>>,
+    completed: RefCell<Vec<CompletedCall>>,
 }
 
-impl Tally {
+impl CallStats {
     /// Starts recording completed calls. The caller must then call [`Self::drain_completed`] in every
     /// event-loop iteration.
-    pub fn keep_ended(&self) {
-        self.keeps.set(true);
+    pub fn enable_recording(&self) {
+        self.records_completed.set(true);
     }
 
     /// Sets the current time, which is used to timestamp calls.
@@ -91,7 +91,7 @@ impl Tally {
     }
 
     /// Returns the counters, indexed by [`MethodId`] up to the highest ID that has been called.
-    pub fn counts(&self) -> Vec<Counts> {
+    pub fn counts(&self) -> Vec<MethodCounts> {
         self.methods.borrow().clone()
     }
 
@@ -101,42 +101,42 @@ impl Tally {
     }
 
     /// Passes each recorded call to `each` in order of completion, and then clears the list.
-    pub fn take_ended(&self, mut each: impl FnMut(&Ended)) {
-        let mut ended = self.ended.borrow_mut();
-        ended.iter().for_each(&mut each);
-        ended.clear();
-        ended.shrink_to(ENDED_KEPT_MAX);
+    pub fn drain_completed(&self, mut each: impl FnMut(&CompletedCall)) {
+        let mut completed = self.completed.borrow_mut();
+        completed.iter().for_each(&mut each);
+        completed.clear();
+        completed.shrink_to(COMPLETED_RETAINED_MAX);
     }
 
     pub(super) fn on_started(&self, method: MethodId) {
-        self.with(method, |counts| counts.started += 1);
+        self.update(method, |counts| counts.started += 1);
     }
 
     pub(super) fn on_received(&self, method: MethodId, bytes: usize) {
-        self.with(method, |counts| counts.received += 1);
+        self.update(method, |counts| counts.received += 1);
         self.received_bytes.set(self.received_bytes.get() + bytes as u64);
     }
 
     pub(super) fn on_sent(&self, method: MethodId, bytes: u64) {
-        self.with(method, |counts| counts.sent += 1);
+        self.update(method, |counts| counts.sent += 1);
         self.sent_bytes.set(self.sent_bytes.get() + bytes);
     }
 
     pub(super) fn on_handled(&self, method: MethodId, code: Code) {
-        self.with(method, |counts| counts.handled[code as usize] += 1);
+        self.update(method, |counts| counts.handled[code as usize] += 1);
     }
 
-    pub(super) fn on_ended(&self, ended: Ended) {
-        if self.keeps.get() {
-            self.ended.borrow_mut().push(ended);
+    pub(super) fn on_completed(&self, completed: CompletedCall) {
+        if self.records_completed.get() {
+            self.completed.borrow_mut().push(completed);
         }
     }
 
-    fn with(&self, method: MethodId, count: impl FnOnce(&mut Counts)) {
+    fn update(&self, method: MethodId, count: impl FnOnce(&mut MethodCounts)) {
         let mut methods = self.methods.borrow_mut();
         let at = usize::from(method.0);
         if at >= methods.len() {
-            methods.resize(at + 1, Counts::default());
+            methods.resize(at + 1, MethodCounts::default());
         }
         count(&mut methods[at]);
     }
@@ -148,26 +148,26 @@ mod tests {
 
     #[test]
     fn completed_calls_are_recorded_only_when_enabled() {
-        let begun = Instant::now();
-        let tally = Tally::default();
-        let call = |method| Ended {
+        let received_at = Instant::now();
+        let stats = CallStats::default();
+        let call = |method| CompletedCall {
             method: MethodId(method),
-            begun,
-            stages: Stages::default(),
+            received_at,
+            timings: CallTimings::default(),
             request_bytes: 7,
             code: Code::Ok,
         };
-        let taken = |tally: &Tally| {
+        let drain = |stats: &CallStats| {
             let mut methods = Vec::new();
-            tally.take_ended(|ended| methods.push(ended.method.0));
+            stats.drain_completed(|completed| methods.push(completed.method.0));
             methods
         };
-        tally.on_ended(call(1));
-        assert_eq!(taken(&tally), [] as [u16; 0], "calls must not be recorded before recording is enabled");
-        tally.keep_ended();
-        tally.on_ended(call(2));
-        tally.on_ended(call(3));
-        assert_eq!(taken(&tally), [2, 3]);
-        assert_eq!(taken(&tally), [] as [u16; 0]);
+        stats.on_completed(call(1));
+        assert_eq!(drain(&stats), [] as [u16; 0], "calls must not be recorded before recording is enabled");
+        stats.enable_recording();
+        stats.on_completed(call(2));
+        stats.on_completed(call(3));
+        assert_eq!(drain(&stats), [2, 3]);
+        assert_eq!(drain(&stats), [] as [u16; 0]);
     }
 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 pub const MEMORY_BYTES_MAX: usize = 64 << 20;
 /// Memory limit of an internal connection. It is higher than [`MEMORY_BYTES_MAX`] because such a connection
 /// carries the calls of many clients.
-pub const OWN_MEMORY_BYTES_MAX: usize = 512 << 20;
+pub const INTERNAL_MEMORY_BYTES_MAX: usize = 512 << 20;
 /// Memory charged for each open stream, covering its state and the buffers that its slot may retain. Together
 /// with [`MEMORY_BYTES_MAX`], this limits a connection to 32,768 streams.
 pub const STREAM_COST_BYTES: usize = 2 << 10;
@@ -42,7 +42,7 @@ pub const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
 pub const WRITE_STALL_TIME_MAX: Duration = Duration::from_secs(120);
 /// Delay after which new output is checked for a stall. The [`WRITE_STALL_TIME_MAX`] timer starts only when
 /// pending output is first observed.
-pub const WRITE_LOOK_TIME: Duration = Duration::from_secs(1);
+pub const WRITE_STALL_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Time allowed to receive one gRPC message.
 ///
@@ -52,7 +52,7 @@ pub const WRITE_LOOK_TIME: Duration = Duration::from_secs(1);
 pub const MESSAGE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Length of the interval to which the frame count limits apply. The counters restart after each interval.
-pub const METER_SPAN: Duration = Duration::from_secs(10);
+pub const COUNTER_INTERVAL: Duration = Duration::from_secs(10);
 /// A stream that the client resets at less than this age counts as a rapid reset.
 ///
 /// Such a reset arrives together with the request or immediately after it. Legitimate mass cancellations
@@ -84,7 +84,7 @@ pub const IDLE_COUNT_PER_WORK: u32 = 8;
 ///
 /// A client sends WINDOW_UPDATE when it reads DATA, which may be long after the DATA was sent. The value
 /// allows two updates for each minimum-size frame that fits in the socket buffers of both ends.
-pub const WINDOW_UPDATE_OWED_MAX: u32 = 1 << 20;
+pub const WINDOW_UPDATE_CARRYOVER_MAX: u32 = 1 << 20;
 
 /// Number of too-frequent PINGs that are tolerated. The next one closes the connection.
 pub const PING_STRIKE_COUNT_MAX: u32 = 2;
@@ -95,7 +95,7 @@ pub const PING_IDLE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 ///
 /// `limit` is the debug data of the GOAWAY frame or one of the limit names in this module. Any other text is
 /// treated as a protocol error.
-pub fn cure(limit: &str) -> &'static str {
+pub fn remedy(limit: &str) -> &'static str {
     match limit {
         "too_many_resets" => {
             "the client cancels calls immediately after sending them; check for a retry loop or an attack"
@@ -118,7 +118,7 @@ pub fn cure(limit: &str) -> &'static str {
              or use more connections"
         }
         MEMORY_FULL_ALL => "clients are not reading their responses; this connection held the most memory",
-        "handshake timeout" | "header timeout" | MESSAGE_LATE => {
+        "handshake timeout" | "header timeout" | MESSAGE_TIMEOUT => {
             "the client did not finish sending in time; check for a hung client or a slow network"
         }
         "write stalled" => "the client is not reading its responses; check whether it is hung or overloaded",
@@ -139,16 +139,16 @@ pub const MEMORY_FULL: &str = "connection holds too much memory";
 /// together exceed their limit.
 pub const MEMORY_FULL_ALL: &str = "connections hold too much memory";
 /// Limit name reported when a call fails because of [`MESSAGE_TIME_MAX`].
-pub const MESSAGE_LATE: &str = "message timeout";
+pub const MESSAGE_TIMEOUT: &str = "message timeout";
 
 /// Counts the frames of one connection in the current [`COUNTER_INTERVAL`] and checks them against the
 /// limits.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub(super) struct AbuseCounters {
     /// Disables the limits. The peer is a frontend thread of this process, which already enforces them on its
     /// own clients.
-    is_own: bool,
-    span_end: Instant,
+    is_internal: bool,
+    interval_end: Instant,
     resets: u32,
     refused: u32,
     finished: u32,
@@ -156,40 +156,40 @@ pub(super) struct Meter {
     idle: u32,
     window_updates: u32,
     /// WINDOW_UPDATE allowance that earlier intervals earned but did not use.
-    window_updates_owed: u32,
-    work: u32,
+    window_updates_carryover: u32,
+    work_frames: u32,
 }
 
-impl Meter {
-    pub(super) fn new(now: Instant, is_own: bool) -> Meter {
-        let span_end = now + METER_SPAN;
-        Meter {
-            is_own,
-            span_end,
+impl AbuseCounters {
+    pub(super) fn new(now: Instant, is_internal: bool) -> AbuseCounters {
+        let interval_end = now + COUNTER_INTERVAL;
+        AbuseCounters {
+            is_internal,
+            interval_end,
             resets: 0,
             refused: 0,
             finished: 0,
             settings: 0,
             idle: 0,
             window_updates: 0,
-            window_updates_owed: 0,
-            work: 0,
+            window_updates_carryover: 0,
+            work_frames: 0,
         }
     }
 
     /// Starts a new interval if the current one has ended. Call this before the `on_*` methods.
     pub(super) fn advance(&mut self, now: Instant) {
-        if now >= self.span_end {
-            let owed = self.excused(self.window_updates_owed).saturating_sub(self.window_updates);
-            *self = Meter {
-                window_updates_owed: owed.min(WINDOW_UPDATE_OWED_MAX),
-                ..Meter::new(now, self.is_own)
+        if now >= self.interval_end {
+            let carryover = self.allowance(self.window_updates_carryover).saturating_sub(self.window_updates);
+            *self = AbuseCounters {
+                window_updates_carryover: carryover.min(WINDOW_UPDATE_CARRYOVER_MAX),
+                ..AbuseCounters::new(now, self.is_internal)
             };
         }
     }
 
     pub(super) fn on_work(&mut self, frames: u32) {
-        self.work = self.work.saturating_add(frames);
+        self.work_frames = self.work_frames.saturating_add(frames);
     }
 
     pub(super) fn on_finished(&mut self, streams: u32) {
@@ -199,51 +199,51 @@ impl Meter {
     pub(super) fn on_reset(&mut self) -> Result<(), ConnectionError> {
         self.resets += 1;
         let max = self.finished.saturating_add(RESET_COUNT_FREE + RESET_COUNT_MAX);
-        self.within(self.resets, max, "too_many_resets")
+        self.check_limit(self.resets, max, "too_many_resets")
     }
 
     pub(super) fn on_refused(&mut self) -> Result<(), ConnectionError> {
         self.refused += 1;
-        self.within(self.refused, REFUSED_COUNT_MAX, "too_many_refused_streams")
+        self.check_limit(self.refused, REFUSED_COUNT_MAX, "too_many_refused_streams")
     }
 
     pub(super) fn on_settings(&mut self) -> Result<(), ConnectionError> {
         self.settings += 1;
-        self.within(self.settings, SETTINGS_COUNT_MAX, "too_many_settings")
+        self.check_limit(self.settings, SETTINGS_COUNT_MAX, "too_many_settings")
     }
 
     pub(super) fn on_idle_frame(&mut self) -> Result<(), ConnectionError> {
         self.idle += 1;
-        self.within(self.idle, self.excused(IDLE_COUNT_MAX), "too_many_idle_frames")
+        self.check_limit(self.idle, self.allowance(IDLE_COUNT_MAX), "too_many_idle_frames")
     }
 
     pub(super) fn on_window_update(&mut self) -> Result<(), ConnectionError> {
         self.window_updates += 1;
-        let max = self.excused(WINDOW_UPDATE_COUNT_MAX + self.window_updates_owed);
-        self.within(self.window_updates, max, "too_many_window_updates")
+        let max = self.allowance(WINDOW_UPDATE_COUNT_MAX + self.window_updates_carryover);
+        self.check_limit(self.window_updates, max, "too_many_window_updates")
     }
 
-    fn within(&self, count: u32, max: u32, text: &'static str) -> Result<(), ConnectionError> {
-        if self.is_own { Ok(()) } else { within(count, max, text) }
+    fn check_limit(&self, count: u32, max: u32, text: &'static str) -> Result<(), ConnectionError> {
+        if self.is_internal { Ok(()) } else { check_limit(count, max, text) }
     }
 
     /// Returns `base` plus the allowance earned by the work frames of this interval.
-    fn excused(&self, base: u32) -> u32 {
-        self.work.saturating_mul(IDLE_COUNT_PER_WORK).saturating_add(base)
+    fn allowance(&self, base: u32) -> u32 {
+        self.work_frames.saturating_mul(IDLE_COUNT_PER_WORK).saturating_add(base)
     }
 }
 
 /// grpc-go's keep-alive enforcement policy (`handlePing` in its `http2_server.go`).
 #[derive(Debug)]
-pub(super) struct PingRule {
+pub(super) struct PingPolicy {
     interval_min: Duration,
     last: Option<Instant>,
     strikes: u32,
 }
 
-impl PingRule {
-    pub(super) fn new(interval_min: Duration) -> PingRule {
-        PingRule { interval_min, last: None, strikes: 0 }
+impl PingPolicy {
+    pub(super) fn new(interval_min: Duration) -> PingPolicy {
+        PingPolicy { interval_min, last: None, strikes: 0 }
     }
 
     /// Records a PING, and fails if the client has sent too many PINGs too quickly.
@@ -253,11 +253,11 @@ impl PingRule {
     pub(super) fn on_ping(
         &mut self,
         now: Instant,
-        answered: bool,
+        sent_response: bool,
         streams: usize,
     ) -> Result<(), ConnectionError> {
         let last = self.last.replace(now);
-        if answered {
+        if sent_response {
             self.strikes = 0;
             return Ok(());
         }
@@ -265,11 +265,11 @@ impl PingRule {
         if last.is_some_and(|last| now < last + interval) {
             self.strikes += 1;
         }
-        within(self.strikes, PING_STRIKE_COUNT_MAX, "too_many_pings")
+        check_limit(self.strikes, PING_STRIKE_COUNT_MAX, "too_many_pings")
     }
 }
 
-fn within(count: u32, max: u32, text: &'static str) -> Result<(), ConnectionError> {
+fn check_limit(count: u32, max: u32, text: &'static str) -> Result<(), ConnectionError> {
     if count <= max { Ok(()) } else { Err(ConnectionError { reason: Reason::EnhanceYourCalm, text }) }
 }
 
@@ -279,38 +279,40 @@ mod tests {
 
     #[test]
     fn each_completed_response_allows_one_more_reset() {
-        let mut meter = Meter::new(Instant::now(), false);
-        meter.on_finished(1000);
+        let mut counters = AbuseCounters::new(Instant::now(), false);
+        counters.on_finished(1000);
         for _ in 0..1000 + RESET_COUNT_FREE + RESET_COUNT_MAX {
-            meter.on_reset().unwrap();
+            counters.on_reset().unwrap();
         }
-        assert_eq!(meter.on_reset().unwrap_err().text, "too_many_resets");
+        assert_eq!(counters.on_reset().unwrap_err().text, "too_many_resets");
     }
 
     #[test]
     fn counters_restart_in_each_interval() {
         let start = Instant::now();
-        let mut meter = Meter::new(start, false);
+        let mut counters = AbuseCounters::new(start, false);
         for round in 0..3 {
-            meter.advance(start + METER_SPAN * round);
+            counters.advance(start + COUNTER_INTERVAL * round);
             for _ in 0..SETTINGS_COUNT_MAX {
-                meter.on_settings().unwrap();
+                counters.on_settings().unwrap();
             }
         }
-        assert!(meter.on_settings().is_err());
+        assert!(counters.on_settings().is_err());
     }
 
     #[test]
     fn unused_window_update_allowance_carries_over_to_later_intervals() {
         let start = Instant::now();
-        let mut meter = Meter::new(start, false);
-        meter.on_work(50_000);
-        (1..=6).for_each(|span| meter.advance(start + METER_SPAN * span));
-        let taken = |meter: &mut Meter| (0..).take_while(|_| meter.on_window_update().is_ok()).count() as u32;
-        assert_eq!(taken(&mut meter), WINDOW_UPDATE_COUNT_MAX + 50_000 * IDLE_COUNT_PER_WORK);
-        meter.advance(start + METER_SPAN * 7);
+        let mut counters = AbuseCounters::new(start, false);
+        counters.on_work(50_000);
+        (1..=6).for_each(|interval| counters.advance(start + COUNTER_INTERVAL * interval));
+        let count_accepted = |counters: &mut AbuseCounters| {
+            (0..).take_while(|_| counters.on_window_update().is_ok()).count() as u32
+        };
+        assert_eq!(count_accepted(&mut counters), WINDOW_UPDATE_COUNT_MAX + 50_000 * IDLE_COUNT_PER_WORK);
+        counters.advance(start + COUNTER_INTERVAL * 7);
         assert_eq!(
-            taken(&mut meter),
+            count_accepted(&mut counters),
             WINDOW_UPDATE_COUNT_MAX,
             "the carried-over allowance must be usable only once"
         );
@@ -321,14 +323,14 @@ mod tests {
         let start = Instant::now();
         let second = Duration::from_secs(1);
         // `gaps` holds the seconds before each PING. `expected` is the index of the first rejected PING.
-        let check = |gaps: &[u64], answered: bool, streams: usize, expected: Option<usize>| {
-            let mut rule = PingRule::new(Duration::from_secs(5));
+        let check = |gaps: &[u64], sent_response: bool, streams: usize, expected: Option<usize>| {
+            let mut policy = PingPolicy::new(Duration::from_secs(5));
             let mut now = start;
-            let struck = gaps.iter().position(|gap| {
+            let first_rejected = gaps.iter().position(|gap| {
                 now += second * *gap as u32;
-                rule.on_ping(now, answered, streams).is_err()
+                policy.on_ping(now, sent_response, streams).is_err()
             });
-            assert_eq!(struck, expected, "{gaps:?} {answered} {streams}");
+            assert_eq!(first_rejected, expected, "{gaps:?} {sent_response} {streams}");
         };
         check(&[0, 1, 1, 1], false, 1, Some(3));
         check(&[0, 5, 5, 5, 5, 5, 5], false, 1, None);

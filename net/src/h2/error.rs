@@ -36,7 +36,7 @@ pub struct ConnectionError {
 
 /// An error caused by one received frame.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Fault {
+pub(super) enum FrameError {
     /// The connection must be closed.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
@@ -46,6 +46,6 @@ pub(super) enum Fault {
 }
 
 /// Returns a connection error for a protocol violation by the peer.
-pub(super) fn refuse<T>(reason: Reason, text: &'static str) -> Result<T, Fault> {
-    Err(Fault::Connection(ConnectionError { reason, text }))
+pub(super) fn connection_error<T>(reason: Reason, text: &'static str) -> Result<T, FrameError> {
+    Err(FrameError::Connection(ConnectionError { reason, text }))
 }

@@ -20,13 +20,13 @@ impl SendWindow {
     }
 
     /// Returns the number of bytes that may be sent now, which is 0 if the window is negative.
-    pub fn room(self) -> usize {
+    pub fn available(self) -> usize {
         self.0.max(0) as usize
     }
 
     /// Records that `bytes` bytes were sent. `bytes` must not exceed [`Self::available`].
     pub fn take(&mut self, bytes: usize) {
-        debug_assert!(bytes <= self.room(), "{bytes} sent into a window of {}", self.0);
+        debug_assert!(bytes <= self.available(), "{bytes} sent into a window of {}", self.0);
         self.0 -= bytes as i64;
     }
 
@@ -34,7 +34,7 @@ impl SendWindow {
     ///
     /// Returns `false` if the window now exceeds 2^31-1 bytes, which is a flow-control error.
     #[must_use]
-    pub fn widen(&mut self, bytes: i64) -> bool {
+    pub fn adjust(&mut self, bytes: i64) -> bool {
         self.0 += bytes;
         self.0 <= i64::from(WINDOW_MAX)
     }
@@ -46,7 +46,7 @@ pub struct RecvWindow {
     available: u32,
     /// Bytes received since credit was last returned. `available + consumed == size`, unless [`Self::ensure`]
     /// has granted extra credit.
-    owed: u32,
+    consumed: u32,
     size: u32,
     size_max: u32,
 }
@@ -54,7 +54,7 @@ pub struct RecvWindow {
 impl RecvWindow {
     /// Creates a window of `size` bytes that may grow to `size_max` bytes. `size` must not exceed `size_max`.
     pub fn new(size: u32, size_max: u32) -> RecvWindow {
-        RecvWindow { available: size, owed: 0, size, size_max }
+        RecvWindow { available: size, consumed: 0, size, size_max }
     }
 
     /// Records that `bytes` bytes were received. Returns `false` if the peer exceeded the window.
@@ -62,20 +62,20 @@ impl RecvWindow {
     pub fn take(&mut self, bytes: usize) -> bool {
         let Some(left) = (self.available as usize).checked_sub(bytes) else { return false };
         self.available = left as u32;
-        self.owed += bytes as u32;
+        self.consumed += bytes as u32;
         true
     }
 
     /// Returns the WINDOW_UPDATE increment to send, if at least half of the window has been consumed. The
     /// increment includes the growth of the window.
     pub fn refill(&mut self) -> Option<u32> {
-        if self.owed < self.size / 2 {
+        if self.consumed < self.size / 2 {
             return None;
         }
         let growth = self.size.min(self.size_max - self.size);
         self.size += growth;
-        let increment = self.owed + growth;
-        self.owed = 0;
+        let increment = self.consumed + growth;
+        self.consumed = 0;
         self.available += increment;
         Some(increment)
     }
@@ -87,7 +87,7 @@ impl RecvWindow {
     pub fn ensure(&mut self, bytes: usize) -> Option<u32> {
         let bytes = bytes.min(WINDOW_MAX as usize / 2) as u32;
         let increment = bytes.checked_sub(self.available).filter(|missing| *missing > 0)?;
-        self.owed = self.owed.saturating_sub(increment);
+        self.consumed = self.consumed.saturating_sub(increment);
         self.available = bytes;
         Some(increment)
     }
@@ -107,11 +107,11 @@ mod tests {
     fn send_window_can_go_negative_and_recover() {
         let mut window = SendWindow::new(100);
         window.take(80);
-        assert!(window.widen(-100));
-        assert_eq!(window.room(), 0);
-        assert!(window.widen(90));
-        assert_eq!(window.room(), 10);
-        assert!(!window.widen(i64::from(WINDOW_MAX)));
+        assert!(window.adjust(-100));
+        assert_eq!(window.available(), 0);
+        assert!(window.adjust(90));
+        assert_eq!(window.available(), 10);
+        assert!(!window.adjust(i64::from(WINDOW_MAX)));
     }
 
     #[test]

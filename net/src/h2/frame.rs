@@ -10,7 +10,7 @@ pub const HEAD_LEN: usize = 9;
 /// SETTINGS_MAX_FRAME_SIZE.
 pub const PAYLOAD_LEN_MAX: usize = 16_384;
 /// SETTINGS_MAX_FRAME_SIZE of connections that also serve plain HTTP, as advertised by Go's `net/http`.
-pub const WEB_PAYLOAD_LEN_MAX: usize = 1 << 20;
+pub const NET_HTTP_PAYLOAD_LEN_MAX: usize = 1 << 20;
 /// The connection preface that a client sends before its first frame (§3.4).
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -95,20 +95,20 @@ impl<'a> Frame<'a> {
 /// is never buffered in full. Frames of other types are still limited to [`PAYLOAD_LEN_MAX`], which is enough
 /// for any client.
 #[derive(Debug, Default)]
-pub struct Cutter(Option<Rest>);
+pub struct FrameReader(Option<LongFrame>);
 
 /// The unread remainder of a long DATA frame.
 #[derive(Clone, Copy, Debug)]
-struct Rest {
+struct LongFrame {
     stream: u32,
     end_stream: bool,
     body: usize,
     padding: usize,
     /// Total padding for flow control, including the Pad Length byte.
-    padding_counted: usize,
+    padding_flow_len: usize,
 }
 
-impl Cutter {
+impl FrameReader {
     /// Consumes the next frame, or the next part of a long DATA frame. Returns `None` if more input is
     /// needed.
     ///
@@ -118,10 +118,10 @@ impl Cutter {
     pub fn take<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Frame<'a>>, ConnectionError> {
         let rest = match &mut self.0 {
             Some(rest) => rest,
-            none => match Rest::begin(input) {
-                Begun::Other => return Frame::take(input),
-                Begun::Incomplete => return Ok(None),
-                Begun::Long(rest) => none.insert(rest),
+            none => match LongFrame::begin(input) {
+                FrameStart::Other => return Frame::take(input),
+                FrameStart::Incomplete => return Ok(None),
+                FrameStart::Long(rest) => none.insert(rest),
             },
         };
         let (payload, after) = input.split_at(input.len().min(rest.body).min(PAYLOAD_LEN_MAX));
@@ -129,13 +129,13 @@ impl Cutter {
         let skipped = if rest.body == 0 { after.len().min(rest.padding) } else { 0 };
         rest.padding -= skipped;
         *input = &after[skipped..];
-        let Rest { stream, end_stream, body, padding, padding_counted } = *rest;
+        let LongFrame { stream, end_stream, body, padding, padding_flow_len } = *rest;
         let is_last = body + padding == 0;
         if payload.is_empty() && !is_last {
             return Ok(None);
         }
         let flags = if end_stream && is_last { flag::END_STREAM } else { 0 };
-        let padding = if is_last { padding_counted } else { 0 };
+        let padding = if is_last { padding_flow_len } else { 0 };
         if is_last {
             self.0 = None;
         }
@@ -144,40 +144,42 @@ impl Cutter {
 }
 
 /// The result of checking whether the input starts with a long DATA frame.
-enum Begun {
+enum FrameStart {
     /// The input started with a long DATA frame, whose header has been consumed.
-    Long(Rest),
+    Long(LongFrame),
     /// The frame header or the Pad Length byte has not arrived yet.
     Incomplete,
     /// The input starts with any other frame. Nothing was consumed.
     Other,
 }
 
-impl Rest {
-    fn begin(input: &mut &[u8]) -> Begun {
-        let Some((head, mut after)) = input.split_first_chunk::<HEAD_LEN>() else { return Begun::Incomplete };
+impl LongFrame {
+    fn begin(input: &mut &[u8]) -> FrameStart {
+        let Some((head, mut after)) = input.split_first_chunk::<HEAD_LEN>() else {
+            return FrameStart::Incomplete;
+        };
         let len = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-        if head[3] != kind::DATA || !(PAYLOAD_LEN_MAX + 1..=WEB_PAYLOAD_LEN_MAX).contains(&len) {
-            return Begun::Other;
+        if head[3] != kind::DATA || !(PAYLOAD_LEN_MAX + 1..=NET_HTTP_PAYLOAD_LEN_MAX).contains(&len) {
+            return FrameStart::Other;
         }
         let stream = u32::from_be_bytes([head[5] & 0x7f, head[6], head[7], head[8]]);
         let end_stream = head[4] & flag::END_STREAM != 0;
-        let (mut body, mut padding, mut padding_counted) = (len, 0, 0);
+        let (mut body, mut padding, mut padding_flow_len) = (len, 0, 0);
         if head[4] & flag::PADDED != 0 {
             // Leave the header in the input until the Pad Length byte has arrived.
-            let Some((&padding_len, rest)) = after.split_first() else { return Begun::Incomplete };
+            let Some((&padding_len, rest)) = after.split_first() else { return FrameStart::Incomplete };
             padding = usize::from(padding_len);
-            (body, padding_counted) = (len - 1 - padding, 1 + padding);
+            (body, padding_flow_len) = (len - 1 - padding, 1 + padding);
             after = rest;
         }
         *input = after;
-        Begun::Long(Rest { stream, end_stream, body, padding, padding_counted })
+        FrameStart::Long(LongFrame { stream, end_stream, body, padding, padding_flow_len })
     }
 }
 
 /// Reads a big-endian 31-bit integer from the start of `payload`, ignoring the reserved bit. Returns `None`
 /// if `payload` is shorter than four bytes.
-pub fn number(payload: &[u8]) -> Option<u32> {
+pub fn read_u31(payload: &[u8]) -> Option<u32> {
     payload.first_chunk::<4>().map(|bytes| u32::from_be_bytes(*bytes) & 0x7fff_ffff)
 }
 
@@ -254,20 +256,20 @@ mod tests {
         bytes.extend(&body);
         bytes.extend([0; 3]);
         put(&mut bytes, kind::PING, 0, 0, b"12345678");
-        for piece in [1, 8, 1000, 20_000, bytes.len()] {
-            let (mut cutter, mut input, mut got) = (Cutter::default(), Vec::new(), Vec::new());
+        for chunk in [1, 8, 1000, 20_000, bytes.len()] {
+            let (mut reader, mut input, mut got) = (FrameReader::default(), Vec::new(), Vec::new());
             let mut counted = [0; 2];
-            for piece in bytes.chunks(piece) {
-                input.extend_from_slice(piece);
+            for chunk in bytes.chunks(chunk) {
+                input.extend_from_slice(chunk);
                 let mut rest = &input[..];
-                while let Some(frame) = cutter.take(&mut rest).unwrap() {
+                while let Some(frame) = reader.take(&mut rest).unwrap() {
                     let last = frame.flags == flag::END_STREAM;
                     match frame.stream {
                         0 => assert_eq!((frame.kind, frame.payload), (kind::PING, &b"12345678"[..])),
                         id => {
                             got.extend_from_slice(frame.payload);
                             counted[usize::from(id == 7)] += frame.payload.len() + frame.padding;
-                            assert_eq!(last, id == 5 && got.len() == body.len(), "{piece:?}");
+                            assert_eq!(last, id == 5 && got.len() == body.len(), "{chunk:?}");
                         }
                     }
                 }
@@ -277,9 +279,14 @@ mod tests {
             assert!(input.is_empty() && got == [&body[..], &body].concat());
             assert_eq!(counted, [40_000, 40_004]);
         }
-        let long = |kind| Cutter::default().take(&mut &head(PAYLOAD_LEN_MAX + 1, kind, 0, 1)[..]).is_err();
+        let long =
+            |kind| FrameReader::default().take(&mut &head(PAYLOAD_LEN_MAX + 1, kind, 0, 1)[..]).is_err();
         assert!(long(kind::HEADERS) && !long(kind::DATA));
-        assert!(Cutter::default().take(&mut &head(WEB_PAYLOAD_LEN_MAX + 1, kind::DATA, 0, 1)[..]).is_err());
+        assert!(
+            FrameReader::default()
+                .take(&mut &head(NET_HTTP_PAYLOAD_LEN_MAX + 1, kind::DATA, 0, 1)[..])
+                .is_err()
+        );
     }
 
     #[test]

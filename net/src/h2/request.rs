@@ -7,7 +7,7 @@ use crate::hpack::{FieldList, FieldName};
 ///
 /// The outer `None` means that the request is malformed. The stream is then reset with PROTOCOL_ERROR and
 /// gets no response.
-pub(super) fn check_head(fields: &FieldList) -> Option<Option<u64>> {
+pub(super) fn check_headers(fields: &FieldList) -> Option<Option<u64>> {
     let mut seen = 0u8;
     let mut regular_seen = false;
     let mut content_length = None;
@@ -95,7 +95,7 @@ mod tests {
         let good = [(":method", "POST"), (":scheme", "http"), (":path", "/a/b")];
         let check = |more: &[(&str, &str)], expected: Option<Option<u64>>| {
             let lines: Vec<(&str, &str)> = good.iter().chain(more).copied().collect();
-            assert_eq!(check_head(&fields(&lines)), expected, "{more:?}");
+            assert_eq!(check_headers(&fields(&lines)), expected, "{more:?}");
         };
         check(&[], Some(None));
         check(&[(":authority", "x"), ("te", "trailers"), ("content-length", "12")], Some(Some(12)));
@@ -108,8 +108,8 @@ mod tests {
         check(&[(":status", "200")], None);
         check(&[(":protocol", "x")], None);
         check(&[("Upper", "x")], None);
-        assert_eq!(check_head(&fields(&good[..2])), None);
-        assert_eq!(check_head(&fields(&[good[0], good[1], (":path", "")])), None);
+        assert_eq!(check_headers(&fields(&good[..2])), None);
+        assert_eq!(check_headers(&fields(&[good[0], good[1], (":path", "")])), None);
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Output {
         self.sent += bytes;
         if self.sent == self.buf.len() {
             self.buf.clear();
-            self.buf.shrink_to(OUTPUT_KEPT_BYTES_MAX);
+            self.buf.shrink_to(OUTPUT_RETAINED_BYTES_MAX);
             self.sent = 0;
         } else if self.sent >= OUTPUT_HIGH_BYTES {
             self.buf.drain(..self.sent);
@@ -60,11 +60,11 @@ pub(super) struct Sender {
     /// Round-robin queue of streams that have queued data and an open stream window.
     ready: VecDeque<StreamKey>,
     /// Round-robin queue of streams to be reported by [`Self::poll_writable`].
-    offers: VecDeque<StreamKey>,
+    writable: VecDeque<StreamKey>,
     /// Total bytes queued on all streams.
     pub(super) queued_bytes: usize,
     /// Whether HEADERS or DATA were sent since the PING handler last cleared this flag.
-    pub(super) answered: bool,
+    pub(super) sent_response: bool,
     /// Responses completed but not yet added to the abuse counters.
     pub(super) finished: u32,
     /// Frames of responses sent but not yet added to the abuse counters.
@@ -79,9 +79,9 @@ impl Sender {
             peer: PeerSettings::default(),
             window: SendWindow::new(WINDOW_DEFAULT),
             ready: VecDeque::new(),
-            offers: VecDeque::new(),
+            writable: VecDeque::new(),
             queued_bytes: 0,
-            answered: false,
+            sent_response: false,
             finished: 0,
             frames: 0,
         }
@@ -94,12 +94,12 @@ impl Sender {
         self.encoder.encode(fields, &mut self.out.buf);
         let len = self.out.buf.len() - start - HEAD_LEN;
         let end = if end_stream { flag::END_STREAM } else { 0 };
-        self.answered = true;
+        self.sent_response = true;
         if len <= PAYLOAD_LEN_MAX {
             self.write_head(start, len, kind::HEADERS, end | flag::END_HEADERS, id);
             return;
         }
-        let frames = spread(&mut self.out.buf, start);
+        let frames = split_into_frames(&mut self.out.buf, start);
         for n in 0..frames {
             let at = start + n * (HEAD_LEN + PAYLOAD_LEN_MAX);
             let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
@@ -115,39 +115,39 @@ impl Sender {
     /// copy.
     pub(super) fn data(&mut self, streams: &mut Streams, key: StreamKey, fill: impl FnOnce(&mut Vec<u8>)) {
         debug_assert!(
-            streams.at(key).trailers.is_none(),
+            streams.expect_mut(key).trailers.is_none(),
             "data was sent after the trailers of stream {}",
             key.id
         );
         let start = self.out.buf.len();
-        let room = self.room(streams, key);
+        let capacity = self.capacity(streams, key);
         self.out.buf.extend_from_slice(&[0; HEAD_LEN]);
         fill(&mut self.out.buf);
         let len = self.out.buf.len() - start - HEAD_LEN;
-        let now = len.min(room);
-        if now < len {
-            let stream = streams.at(key);
-            let tail = start + HEAD_LEN + now;
+        let send_len = len.min(capacity);
+        if send_len < len {
+            let stream = streams.expect_mut(key);
+            let tail = start + HEAD_LEN + send_len;
             stream.queue.extend_from_slice(&self.out.buf[tail..]);
-            self.queued_bytes += len - now;
+            self.queued_bytes += len - send_len;
             self.out.buf.truncate(tail);
             self.schedule(streams, key);
         }
-        if now == 0 {
+        if send_len == 0 {
             self.out.buf.truncate(start);
             return;
         }
-        self.window.take(now);
-        streams.at(key).send_window.take(now);
-        self.answered = true;
-        self.frame_data(start, now, key.id);
+        self.window.take(send_len);
+        streams.expect_mut(key).send_window.take(send_len);
+        self.sent_response = true;
+        self.frame_data(start, send_len, key.id);
     }
 
     /// Returns how many bytes the stream can send without queueing.
-    pub(super) fn room(&self, streams: &mut Streams, key: StreamKey) -> usize {
-        match streams.live(key) {
+    pub(super) fn capacity(&self, streams: &mut Streams, key: StreamKey) -> usize {
+        match streams.get_mut(key) {
             Some(stream) if stream.queued() == 0 && self.out.len() < OUTPUT_HIGH_BYTES => {
-                self.window.room().min(stream.send_window.room())
+                self.window.available().min(stream.send_window.available())
             }
             _ => 0,
         }
@@ -156,9 +156,9 @@ impl Sender {
     /// Ends the response after any queued data. With empty `trailers`, an empty DATA frame carries
     /// END_STREAM.
     pub(super) fn finish(&mut self, streams: &mut Streams, key: StreamKey, trailers: &[Field<'_>]) {
-        let stream = streams.at(key);
+        let stream = streams.expect_mut(key);
         debug_assert!(stream.trailers.is_none(), "stream {} finished twice", key.id);
-        stream.wants = false;
+        stream.wants_writable = false;
         if stream.queued() > 0 {
             stream.trailers = Some(trailers.iter().map(|(name, value)| (*name, value.to_vec())).collect());
             return;
@@ -173,17 +173,17 @@ impl Sender {
 
     /// Removes a stream's queued bytes from the total. Call this before closing a stream early.
     pub(super) fn discard(&mut self, streams: &mut Streams, key: StreamKey) {
-        self.queued_bytes -= streams.at(key).queued();
+        self.queued_bytes -= streams.expect_mut(key).queued();
     }
 
     /// Moves queued data to the output until the windows close or the output reaches [`OUTPUT_HIGH_BYTES`].
-    pub(super) fn pump(&mut self, streams: &mut Streams) {
-        while self.out.len() < OUTPUT_HIGH_BYTES && self.window.room() > 0 {
+    pub(super) fn send_queued(&mut self, streams: &mut Streams) {
+        while self.out.len() < OUTPUT_HIGH_BYTES && self.window.available() > 0 {
             let Some(key) = self.ready.pop_front() else { return };
-            let Some(stream) = streams.live(key) else { continue };
+            let Some(stream) = streams.get_mut(key) else { continue };
             stream.scheduled = false;
-            let room = self.window.room().min(stream.send_window.room());
-            let len = stream.queued().min(room).min(PAYLOAD_LEN_MAX);
+            let capacity = self.window.available().min(stream.send_window.available());
+            let len = stream.queued().min(capacity).min(PAYLOAD_LEN_MAX);
             if len > 0 {
                 let part = stream.queue_sent..stream.queue_sent + len;
                 self.out.buf.extend_from_slice(&frame::head(len, kind::DATA, 0, key.id));
@@ -192,7 +192,7 @@ impl Sender {
                 stream.send_window.take(len);
                 self.window.take(len);
                 self.queued_bytes -= len;
-                self.answered = true;
+                self.sent_response = true;
                 self.frames = self.frames.saturating_add(1);
             }
             // Compact the queue only when at least half of it has been sent, so that the cost of moving the
@@ -204,14 +204,14 @@ impl Sender {
             if stream.queued() > 0 {
                 self.schedule(streams, key);
             } else {
-                self.drained(streams, key);
+                self.on_queue_drained(streams, key);
             }
         }
     }
 
     /// Handles a stream whose queue has become empty: sends its deferred trailers, or marks it as writable.
-    fn drained(&mut self, streams: &mut Streams, key: StreamKey) {
-        let stream = streams.at(key);
+    fn on_queue_drained(&mut self, streams: &mut Streams, key: StreamKey) {
+        let stream = streams.expect_mut(key);
         stream.queue.clear();
         stream.queue_sent = 0;
         match stream.trailers.take() {
@@ -220,54 +220,58 @@ impl Sender {
                     trailers.iter().map(|(name, value)| (*name, &value[..])).collect();
                 self.finish(streams, key, &fields);
             }
-            None => self.offer(streams, key),
+            None => self.mark_writable(streams, key),
         }
     }
 
     /// Adds the stream to `ready` if it has queued data and an open window.
     pub(super) fn schedule(&mut self, streams: &mut Streams, key: StreamKey) {
-        let stream = streams.at(key);
-        if stream.queued() > 0 && stream.send_window.room() > 0 && !stream.scheduled {
+        let stream = streams.expect_mut(key);
+        if stream.queued() > 0 && stream.send_window.available() > 0 && !stream.scheduled {
             stream.scheduled = true;
             self.ready.push_back(key);
         }
     }
 
     /// Registers the stream to be reported by [`Self::poll_writable`].
-    pub(super) fn want(&mut self, streams: &mut Streams, key: StreamKey) {
-        streams.at(key).wants = true;
-        self.offer(streams, key);
+    pub(super) fn want_writable(&mut self, streams: &mut Streams, key: StreamKey) {
+        streams.expect_mut(key).wants_writable = true;
+        self.mark_writable(streams, key);
     }
 
     /// Reschedules a stream after its send window has changed.
     pub(super) fn on_window(&mut self, streams: &mut Streams, key: StreamKey) {
         self.schedule(streams, key);
-        self.offer(streams, key);
+        self.mark_writable(streams, key);
     }
 
-    fn offer(&mut self, streams: &mut Streams, key: StreamKey) {
-        let stream = streams.at(key);
-        if stream.wants && !stream.offered && stream.queued() == 0 && stream.send_window.room() > 0 {
-            stream.offered = true;
-            self.offers.push_back(key);
+    fn mark_writable(&mut self, streams: &mut Streams, key: StreamKey) {
+        let stream = streams.expect_mut(key);
+        if stream.wants_writable
+            && !stream.in_writable_queue
+            && stream.queued() == 0
+            && stream.send_window.available() > 0
+        {
+            stream.in_writable_queue = true;
+            self.writable.push_back(key);
         }
     }
 
     /// Returns the next writable stream and the number of bytes that it should write. A stream is reported
     /// once for each call to [`Self::want_writable`].
-    pub(super) fn poll_offer(&mut self, streams: &mut Streams) -> Option<(StreamKey, usize)> {
+    pub(super) fn poll_writable(&mut self, streams: &mut Streams) -> Option<(StreamKey, usize)> {
         loop {
-            let room = self.window.room().min(OUTPUT_HIGH_BYTES.saturating_sub(self.out.len()));
-            if room == 0 {
+            let capacity = self.window.available().min(OUTPUT_HIGH_BYTES.saturating_sub(self.out.len()));
+            if capacity == 0 {
                 return None;
             }
-            let key = self.offers.pop_front()?;
-            let Some(stream) = streams.live(key) else { continue };
-            stream.offered = false;
-            let room = room.min(stream.send_window.room());
-            if stream.wants && stream.queued() == 0 && room > 0 {
-                stream.wants = false;
-                return Some((key, room));
+            let key = self.writable.pop_front()?;
+            let Some(stream) = streams.get_mut(key) else { continue };
+            stream.in_writable_queue = false;
+            let capacity = capacity.min(stream.send_window.available());
+            if stream.wants_writable && stream.queued() == 0 && capacity > 0 {
+                stream.wants_writable = false;
+                return Some((key, capacity));
             }
         }
     }
@@ -277,7 +281,7 @@ impl Sender {
         if len <= PAYLOAD_LEN_MAX {
             return self.write_head(start, len, kind::DATA, 0, id);
         }
-        for n in 0..spread(&mut self.out.buf, start) {
+        for n in 0..split_into_frames(&mut self.out.buf, start) {
             let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
             self.write_head(start + n * (HEAD_LEN + PAYLOAD_LEN_MAX), part, kind::DATA, 0, id);
         }
@@ -291,7 +295,7 @@ impl Sender {
 
 /// Splits the payload after the header at `start` into frames of [`PAYLOAD_LEN_MAX`] bytes, by inserting
 /// space for a header before each additional frame. Returns the number of frames.
-fn spread(buf: &mut Vec<u8>, start: usize) -> usize {
+fn split_into_frames(buf: &mut Vec<u8>, start: usize) -> usize {
     let payload = start + HEAD_LEN;
     let len = buf.len() - payload;
     let frames = len.div_ceil(PAYLOAD_LEN_MAX);
@@ -308,7 +312,7 @@ fn spread(buf: &mut Vec<u8>, start: usize) -> usize {
 /// as writable.
 pub(super) const OUTPUT_HIGH_BYTES: usize = 256 << 10;
 /// Capacity that the output buffer retains when it is empty.
-const OUTPUT_KEPT_BYTES_MAX: usize = 2 * OUTPUT_HIGH_BYTES;
+const OUTPUT_RETAINED_BYTES_MAX: usize = 2 * OUTPUT_HIGH_BYTES;
 
 #[cfg(test)]
 mod tests {
@@ -356,9 +360,9 @@ mod tests {
         assert_eq!(frames(&mut sender), [(0, 1, 10)]);
         assert_eq!(sender.queued_bytes, 15);
         for expected in [vec![(0, 1, 10)], vec![(0, 1, 5), (1, 1, 15)]] {
-            assert!(streams.at(keys[0]).send_window.widen(10));
+            assert!(streams.expect_mut(keys[0]).send_window.adjust(10));
             sender.on_window(&mut streams, keys[0]);
-            sender.pump(&mut streams);
+            sender.send_queued(&mut streams);
             assert_eq!(frames(&mut sender), expected);
         }
         assert_eq!((streams.count(), sender.queued_bytes), (0, 0));
@@ -371,11 +375,11 @@ mod tests {
         for key in &keys {
             sender.data(&mut streams, *key, |buf| buf.extend_from_slice(&[1; 30_000]));
         }
-        assert!(sender.window.widen(40_000));
-        sender.pump(&mut streams);
+        assert!(sender.window.adjust(40_000));
+        sender.send_queued(&mut streams);
         assert_eq!(frames(&mut sender), [(0, 1, 16_384), (0, 3, 16_384), (0, 5, 7_232)]);
-        assert!(sender.window.widen(1 << 20));
-        sender.pump(&mut streams);
+        assert!(sender.window.adjust(1 << 20));
+        sender.send_queued(&mut streams);
         assert_eq!(frames(&mut sender), [(0, 1, 13_616), (0, 3, 13_616), (0, 5, 16_384), (0, 5, 6_384)]);
     }
 
@@ -383,19 +387,19 @@ mod tests {
     fn writable_streams_are_reported_in_order_with_the_available_window() {
         let (mut sender, mut streams, keys) = set_up(50_000, 2);
         for key in &keys {
-            sender.want(&mut streams, *key);
+            sender.want_writable(&mut streams, *key);
         }
-        let (first, budget) = sender.poll_offer(&mut streams).unwrap();
+        let (first, budget) = sender.poll_writable(&mut streams).unwrap();
         assert_eq!((first, budget), (keys[0], 50_000));
         sender.data(&mut streams, first, |buf| buf.extend_from_slice(&[0; 50_000]));
-        sender.want(&mut streams, first);
-        let (second, budget) = sender.poll_offer(&mut streams).unwrap();
+        sender.want_writable(&mut streams, first);
+        let (second, budget) = sender.poll_writable(&mut streams).unwrap();
         assert_eq!((second, budget), (keys[1], 15_535));
         sender.data(&mut streams, second, |buf| buf.extend_from_slice(&[0; 20_000]));
-        assert_eq!(sender.poll_offer(&mut streams), None);
-        assert!(sender.window.widen(100_000) && streams.at(first).send_window.widen(7));
+        assert_eq!(sender.poll_writable(&mut streams), None);
+        assert!(sender.window.adjust(100_000) && streams.expect_mut(first).send_window.adjust(7));
         sender.on_window(&mut streams, first);
-        assert_eq!(sender.poll_offer(&mut streams), Some((first, 7)));
+        assert_eq!(sender.poll_writable(&mut streams), Some((first, 7)));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! acknowledgement.
 
 use super::error::{ConnectionError, Reason};
-use super::frame::{self, PAYLOAD_LEN_MAX, WEB_PAYLOAD_LEN_MAX, kind};
+use super::frame::{self, NET_HTTP_PAYLOAD_LEN_MAX, PAYLOAD_LEN_MAX, kind};
 
 /// Default initial size of a flow-control window, in bytes (§6.9.2).
 pub const WINDOW_DEFAULT: u32 = 65_535;
@@ -62,7 +62,7 @@ impl PeerSettings {
 }
 
 /// Appends the SETTINGS frame that grpc-go sends on etcd's plaintext client port.
-pub fn put_own(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
+pub fn put_grpc_go(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
     let mut payload = [0; 2 * PAIR_LEN];
     let mut len = 0;
     let mut pair = |id: u16, value: u32| {
@@ -78,23 +78,23 @@ pub fn put_own(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
 }
 
 /// Initial receive window, in bytes, of a connection that also serves plain HTTP and of each of its streams.
-pub const WEB_WINDOW: u32 = 1 << 20;
+pub const NET_HTTP_WINDOW: u32 = 1 << 20;
 
 /// Appends the SETTINGS frame and the initial WINDOW_UPDATE that Go's `net/http` sends. On TLS ports, etcd
 /// serves gRPC through `net/http`.
-pub fn put_web(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
+pub fn put_net_http(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
     let pairs = [
-        (id::MAX_FRAME_SIZE, WEB_PAYLOAD_LEN_MAX as u32),
+        (id::MAX_FRAME_SIZE, NET_HTTP_PAYLOAD_LEN_MAX as u32),
         (id::MAX_CONCURRENT_STREAMS, max_concurrent_streams.unwrap_or(u32::MAX)),
         (id::MAX_HEADER_LIST_SIZE, 1_048_896),
         (id::HEADER_TABLE_SIZE, 4_096),
-        (id::INITIAL_WINDOW_SIZE, WEB_WINDOW),
+        (id::INITIAL_WINDOW_SIZE, NET_HTTP_WINDOW),
         (id::NO_RFC7540_PRIORITIES, 1),
     ];
     let payload: Vec<u8> =
         pairs.iter().flat_map(|(id, value)| [&id.to_be_bytes()[..], &value.to_be_bytes()].concat()).collect();
     frame::put(out, kind::SETTINGS, 0, 0, &payload);
-    frame::put_window_update(out, 0, WEB_WINDOW - WINDOW_DEFAULT);
+    frame::put_window_update(out, 0, NET_HTTP_WINDOW - WINDOW_DEFAULT);
 }
 
 fn fail(reason: Reason, text: &'static str) -> Result<(), ConnectionError> {
@@ -120,10 +120,10 @@ mod tests {
     #[test]
     fn grpc_settings_match_etcd() {
         let mut out = Vec::new();
-        put_own(&mut out, None);
+        put_grpc_go(&mut out, None);
         assert_eq!(out, [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0x40, 0]);
         out.clear();
-        put_own(&mut out, Some(7));
+        put_grpc_go(&mut out, Some(7));
         assert_eq!(out, [0, 0, 12, 4, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0x40, 0, 0, 3, 0, 0, 0, 7]);
     }
 
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn net_http_settings_match_etcd() {
         let mut out = Vec::new();
-        put_web(&mut out, None);
+        put_net_http(&mut out, None);
         let settings =
             b"\x00\x05\x00\x10\x00\x00\x00\x03\xff\xff\xff\xff\x00\x06\x00\x10\x01@\x00\x01\x00\x00\x10\x00\
                          \x00\x04\x00\x10\x00\x00\x00\t\x00\x00\x00\x01";

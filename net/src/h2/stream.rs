@@ -77,9 +77,9 @@ pub(super) struct Stream {
     /// Whether the stream is in the sender's `ready` queue.
     pub(super) scheduled: bool,
     /// Whether the caller has asked to be notified when the stream is writable.
-    pub(super) wants: bool,
+    pub(super) wants_writable: bool,
     /// Whether the stream is in the sender's `writable` queue.
-    pub(super) offered: bool,
+    pub(super) in_writable_queue: bool,
 }
 
 impl Stream {
@@ -96,8 +96,8 @@ impl Stream {
             trailers: None,
             reset_at_end: false,
             scheduled: false,
-            wants: false,
-            offered: false,
+            wants_writable: false,
+            in_writable_queue: false,
         }
     }
 
@@ -184,12 +184,12 @@ impl Streams {
     }
 
     /// Returns the stream for `key`, or `None` if it has closed.
-    pub(super) fn live(&mut self, key: StreamKey) -> Option<&mut Stream> {
+    pub(super) fn get_mut(&mut self, key: StreamKey) -> Option<&mut Stream> {
         self.slots.get_mut(key.slot()).filter(|stream| stream.id == key.id)
     }
 
     /// Returns the stream for `key`. Panics if it has closed.
-    pub(super) fn at(&mut self, key: StreamKey) -> &mut Stream {
+    pub(super) fn expect_mut(&mut self, key: StreamKey) -> &mut Stream {
         let stream = &mut self.slots[key.slot()];
         assert!(stream.id == key.id, "slot holds stream {} instead of {}", stream.id, key.id);
         stream
@@ -204,8 +204,8 @@ impl Streams {
     /// Records the end of the response. Returns `true` if this closed the stream, and `false` if it lingers.
     pub(super) fn end_local(&mut self, key: StreamKey) -> bool {
         let due = self.now + LINGER_TIME;
-        let stream = self.at(key);
-        stream.wants = false;
+        let stream = self.expect_mut(key);
+        stream.wants_writable = false;
         if stream.state == State::HalfClosedRemote {
             self.close(key);
             return true;
@@ -217,7 +217,7 @@ impl Streams {
 
     /// Records the end of the request. May append a RST_STREAM frame to `out`.
     pub(super) fn end_remote(&mut self, key: StreamKey, out: &mut Vec<u8>) {
-        let stream = self.at(key);
+        let stream = self.expect_mut(key);
         match stream.state {
             State::Open => stream.state = State::HalfClosedRemote,
             State::HalfClosedLocal if stream.reset_at_end => self.reset(key, Reason::NoError, out),
@@ -228,14 +228,14 @@ impl Streams {
 
     /// Closes the stream and frees its slot without sending anything.
     pub(super) fn close(&mut self, key: StreamKey) {
-        let stream = self.at(key);
+        let stream = self.expect_mut(key);
         stream.id = 0;
         stream.queue.clear();
-        stream.queue.shrink_to(QUEUE_KEPT_BYTES_MAX);
+        stream.queue.shrink_to(QUEUE_RETAINED_BYTES_MAX);
         stream.queue_sent = 0;
         stream.trailers = None;
         stream.reset_at_end = false;
-        (stream.scheduled, stream.wants, stream.offered) = (false, false, false);
+        (stream.scheduled, stream.wants_writable, stream.in_writable_queue) = (false, false, false);
         self.by_id.remove(&key.id);
         self.free.push(key.slot);
     }
@@ -248,7 +248,7 @@ impl Streams {
     }
 
     pub(super) fn remember_reset(&mut self, id: u32) {
-        if self.reset.len() == RESET_KEPT_COUNT_MAX {
+        if self.reset.len() == RECENT_RESETS_MAX {
             self.reset.pop_front();
         }
         self.reset.push_back(id);
@@ -273,7 +273,7 @@ impl Streams {
     /// Returns the oldest lingering stream, first discarding entries for streams that have already closed.
     fn next_lingering(&mut self) -> Option<(StreamKey, Instant)> {
         while let Some(&(key, due)) = self.lingering.front() {
-            if self.live(key).is_some() {
+            if self.get_mut(key).is_some() {
                 return Some((key, due));
             }
             self.lingering.pop_front();
@@ -314,9 +314,9 @@ impl Hasher for IdHasher {
 /// How long a stream whose response is complete waits for the end of the request.
 const LINGER_TIME: Duration = Duration::from_millis(50);
 /// Number of reset stream IDs to remember.
-const RESET_KEPT_COUNT_MAX: usize = 128;
+const RECENT_RESETS_MAX: usize = 128;
 /// Queue capacity that a free slot retains.
-const QUEUE_KEPT_BYTES_MAX: usize = 512;
+const QUEUE_RETAINED_BYTES_MAX: usize = 512;
 
 #[cfg(test)]
 mod tests {
@@ -330,7 +330,7 @@ mod tests {
         assert!(streams.end_local(first));
         let second = streams.open(3, 100, false, None);
         assert_eq!((second.slot(), second.id()), (first.slot(), 3));
-        assert!(streams.live(first).is_none());
+        assert!(streams.get_mut(first).is_none());
         assert_eq!(streams.find(1), None);
         assert_eq!(streams.count(), 1);
     }
@@ -339,10 +339,10 @@ mod tests {
     fn stream_lingers_after_an_early_response_and_is_then_reset() {
         let start = Instant::now();
         let mut streams = Streams::new(start, 0);
-        let (patient, hasty) = (streams.open(1, 0, false, None), streams.open(3, 0, false, None));
-        assert!(!streams.end_local(hasty));
-        assert!(!streams.end_local(patient));
-        streams.end_remote(hasty, &mut Vec::new());
+        let (never_ends, ends_in_time) = (streams.open(1, 0, false, None), streams.open(3, 0, false, None));
+        assert!(!streams.end_local(ends_in_time));
+        assert!(!streams.end_local(never_ends));
+        streams.end_remote(ends_in_time, &mut Vec::new());
         let mut out = Vec::new();
         streams.expire_lingering(&mut out);
         assert!(out.is_empty());

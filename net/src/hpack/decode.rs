@@ -6,7 +6,7 @@
 
 use super::TABLE_SIZE_BYTES_MAX;
 use super::dynamic_table::DynamicTable;
-use super::field::{FieldList, FieldName, is_value};
+use super::field::{FieldList, FieldName, is_valid_value};
 use super::huffman;
 use super::static_table::{self, STATIC_COUNT};
 
@@ -82,7 +82,7 @@ impl Decoder {
         &mut self,
         input: &mut Reader<'_>,
         prefix_bits: u32,
-        remember: bool,
+        add_to_table: bool,
         fields: &mut FieldList,
     ) -> Result<(), DecodeError> {
         let index = input.integer(prefix_bits)?;
@@ -98,11 +98,11 @@ impl Decoder {
         let name_len = self.scratch.len();
         input.string(&mut self.scratch)?;
         let (text, value) = self.scratch.split_at(name_len);
-        if !is_value(value) {
+        if !is_valid_value(value) {
             name = FieldName::Malformed;
         }
         fields.push(name, text, value);
-        if remember {
+        if add_to_table {
             self.dynamic.insert(name, text, value);
         }
         Ok(())

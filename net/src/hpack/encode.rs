@@ -16,10 +16,10 @@ pub type Field<'a> = (&'static str, &'a [u8]);
 pub struct Encoder {
     /// For each field in [`PINNED`], its 1-based position in the order of insertion into the peer's table, or
     /// 0 if it is not in the table.
-    added_as: [u8; PINNED.len()],
+    insertion_order: [u8; PINNED.len()],
     added: u8,
     /// Whether the peer's table is too small for [`PINNED`]. If so, the dynamic table is not used.
-    table_off: bool,
+    table_disabled: bool,
     /// A table size update that must be sent at the start of the next block (RFC 7541 §4.2).
     size_update: Option<usize>,
 }
@@ -37,7 +37,7 @@ impl Encoder {
         }
         for &(name, value) in fields {
             match PINNED.iter().position(|pinned| pinned.0 == name && pinned.1 == value) {
-                Some(pin) if !self.table_off => self.pinned(pin, out),
+                Some(pin) if !self.table_disabled => self.pinned(pin, out),
                 _ => literal(0x00, 4, name, value, out),
             }
         }
@@ -46,11 +46,11 @@ impl Encoder {
     /// Applies the peer's SETTINGS_HEADER_TABLE_SIZE. The next block announces the resulting table size.
     pub fn set_table_size(&mut self, size_bytes: u32) {
         let size = (size_bytes as usize).min(TABLE_SIZE_BYTES_MAX);
-        self.table_off = size < PINNED_SIZE_BYTES;
+        self.table_disabled = size < PINNED_SIZE_BYTES;
         // A table that is too small is emptied completely. If the peer enlarges it later, the pinned fields
         // are inserted again from scratch.
-        if self.table_off {
-            (self.added_as, self.added) = ([0; PINNED.len()], 0);
+        if self.table_disabled {
+            (self.insertion_order, self.added) = ([0; PINNED.len()], 0);
             self.size_update = Some(0);
         } else {
             self.size_update = Some(size);
@@ -58,15 +58,15 @@ impl Encoder {
     }
 
     fn pinned(&mut self, pin: usize, out: &mut Vec<u8>) {
-        if self.added_as[pin] != 0 {
-            let age = self.added - self.added_as[pin];
+        if self.insertion_order[pin] != 0 {
+            let age = self.added - self.insertion_order[pin];
             out.push(0x80 | (STATIC_COUNT as u8 + 1 + age));
             return;
         }
         let (name, value) = PINNED[pin];
         literal(0x40, 6, name, value, out);
         self.added += 1;
-        self.added_as[pin] = self.added;
+        self.insertion_order[pin] = self.added;
     }
 }
 

@@ -139,7 +139,7 @@ fn is_token(name: &[u8]) -> bool {
 
 /// Returns whether `value` has no control characters other than tab (RFC 9110 §5.5). Go's HTTP/2 framer
 /// applies the same rule.
-pub fn is_value(value: &[u8]) -> bool {
+pub fn is_valid_value(value: &[u8]) -> bool {
     value.iter().all(|&b| (b >= 0x20 && b != 0x7f) || b == b'\t')
 }
 
@@ -152,14 +152,14 @@ pub fn is_value(value: &[u8]) -> bool {
 pub struct FieldList {
     /// The concatenated names and values. A name is omitted if [`FieldName::text`] provides it.
     bytes: Vec<u8>,
-    fields: Vec<FieldAt>,
+    fields: Vec<FieldSpan>,
     size_bytes: usize,
     size_bytes_max: usize,
 }
 
 /// The position of one field in [`FieldList::bytes`].
 #[derive(Clone, Copy, Debug)]
-struct FieldAt {
+struct FieldSpan {
     name: FieldName,
     start: u32,
     value_start: u32,
@@ -210,7 +210,7 @@ impl FieldList {
         }
         let value_start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(value);
-        self.fields.push(FieldAt { name, start, value_start, end: self.bytes.len() as u32 });
+        self.fields.push(FieldSpan { name, start, value_start, end: self.bytes.len() as u32 });
     }
 }
 
@@ -257,9 +257,9 @@ mod tests {
 
     #[test]
     fn values_with_control_characters_are_invalid() {
-        assert!(is_value(b"plain \t text \xff"));
+        assert!(is_valid_value(b"plain \t text \xff"));
         for bad in [&b"a\0"[..], b"a\r\nb", b"\x7f"] {
-            assert!(!is_value(bad));
+            assert!(!is_valid_value(bad));
         }
     }
 }

@@ -22,7 +22,7 @@ pub fn decode(src: &[u8], out: &mut Vec<u8>) -> Result<(), HuffmanError> {
         if bits < LENGTH_MAX as u32 {
             refill(&mut window, &mut bits, &mut rest);
         }
-        let short = SHORT[(window >> 56) as usize];
+        let short = SHORT_CODES[(window >> 56) as usize];
         let (symbol, length) =
             if short.length != 0 { (short.symbol, short.length) } else { long_code(window) };
         if u32::from(length) > bits {
@@ -96,24 +96,24 @@ fn long_code(window: u64) -> (u16, u8) {
     let mut length = SHORT_BITS + 1;
     while length < LENGTH_MAX {
         let code = (window >> (64 - length)) as u32;
-        let rank = code.wrapping_sub(CANON.first[length]);
-        if rank < CANON.count[length] {
-            return (CANON.symbols[(CANON.offset[length] + rank) as usize], length as u8);
+        let rank = code.wrapping_sub(CANONICAL_CODE.first[length]);
+        if rank < CANONICAL_CODE.count[length] {
+            return (CANONICAL_CODE.symbols[(CANONICAL_CODE.offset[length] + rank) as usize], length as u8);
         }
         length += 1;
     }
     // The four codes of maximum length fill the rest of the code space, so this must be one of them.
-    let rank = ((window >> (64 - LENGTH_MAX)) as u32).wrapping_sub(CANON.first[LENGTH_MAX]) & 3;
-    (CANON.symbols[(CANON.offset[LENGTH_MAX] + rank) as usize], LENGTH_MAX as u8)
+    let rank = ((window >> (64 - LENGTH_MAX)) as u32).wrapping_sub(CANONICAL_CODE.first[LENGTH_MAX]) & 3;
+    (CANONICAL_CODE.symbols[(CANONICAL_CODE.offset[LENGTH_MAX] + rank) as usize], LENGTH_MAX as u8)
 }
 
 fn code_of(byte: u8) -> u32 {
     let length = LENGTHS[byte as usize] as usize;
-    let offset = CANON.offset[length] as usize;
-    let of_length = &CANON.symbols[offset..offset + CANON.count[length] as usize];
+    let offset = CANONICAL_CODE.offset[length] as usize;
+    let of_length = &CANONICAL_CODE.symbols[offset..offset + CANONICAL_CODE.count[length] as usize];
     let rank =
         of_length.binary_search(&u16::from(byte)).expect("every symbol is listed under its own length");
-    CANON.first[length] + rank as u32
+    CANONICAL_CODE.first[length] + rank as u32
 }
 
 const EOS: u16 = 256;
@@ -123,17 +123,17 @@ const SHORT_BITS: usize = 8;
 
 /// The canonical code, indexed by code length: the first code, the number of codes, and the offset of their
 /// symbols in `symbols`.
-struct Canon {
+struct CanonicalCode {
     first: [u32; LENGTH_MAX + 1],
     count: [u32; LENGTH_MAX + 1],
     offset: [u32; LENGTH_MAX + 1],
     symbols: [u16; SYMBOL_COUNT],
 }
 
-static CANON: Canon = canon();
+static CANONICAL_CODE: CanonicalCode = canonical_code();
 
-const fn canon() -> Canon {
-    let mut canon = Canon {
+const fn canonical_code() -> CanonicalCode {
+    let mut canonical_code = CanonicalCode {
         first: [0; LENGTH_MAX + 1],
         count: [0; LENGTH_MAX + 1],
         offset: [0; LENGTH_MAX + 1],
@@ -142,46 +142,46 @@ const fn canon() -> Canon {
     let (mut code, mut listed, mut length) = (0u32, 0u32, 1);
     while length <= LENGTH_MAX {
         code <<= 1;
-        canon.first[length] = code;
-        canon.offset[length] = listed;
+        canonical_code.first[length] = code;
+        canonical_code.offset[length] = listed;
         let mut symbol = 0;
         while symbol < SYMBOL_COUNT {
             if LENGTHS[symbol] as usize == length {
-                canon.symbols[listed as usize] = symbol as u16;
+                canonical_code.symbols[listed as usize] = symbol as u16;
                 listed += 1;
                 code += 1;
             }
             symbol += 1;
         }
-        canon.count[length] = listed - canon.offset[length];
+        canonical_code.count[length] = listed - canonical_code.offset[length];
         length += 1;
     }
     assert!(code == 1 << LENGTH_MAX, "the lengths do not fill the code space");
-    canon
+    canonical_code
 }
 
 /// The symbol whose code starts a given eight-bit sequence. `length` is 0 if the code is longer than eight
 /// bits.
 #[derive(Clone, Copy)]
-struct Short {
+struct ShortCode {
     symbol: u16,
     length: u8,
 }
 
-static SHORT: [Short; 1 << SHORT_BITS] = short();
+static SHORT_CODES: [ShortCode; 1 << SHORT_BITS] = short();
 
-const fn short() -> [Short; 1 << SHORT_BITS] {
-    let canon = canon();
-    let mut table = [Short { symbol: 0, length: 0 }; 1 << SHORT_BITS];
+const fn short() -> [ShortCode; 1 << SHORT_BITS] {
+    let canonical_code = canonical_code();
+    let mut table = [ShortCode { symbol: 0, length: 0 }; 1 << SHORT_BITS];
     let mut length = 1;
     while length <= SHORT_BITS {
         let mut rank = 0;
-        while rank < canon.count[length] {
-            let symbol = canon.symbols[(canon.offset[length] + rank) as usize];
-            let start = ((canon.first[length] + rank) as usize) << (SHORT_BITS - length);
+        while rank < canonical_code.count[length] {
+            let symbol = canonical_code.symbols[(canonical_code.offset[length] + rank) as usize];
+            let start = ((canonical_code.first[length] + rank) as usize) << (SHORT_BITS - length);
             let mut at = start;
             while at < start + (1 << (SHORT_BITS - length)) {
-                table[at] = Short { symbol, length: length as u8 };
+                table[at] = ShortCode { symbol, length: length as u8 };
                 at += 1;
             }
             rank += 1;

@@ -5,7 +5,7 @@ use crate::gocompat::quote::quote;
 
 /// The hosts and origins from which a client port accepts HTTP requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct AccessPolicy {
     /// The value of `--host-whitelist`: the allowed `Host` headers. An empty list or a `*` allows any host.
     pub hosts: Vec<String>,
     /// Whether the port uses TLS, in which case any host is allowed.
@@ -14,24 +14,24 @@ pub struct Access {
     pub origins: Vec<String>,
 }
 
-impl Access {
+impl AccessPolicy {
     /// Checks the `Host` header against the allowlist. The error is the 421 response to send.
     pub(super) fn check_host(&self, host: &str) -> Result<(), Response> {
         let host = hostname(host);
-        if self.tls || allowed(&self.hosts, host) { Ok(()) } else { Err(misdirected(host)) }
+        if self.tls || is_allowed(&self.hosts, host) { Ok(()) } else { Err(misdirected(host)) }
     }
 
     /// Returns the value for `Access-Control-Allow-Origin`, or `None` if `origin` is not allowed.
     pub(super) fn cors(&self, origin: &str) -> Option<String> {
-        if allowed(&self.origins, "*") {
+        if is_allowed(&self.origins, "*") {
             Some("*".into())
         } else {
-            allowed(&self.origins, origin).then(|| origin.into())
+            is_allowed(&self.origins, origin).then(|| origin.into())
         }
     }
 }
 
-fn allowed(list: &[String], name: &str) -> bool {
+fn is_allowed(list: &[String], name: &str) -> bool {
     list.is_empty() || list.iter().any(|entry| entry == "*" || entry == name)
 }
 
@@ -69,7 +69,11 @@ mod tests {
 
     #[test]
     fn hosts_are_checked_without_tls() {
-        let access = |tls| Access { hosts: vec!["localhost".into(), "::1".into()], tls, ..Access::default() };
+        let access = |tls| AccessPolicy {
+            hosts: vec!["localhost".into(), "::1".into()],
+            tls,
+            ..AccessPolicy::default()
+        };
         for host in ["localhost", "localhost:99", "[::1]:80", "::1"] {
             assert_eq!(access(false).check_host(host), Ok(()), "{host}");
         }
@@ -83,16 +87,16 @@ mod tests {
         for host in ["127.0.0.1", "localhost:1:2", "LOCALHOST"] {
             assert!(access(false).check_host(host).is_err(), "{host}");
         }
-        let any = Access { hosts: vec!["*".into()], ..Access::default() };
+        let any = AccessPolicy { hosts: vec!["*".into()], ..AccessPolicy::default() };
         assert_eq!(any.check_host("evil.com"), Ok(()));
-        assert_eq!(Access::default().check_host("evil.com"), Ok(()));
+        assert_eq!(AccessPolicy::default().check_host("evil.com"), Ok(()));
     }
 
     #[test]
     fn cors_header_is_sent_only_for_allowed_origins() {
         let check = |origins: &[&str], origin, expected: Option<&str>| {
             let origins = origins.iter().map(|origin| origin.to_string()).collect();
-            let access = Access { origins, ..Access::default() };
+            let access = AccessPolicy { origins, ..AccessPolicy::default() };
             assert_eq!(access.cors(origin).as_deref(), expected);
         };
         check(&[], "", Some("*"));

@@ -51,11 +51,11 @@ impl Check {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Checks {
     kind: &'static str,
-    which: Which,
+    selection: Selection,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Which {
+enum Selection {
     /// All checks in the list, except those named by an `exclude` query parameter.
     All(&'static [Check]),
     /// A single check, as in `/readyz/non_learner`.
@@ -74,26 +74,28 @@ impl Checks {
             "readyz" => ("readyz", READYZ),
             _ => return None,
         };
-        let which = match name {
-            None => Which::All(list),
-            Some(name) => Which::One(list.iter().copied().find(|check| check.name() == name)?),
+        let selection = match name {
+            None => Selection::All(list),
+            Some(name) => Selection::One(list.iter().copied().find(|check| check.name() == name)?),
         };
-        Some(Checks { kind, which })
+        Some(Checks { kind, selection })
     }
 
     /// Runs all selected checks except the linearizable read.
-    pub(super) fn run(self, query: &str, probe: &impl Probe) -> Outcome {
-        let checks: Vec<Check> = match self.which {
-            Which::All(list) => list.iter().copied().filter(|check| !is_excluded(*check, query)).collect(),
-            Which::One(check) => vec![check],
+    pub(super) fn run(self, query: &str, probe: &impl Probe) -> ChecksOutcome {
+        let checks: Vec<Check> = match self.selection {
+            Selection::All(list) => {
+                list.iter().copied().filter(|check| !is_excluded(*check, query)).collect()
+            }
+            Selection::One(check) => vec![check],
         };
         let verbose = query::values(query, "verbose").next().is_some();
         match checks.iter().position(|check| *check == Check::LinearizableRead) {
-            None => Outcome::Done(Report::run(self.kind, &checks, probe).response(verbose)),
+            None => ChecksOutcome::Done(Report::run(self.kind, &checks, probe).response(verbose)),
             Some(at) => {
                 let before = Report::run(self.kind, &checks[..at], probe);
                 let after = Report::run(self.kind, &checks[at + 1..], probe);
-                Outcome::NeedsRead(Rest { before, after, verbose })
+                ChecksOutcome::NeedsRead(PendingChecks { before, after, verbose })
             }
         }
     }
@@ -104,25 +106,25 @@ fn is_excluded(check: Check, query: &str) -> bool {
 }
 
 /// The result of [`Checks::run`].
-pub(super) enum Outcome {
+pub(super) enum ChecksOutcome {
     /// All selected checks have run.
     Done(Response),
     /// The caller must perform a linearizable read to complete the checks.
-    NeedsRead(Rest),
+    NeedsRead(PendingChecks),
 }
 
 /// The results of the checks before and after the linearizable read, which is still pending.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Rest {
+pub(super) struct PendingChecks {
     before: Report,
     after: Report,
     verbose: bool,
 }
 
-impl Rest {
+impl PendingChecks {
     /// Builds the response from the stored results and the result of the linearizable read.
     pub(super) fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
-        let Rest { before: mut report, after, verbose } = self;
+        let PendingChecks { before: mut report, after, verbose } = self;
         report.add(Check::LinearizableRead, read.map_err(|error| error.to_string()), probe);
         report.lines.push_str(&after.lines);
         report.failed |= after.failed;

@@ -25,11 +25,11 @@ use engine::error::ApiError;
 use engine::request::AlarmKind;
 use engine::types::Member;
 
-use super::access::Access;
-use super::checks::{Checks, Outcome, Rest};
+use super::access::AccessPolicy;
+use super::checks::{Checks, ChecksOutcome, PendingChecks};
 use super::peer;
 use crate::gocompat::query;
-use crate::grpc::Page;
+use crate::grpc::HttpRequest;
 
 /// Provides the server state that the endpoints report.
 pub trait Probe {
@@ -90,7 +90,7 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Port {
     /// A client port, with its access policy and the kinds of traffic that it accepts.
-    Client(Access, Traffic),
+    Client(AccessPolicy, Traffic),
     /// A port from `--listen-metrics-urls`, which serves only health checks and metrics.
     Metrics,
     /// A peer port, which serves the endpoints in [`peer`].
@@ -103,9 +103,9 @@ pub enum Traffic {
     /// Both gRPC and plain HTTP.
     Both,
     /// Only gRPC, because plain HTTP has separate listeners.
-    Calls,
+    Grpc,
     /// Only plain HTTP, on a port from `--listen-client-http-urls`.
-    Pages,
+    Http,
 }
 
 impl Traffic {
@@ -113,8 +113,8 @@ impl Traffic {
     pub fn label(self) -> &'static str {
         match self {
             Traffic::Both => "grpc+http",
-            Traffic::Calls => "grpc",
-            Traffic::Pages => "http",
+            Traffic::Grpc => "grpc",
+            Traffic::Http => "http",
         }
     }
 }
@@ -136,9 +136,9 @@ pub struct Request<'a> {
 
 impl<'a> Request<'a> {
     /// Borrows the relevant parts of a request that arrived over HTTP/2.
-    pub fn of(page: &'a Page) -> Request<'a> {
-        let (path, query) = page.target.split_once('?').unwrap_or((&page.target, ""));
-        Request { method: &page.method, path, query, host: &page.host, origin: &page.origin }
+    pub fn from_http2(request: &'a HttpRequest) -> Request<'a> {
+        let (path, query) = request.target.split_once('?').unwrap_or((&request.target, ""));
+        Request { method: &request.method, path, query, host: &request.host, origin: &request.origin }
     }
 }
 
@@ -159,20 +159,20 @@ pub enum Reply {
     /// The response is ready.
     Done(Response),
     /// The caller must perform a linearizable read and then call [`PendingResponse::resume`].
-    NeedsRead(Pending),
+    NeedsRead(PendingResponse),
 }
 
 /// A response that is waiting for the result of a linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingResponse {
     cors: Option<String>,
-    then: Then,
+    continuation: Continuation,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Then {
+enum Continuation {
     Health,
-    Checks(Rest),
+    Checks(PendingChecks),
 }
 
 const PLAIN: &str = "text/plain; charset=utf-8";
@@ -195,7 +195,7 @@ impl Port {
         }
         match route(request, probe, true) {
             Reply::Done(response) => Reply::Done(response.with_cors(cors)),
-            Reply::NeedsRead(pending) => Reply::NeedsRead(Pending { cors, ..pending }),
+            Reply::NeedsRead(pending) => Reply::NeedsRead(PendingResponse { cors, ..pending }),
         }
     }
 }
@@ -219,8 +219,10 @@ fn route(request: &Request<'_>, probe: &impl Probe, client: bool) -> Reply {
 
 fn run(checks: Checks, query: &str, probe: &impl Probe) -> Reply {
     match checks.run(query, probe) {
-        Outcome::Done(response) => Reply::Done(response),
-        Outcome::NeedsRead(rest) => Reply::NeedsRead(Pending { cors: None, then: Then::Checks(rest) }),
+        ChecksOutcome::Done(response) => Reply::Done(response),
+        ChecksOutcome::NeedsRead(pending) => {
+            Reply::NeedsRead(PendingResponse { cors: None, continuation: Continuation::Checks(pending) })
+        }
     }
 }
 
@@ -257,7 +259,7 @@ fn health<P: Probe>(request: &Request<'_>, probe: &P) -> Reply {
     if !probe.has_leader() {
         return Reply::Done(unhealthy("RAFT NO LEADER"));
     }
-    Reply::NeedsRead(Pending { cors: None, then: Then::Health })
+    Reply::NeedsRead(PendingResponse { cors: None, continuation: Continuation::Health })
 }
 
 fn health_after_read(read: Result<(), ApiError>) -> Response {
@@ -272,12 +274,12 @@ fn unhealthy(reason: &str) -> Response {
     Response::text(503, &format!(r#"{{"health":"false","reason":"{reason}"}}"#))
 }
 
-impl Pending {
+impl PendingResponse {
     /// Builds the response from the result of the linearizable read.
     pub fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
-        let response = match self.then {
-            Then::Health => health_after_read(read),
-            Then::Checks(rest) => rest.resume(read, probe),
+        let response = match self.continuation {
+            Continuation::Health => health_after_read(read),
+            Continuation::Checks(pending) => pending.resume(read, probe),
         };
         response.with_cors(self.cors)
     }
@@ -314,7 +316,7 @@ pub(super) mod tests {
 
     /// A [`Probe`] with fixed values. The default describes a healthy member.
     #[derive(Clone, Debug)]
-    pub struct Fixed {
+    pub struct FakeProbe {
         pub alarms: Vec<AlarmKind>,
         pub has_leader: bool,
         pub is_learner: bool,
@@ -322,14 +324,20 @@ pub(super) mod tests {
         pub cluster: Option<String>,
     }
 
-    impl Default for Fixed {
-        fn default() -> Fixed {
+    impl Default for FakeProbe {
+        fn default() -> FakeProbe {
             let cluster = Some("3.6.0".into());
-            Fixed { alarms: vec![], has_leader: true, is_learner: false, serializable_read: Ok(()), cluster }
+            FakeProbe {
+                alarms: vec![],
+                has_leader: true,
+                is_learner: false,
+                serializable_read: Ok(()),
+                cluster,
+            }
         }
     }
 
-    impl Probe for Fixed {
+    impl Probe for FakeProbe {
         fn alarms(&self) -> Vec<AlarmKind> {
             self.alarms.clone()
         }
@@ -379,12 +387,12 @@ pub(super) mod tests {
     fn finish(reply: Reply, read: Result<(), ApiError>) -> (Response, bool) {
         match reply {
             Reply::Done(response) => (response, false),
-            Reply::NeedsRead(pending) => (pending.resume(read, &Fixed::default()), true),
+            Reply::NeedsRead(pending) => (pending.resume(read, &FakeProbe::default()), true),
         }
     }
 
     fn client() -> Port {
-        Port::Client(Access::default(), Traffic::Both)
+        Port::Client(AccessPolicy::default(), Traffic::Both)
     }
 
     const OK: &str = "ok\n";
@@ -395,7 +403,7 @@ pub(super) mod tests {
     #[test]
     fn healthy_member_passes_all_checks() {
         let check = |target: &str, status: u16, body: &str, reads: bool| {
-            let reply = client().respond(&request("GET", target), &Fixed::default());
+            let reply = client().respond(&request("GET", target), &FakeProbe::default());
             let (response, read) = finish(reply, Ok(()));
             assert_eq!((response.status, response.body.as_str(), read), (status, body, reads), "{target}");
         };
@@ -447,11 +455,11 @@ pub(super) mod tests {
 
     #[test]
     fn unhealthy_member_reports_the_failing_check() {
-        let check = |probe: &Fixed, read: Result<(), ApiError>, target: &str, status: u16, body: &str| {
+        let check = |probe: &FakeProbe, read: Result<(), ApiError>, target: &str, status: u16, body: &str| {
             let (response, _) = finish(client().respond(&request("GET", target), probe), read);
             assert_eq!((response.status, response.body.as_str()), (status, body), "{target} {probe:?}");
         };
-        let alarms = |alarms: &[AlarmKind]| Fixed { alarms: alarms.to_vec(), ..Fixed::default() };
+        let alarms = |alarms: &[AlarmKind]| FakeProbe { alarms: alarms.to_vec(), ..FakeProbe::default() };
         let full = alarms(&[AlarmKind::NoSpace]);
         let corrupt = alarms(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
         let unhealthy = |reason: &str| format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
@@ -470,26 +478,26 @@ pub(super) mod tests {
             "[-]data_corruption failed: alarm activated: CORRUPT\n[+]linearizable_read ok\n\n",
         );
 
-        let lost = Fixed { has_leader: false, ..Fixed::default() };
-        check(&lost, Ok(()), "/health", 503, &unhealthy("RAFT NO LEADER"));
-        check(&lost, Ok(()), "/health?serializable=true", 200, HEALTHY);
-        let late = Err(ApiError::Timeout);
+        let leaderless = FakeProbe { has_leader: false, ..FakeProbe::default() };
+        check(&leaderless, Ok(()), "/health", 503, &unhealthy("RAFT NO LEADER"));
+        check(&leaderless, Ok(()), "/health?serializable=true", 200, HEALTHY);
+        let timed_out = Err(ApiError::Timeout);
         check(
-            &Fixed::default(),
-            late,
+            &FakeProbe::default(),
+            timed_out,
             "/health",
             503,
             &unhealthy("RANGE ERROR:etcdserver: request timed out"),
         );
         check(
-            &Fixed::default(),
-            late,
+            &FakeProbe::default(),
+            timed_out,
             "/readyz/linearizable_read",
             503,
             "[-]linearizable_read failed: etcdserver: request timed out\n\n",
         );
 
-        let learner = Fixed { is_learner: true, ..Fixed::default() };
+        let learner = FakeProbe { is_learner: true, ..FakeProbe::default() };
         check(&learner, Ok(()), "/readyz?exclude=non_learner", 200, OK);
         check(
             &learner,
@@ -498,19 +506,20 @@ pub(super) mod tests {
             503,
             "[-]non_learner failed: not supported for learner\n\n",
         );
-        let stopped = Fixed { serializable_read: Err(ApiError::Stopped), ..Fixed::default() };
+        let stopped = FakeProbe { serializable_read: Err(ApiError::Stopped), ..FakeProbe::default() };
         check(&stopped, Ok(()), "/livez", 503, "[-]serializable_read failed: etcdserver: server stopped\n\n");
 
-        let young = Fixed { cluster: None, ..Fixed::default() };
+        let undecided = FakeProbe { cluster: None, ..FakeProbe::default() };
         let versions = r#"{"etcdserver":"3.6.16","etcdcluster":"not_decided","storage":"unknown"}"#;
-        check(&young, Ok(()), "/version", 200, versions);
+        check(&undecided, Ok(()), "/version", 200, versions);
     }
 
     #[test]
     fn allowed_methods_and_response_headers_match_etcd() {
         let check =
             |port: &Port, method: &str, target: &str, status: u16, body: &str, headers: &[(&str, &str)]| {
-                let (response, _) = finish(port.respond(&request(method, target), &Fixed::default()), Ok(()));
+                let (response, _) =
+                    finish(port.respond(&request(method, target), &FakeProbe::default()), Ok(()));
                 assert_eq!((response.status, response.body.as_str()), (status, body), "{method} {target}");
                 let got: Vec<_> =
                     response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();

@@ -25,8 +25,8 @@ impl<S: AsyncRead + Unpin> Read for Stream<S> {
         // Reading directly into the cursor would need `unsafe`, because its memory may be uninitialized. The
         // extra copy is cheap.
         let mut chunk = [0; READ_LEN];
-        let room = buffer.remaining().min(READ_LEN);
-        let len = ready!(Pin::new(&mut self.0).poll_read(context, &mut chunk[..room]))?;
+        let capacity = buffer.remaining().min(READ_LEN);
+        let len = ready!(Pin::new(&mut self.0).poll_read(context, &mut chunk[..capacity]))?;
         buffer.put_slice(&chunk[..len]);
         Poll::Ready(Ok(()))
     }

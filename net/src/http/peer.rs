@@ -28,11 +28,11 @@ pub const SERVER: &str = "Kontiki";
 ///
 /// It is the only rejection that the rejected etcd logs as a warning: "request sent was ignored by remote
 /// peer due to server version incompatibility".
-const REFUSAL: &str = "incompatible version";
+const INCOMPATIBLE_VERSION: &str = "incompatible version";
 
 /// The JSON form of a member, with etcd's field order and with unset fields omitted.
 #[derive(Serialize)]
-struct Row<'a> {
+struct MemberJson<'a> {
     id: u64,
     #[serde(rename = "peerURLs")]
     peer_urls: &'a [String],
@@ -44,10 +44,10 @@ struct Row<'a> {
     client_urls: &'a [String],
 }
 
-impl<'a> From<&'a Member> for Row<'a> {
-    fn from(member: &'a Member) -> Row<'a> {
+impl<'a> From<&'a Member> for MemberJson<'a> {
+    fn from(member: &'a Member) -> MemberJson<'a> {
         let Member { id, name, peer_urls, client_urls, is_learner } = member;
-        Row { id: *id, peer_urls, is_learner: *is_learner, name, client_urls }
+        MemberJson { id: *id, peer_urls, is_learner: *is_learner, name, client_urls }
     }
 }
 
@@ -58,7 +58,7 @@ pub(super) fn respond(request: &Request<'_>, probe: &impl Probe) -> Response {
         "/members" => members(probe),
         "/downgrade/enabled" => downgrade_enabled(probe),
         "/version" => version(probe),
-        path if path == "/raft" || path.starts_with("/raft/") => refuse(probe),
+        path if path == "/raft" || path.starts_with("/raft/") => reject_etcd_member(probe),
         _ => Response::text(404, "404 page not found"),
     };
     response.with("server", SERVER)
@@ -66,7 +66,7 @@ pub(super) fn respond(request: &Request<'_>, probe: &impl Probe) -> Response {
 
 fn members(probe: &impl Probe) -> Response {
     let cluster = probe.cluster();
-    let rows: Vec<Row<'_>> = cluster.members.iter().map(Row::from).collect();
+    let rows: Vec<MemberJson<'_>> = cluster.members.iter().map(MemberJson::from).collect();
     let body = serde_json::to_string(&rows).expect("integers and strings always serialize to JSON");
     Response::new(200, body + "\n")
         .with("content-type", "application/json")
@@ -81,8 +81,8 @@ fn downgrade_enabled(probe: &impl Probe) -> Response {
 }
 
 /// Rejects an etcd member. etcd reads the reason only from a 412 response that has a version header.
-fn refuse(probe: &impl Probe) -> Response {
-    Response::text(412, REFUSAL)
+fn reject_etcd_member(probe: &impl Probe) -> Response {
+    Response::text(412, INCOMPATIBLE_VERSION)
         .with("x-etcd-cluster-id", format!("{:x}", probe.cluster().id))
         .with("x-server-version", probe.versions().server)
 }
@@ -90,12 +90,12 @@ fn refuse(probe: &impl Probe) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::endpoints::tests::Fixed;
+    use crate::http::endpoints::tests::FakeProbe;
     use crate::http::endpoints::{Port, Reply};
 
-    fn ask(method: &str, path: &str) -> Response {
+    fn send(method: &str, path: &str) -> Response {
         let request = Request { method, path, query: "", host: "10.0.0.1:2380", origin: "" };
-        match Port::Peer.respond(&request, &Fixed::default()) {
+        match Port::Peer.respond(&request, &FakeProbe::default()) {
             Reply::Done(response) => response,
             Reply::NeedsRead(_) => panic!("{path} must not need a linearizable read"),
         }
@@ -104,7 +104,7 @@ mod tests {
     /// The expected response was recorded from etcd 3.6.16, except for the `Server` header.
     #[test]
     fn members_response_matches_etcd() {
-        let response = ask("GET", "/members");
+        let response = send("GET", "/members");
         let body = r#"[{"id":10501334649042878790,"peerURLs":["http://127.0.0.1:2380"],"name":"a","clientURLs":["http://127.0.0.1:2379"]},{"id":10501334649042878791,"peerURLs":["http://127.0.0.1:2390"],"isLearner":true}]"#;
         assert_eq!((response.status, response.body), (200, format!("{body}\n")));
         let headers: Vec<_> = response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();
@@ -117,34 +117,38 @@ mod tests {
     /// logs a warning for any other response.
     #[test]
     fn downgrade_is_reported_as_disabled() {
-        let response = ask("GET", "/downgrade/enabled");
+        let response = send("GET", "/downgrade/enabled");
         assert_eq!((response.status, response.body.as_str()), (200, "false"));
         let headers: Vec<_> = response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();
         assert_eq!(
             headers,
             [("content-type", "text/plain"), ("x-etcd-cluster-id", "cdf8a0b1"), ("server", SERVER)]
         );
-        assert_eq!(ask("POST", "/downgrade/enabled").status, 405);
+        assert_eq!(send("POST", "/downgrade/enabled").status, 405);
     }
 
     #[test]
     fn etcd_raft_requests_are_rejected_as_incompatible() {
         for path in ["/raft", "/raft/stream/msgapp/8e9e05c52164694d", "/raft/snapshot", "/raft/probing"] {
-            let response = ask("POST", path);
-            assert_eq!((response.status, response.body), (412, format!("{REFUSAL}\n")), "{path}");
+            let response = send("POST", path);
+            assert_eq!(
+                (response.status, response.body),
+                (412, format!("{INCOMPATIBLE_VERSION}\n")),
+                "{path}"
+            );
             assert!(response.headers.contains(&("x-server-version", "3.6.16".into())), "{path}");
         }
     }
 
     #[test]
     fn other_paths_and_methods_are_rejected() {
-        assert!(ask("GET", "/version").body.starts_with(r#"{"etcdserver":"3.6.16""#));
+        assert!(send("GET", "/version").body.starts_with(r#"{"etcdserver":"3.6.16""#));
         for path in ["/members", "/version"] {
-            assert_eq!(ask("POST", path).status, 405);
+            assert_eq!(send("POST", path).status, 405);
         }
         for path in ["/", "/health", "/metrics", "/members/", "/rafts", "/v3/kv/range"] {
             assert_eq!(
-                (ask("GET", path).status, &*ask("GET", path).body),
+                (send("GET", path).status, &*send("GET", path).body),
                 (404, "404 page not found\n"),
                 "{path}"
             );

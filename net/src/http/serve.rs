@@ -17,16 +17,16 @@ use hyper::rt::{Read, Write};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
-use super::access::Access;
+use super::access::AccessPolicy;
 use super::endpoints::{Port, Probe, Reply, Request, Response};
-use super::gateway::{self, Answer, Host, Lines};
-use crate::grpc::{Page, Status};
+use super::gateway::{self, GatewayResponse, Host, JsonStream};
+use crate::grpc::{HttpRequest, Status};
 
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
 
 /// The server behind the HTTP endpoints. It extends [`Probe`] with linearizable reads and the JSON gateway.
-pub trait Node: Probe {
+pub trait HttpBackend: Probe {
     /// The environment in which the JSON gateway runs.
     type Host: Host;
 
@@ -38,7 +38,7 @@ pub trait Node: Probe {
     fn linearizable_read(&self) -> impl Future<Output = Result<(), ApiError>>;
 
     /// Called for every response outside the JSON gateway, to update the health check metrics.
-    fn on_answered(&self, _path: &str, _status: u16) {}
+    fn on_response(&self, _path: &str, _status: u16) {}
 
     /// Returns the maximum body size of a gateway request in bytes, or `None` if the gateway is disabled.
     fn gateway_len_max(&self) -> Option<usize>;
@@ -49,16 +49,16 @@ pub trait Node: Probe {
 
 /// The progress of a request, which [`serve`] reports so that the caller can apply the right timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RequestPhase {
     /// The request line and headers have arrived.
-    Request,
+    Headers,
     /// The request body is being read.
     Body,
     /// The request is complete and is waiting for its gRPC call, which may block indefinitely, for example on
     /// a lock.
     Call,
     /// A streamed JSON response is being sent. It lasts as long as the call does.
-    Lines,
+    Streaming,
 }
 
 /// Serves one connection until it closes, and reports the progress of each request to `on_phase`.
@@ -68,16 +68,21 @@ pub enum Step {
 /// # Errors
 ///
 /// Returns an error if a request is malformed or the stream fails.
-pub async fn serve<I, N>(io: I, port: &Port, node: &N, on_step: impl Fn(Step)) -> Result<(), hyper::Error>
+pub async fn serve<I, N>(
+    io: I,
+    port: &Port,
+    backend: &N,
+    on_phase: impl Fn(RequestPhase),
+) -> Result<(), hyper::Error>
 where
     I: Read + Write + Unpin,
-    N: Node,
+    N: HttpBackend,
 {
     let service = service_fn(async |request| {
-        on_step(Step::Request);
-        let response = respond(request, port, node, &on_step).await;
-        if matches!(response.body(), Answered::Lines(_)) {
-            on_step(Step::Lines);
+        on_phase(RequestPhase::Headers);
+        let response = respond(request, port, backend, &on_phase).await;
+        if matches!(response.body(), HttpBody::Streamed(_)) {
+            on_phase(RequestPhase::Streaming);
         }
         Ok::<_, Infallible>(response)
     });
@@ -89,15 +94,15 @@ where
         .await
 }
 
-async fn respond<N: Node>(
+async fn respond<N: HttpBackend>(
     request: hyper::Request<Incoming>,
     port: &Port,
-    node: &N,
-    on_step: &impl Fn(Step),
-) -> hyper::Response<Answered<N::Host>> {
+    backend: &N,
+    on_phase: &impl Fn(RequestPhase),
+) -> hyper::Response<HttpBody<N::Host>> {
     let (head, body) = request.into_parts();
     let header = |name: HeaderName| head.headers.get(name).and_then(|value| value.to_str().ok());
-    let asked = Request {
+    let request = Request {
         method: head.method.as_str(),
         path: head.uri.path(),
         query: head.uri.query().unwrap_or_default(),
@@ -105,53 +110,53 @@ async fn respond<N: Node>(
         host: head.uri.authority().map(|host| host.as_str()).or_else(|| header(HOST)).unwrap_or_default(),
         origin: header(ORIGIN).unwrap_or_default(),
     };
-    let Some((access, len_max)) = gateway_of(&asked, port, node.gateway_len_max()) else {
-        return message(answer(&asked, port, node).await);
+    let Some((access, len_max)) = gateway_access(&request, port, backend.gateway_len_max()) else {
+        return to_hyper_response(call_endpoint(&request, port, backend).await);
     };
     let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
     let body = async {
-        on_step(Step::Body);
-        let read = gateway::read(body, len_max).await;
-        on_step(Step::Call);
+        on_phase(RequestPhase::Body);
+        let read = gateway::read_body(body, len_max).await;
+        on_phase(RequestPhase::Call);
         read
     };
-    match call(&asked, access, header, body, &node.host()).await {
-        Answer::Whole(response) => message(response),
-        Answer::Lines(head, lines) => {
-            let (head, _) = message::<N::Host>(head.with("connection", "close")).into_parts();
-            hyper::Response::from_parts(head, Answered::Lines(lines))
+    match call_gateway(&request, access, header, body, &backend.host()).await {
+        GatewayResponse::Complete(response) => to_hyper_response(response),
+        GatewayResponse::Streamed(head, lines) => {
+            let (head, _) = to_hyper_response::<N::Host>(head.with("connection", "close")).into_parts();
+            hyper::Response::from_parts(head, HttpBody::Streamed(lines))
         }
     }
 }
 
 /// Returns the access policy and the body size limit if the gateway is enabled and should handle this
 /// request.
-fn gateway_of<'a>(
+fn gateway_access<'a>(
     request: &Request<'_>,
     port: &'a Port,
     len_max: Option<usize>,
-) -> Option<(&'a Access, usize)> {
+) -> Option<(&'a AccessPolicy, usize)> {
     let Port::Client(access, _) = port else { return None };
-    let is_gateways = request.method != "OPTIONS" && gateway::path_of(request.path).is_some();
-    Some((access, len_max.filter(|_| is_gateways)?))
+    let is_gateway_request = request.method != "OPTIONS" && gateway::path_of(request.path).is_some();
+    Some((access, len_max.filter(|_| is_gateway_request)?))
 }
 
 /// Applies the access policy to a gateway request and runs it. Used for both HTTP/1.1 and HTTP/2.
-async fn call<'a, H: Host>(
-    asked: &Request<'_>,
-    access: &Access,
+async fn call_gateway<'a, H: Host>(
+    request: &Request<'_>,
+    access: &AccessPolicy,
     header: impl Fn(&'static str) -> Option<&'a [u8]>,
     body: impl Future<Output = Result<Vec<u8>, Status>>,
     host: &H,
-) -> Answer<H> {
-    if let Err(response) = access.check_host(asked.host) {
-        return Answer::Whole(response);
+) -> GatewayResponse<H> {
+    if let Err(response) = access.check_host(request.host) {
+        return GatewayResponse::Complete(response);
     }
-    let cors = access.cors(asked.origin);
-    let path = gateway::path_of(asked.path).expect("the caller checked that this is a gateway path");
-    match gateway::answer(asked.method, path, header, body, host).await {
-        Answer::Whole(response) => Answer::Whole(response.with_cors(cors)),
-        Answer::Lines(head, lines) => Answer::Lines(head.with_cors(cors), lines),
+    let cors = access.cors(request.origin);
+    let path = gateway::path_of(request.path).expect("the caller checked that this is a gateway path");
+    match gateway::respond(request.method, path, header, body, host).await {
+        GatewayResponse::Complete(response) => GatewayResponse::Complete(response.with_cors(cors)),
+        GatewayResponse::Streamed(head, lines) => GatewayResponse::Streamed(head.with_cors(cors), lines),
     }
 }
 
@@ -159,52 +164,52 @@ async fn call<'a, H: Host>(
 ///
 /// Returns `None` if the request is not for the gateway, or if `len_max` is `None` because the gateway is
 /// disabled.
-pub async fn call_by_page<H: Host>(
-    page: &Page,
+pub async fn call_gateway_http2<H: Host>(
+    http_request: &HttpRequest,
     body: Vec<u8>,
     port: &Port,
     len_max: Option<usize>,
     host: &H,
-) -> Option<Answer<H>> {
-    let asked = Request::of(page);
-    let (access, len_max) = gateway_of(&asked, port, len_max)?;
-    let header = |wanted| {
-        let found = page.credentials.iter().find(|(name, _)| *name == wanted);
+) -> Option<GatewayResponse<H>> {
+    let request = Request::from_http2(http_request);
+    let (access, len_max) = gateway_access(&request, port, len_max)?;
+    let header = |header_name| {
+        let found = http_request.forwarded_headers.iter().find(|(name, _)| *name == header_name);
         found.map(|(_, value)| &value[..])
     };
-    Some(call(&asked, access, header, async { gateway::checked(body, len_max) }, host).await)
+    Some(call_gateway(&request, access, header, async { gateway::check_body_len(body, len_max) }, host).await)
 }
 
 /// Handles a request that is not for the gateway, performing a linearizable read if the endpoint needs one.
 /// Used for both HTTP/1.1 and HTTP/2.
-pub async fn answer(request: &Request<'_>, port: &Port, node: &impl Node) -> Response {
-    let response = match port.respond(request, node) {
+pub async fn call_endpoint(request: &Request<'_>, port: &Port, backend: &impl HttpBackend) -> Response {
+    let response = match port.respond(request, backend) {
         Reply::Done(response) => response,
-        Reply::NeedsRead(pending) => pending.resume(node.linearizable_read().await, node),
+        Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, backend),
     };
-    node.on_answered(request.path, response.status);
+    backend.on_response(request.path, response.status);
     response
 }
 
-fn message<H: Host>(response: Response) -> hyper::Response<Answered<H>> {
+fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>> {
     let mut builder = hyper::Response::builder().status(response.status);
     for (name, value) in response.headers {
         builder = builder.header(name, &*value);
     }
     // The only header value that comes from the request is the origin, and it is echoed only if it equals an
     // entry of `--cors`.
-    builder.body(Answered::Whole(Bytes::from(response.body))).expect("response headers are always valid")
+    builder.body(HttpBody::Complete(Bytes::from(response.body))).expect("response headers are always valid")
 }
 
 /// A response body in the form that `hyper` needs.
-enum Answered<H: Host> {
+enum HttpBody<H: Host> {
     /// A body that is available in full.
-    Whole(Bytes),
+    Complete(Bytes),
     /// A streamed JSON response, sent one line at a time.
-    Lines(Box<Lines<H>>),
+    Streamed(Box<JsonStream<H>>),
 }
 
-impl<H: Host> Body for Answered<H> {
+impl<H: Host> Body for HttpBody<H> {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -213,20 +218,20 @@ impl<H: Host> Body for Answered<H> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let data = match &mut *self {
-            Answered::Whole(data) => Some(std::mem::take(data)).filter(|data| !data.is_empty()),
-            Answered::Lines(lines) => ready!(lines.poll_line(context)).map(Bytes::from),
+            HttpBody::Complete(data) => Some(std::mem::take(data)).filter(|data| !data.is_empty()),
+            HttpBody::Streamed(lines) => ready!(lines.poll_line(context)).map(Bytes::from),
         };
         Poll::Ready(data.map(|data| Ok(Frame::data(data))))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Answered::Whole(data) if data.is_empty())
+        matches!(self, HttpBody::Complete(data) if data.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Answered::Whole(data) => SizeHint::with_exact(data.len() as u64),
-            Answered::Lines(_) => SizeHint::default(),
+            HttpBody::Complete(data) => SizeHint::with_exact(data.len() as u64),
+            HttpBody::Streamed(_) => SizeHint::default(),
         }
     }
 }
@@ -234,9 +239,9 @@ impl<H: Host> Body for Answered<H> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::access::Access;
+    use crate::http::access::AccessPolicy;
     use crate::http::endpoints::Traffic;
-    use crate::http::endpoints::tests::Fixed;
+    use crate::http::endpoints::tests::FakeProbe;
     use crate::http::io::{Rewind, Stream};
     use futures_io::{AsyncRead, AsyncWrite};
     use std::io;
@@ -245,27 +250,27 @@ mod tests {
 
     /// A client that sends fixed bytes, returns `Pending` for `pending_reads` further reads, and then closes
     /// the connection.
-    pub struct Peer<'a> {
+    pub struct FakeClient<'a> {
         sends: &'a [u8],
         received: Vec<u8>,
-        patience: u32,
+        pending_reads: u32,
     }
 
-    impl AsyncRead for Peer<'_> {
+    impl AsyncRead for FakeClient<'_> {
         fn poll_read(
             mut self: Pin<&mut Self>,
             context: &mut Context<'_>,
             buffer: &mut [u8],
         ) -> Poll<io::Result<usize>> {
-            if self.sends.is_empty() && self.patience > 0 {
-                self.patience -= 1;
+            if self.sends.is_empty() && self.pending_reads > 0 {
+                self.pending_reads -= 1;
                 return Poll::Pending;
             }
             Pin::new(&mut self.sends).poll_read(context, buffer)
         }
     }
 
-    impl AsyncWrite for Peer<'_> {
+    impl AsyncWrite for FakeClient<'_> {
         fn poll_write(
             mut self: Pin<&mut Self>,
             context: &mut Context<'_>,
@@ -285,12 +290,12 @@ mod tests {
 
     /// A placeholder host for tests that run without the gateway.
     #[derive(Clone)]
-    pub struct Nowhere;
+    pub struct NoGateway;
 
-    impl Host for Nowhere {
-        type Connection = Peer<'static>;
+    impl Host for NoGateway {
+        type Connection = FakeClient<'static>;
 
-        fn connect(&self) -> io::Result<Peer<'static>> {
+        fn connect(&self) -> io::Result<FakeClient<'static>> {
             unreachable!("the gateway is disabled in these tests")
         }
 
@@ -300,15 +305,15 @@ mod tests {
     }
 
     /// A linearizable read yields once and then fails as if the leader had changed.
-    impl Node for Fixed {
-        type Host = Nowhere;
+    impl HttpBackend for FakeProbe {
+        type Host = NoGateway;
 
         fn gateway_len_max(&self) -> Option<usize> {
             None
         }
 
-        fn host(&self) -> Nowhere {
-            Nowhere
+        fn host(&self) -> NoGateway {
+            NoGateway
         }
 
         async fn linearizable_read(&self) -> Result<(), ApiError> {
@@ -325,17 +330,17 @@ mod tests {
     /// Sends `head` as already-read bytes and `rest` through the stream. Returns the server's output without
     /// `Date` headers.
     fn exchange(head: &str, rest: &str) -> String {
-        let mut peer = Peer { sends: rest.as_bytes(), received: Vec::new(), patience: 50 };
-        let port = Port::Client(Access::default(), Traffic::Both);
-        let node = Fixed::default();
+        let mut client = FakeClient { sends: rest.as_bytes(), received: Vec::new(), pending_reads: 50 };
+        let port = Port::Client(AccessPolicy::default(), Traffic::Both);
+        let backend = FakeProbe::default();
         {
-            let io = Rewind::new(Bytes::copy_from_slice(head.as_bytes()), Stream(&mut peer));
-            let mut connection = pin!(serve(io, &port, &node, |_| ()));
+            let io = Rewind::new(Bytes::copy_from_slice(head.as_bytes()), Stream(&mut client));
+            let mut connection = pin!(serve(io, &port, &backend, |_| ()));
             let mut context = Context::from_waker(Waker::noop());
             let done = (0..100).any(|_| connection.as_mut().poll(&mut context).is_ready());
             assert!(done, "the connection did not end");
         }
-        let text = String::from_utf8(peer.received).unwrap();
+        let text = String::from_utf8(client.received).unwrap();
         text.split_inclusive("\r\n").filter(|line| !line.starts_with("Date:")).collect()
     }
 
@@ -343,10 +348,10 @@ mod tests {
     fn request_split_between_replayed_and_new_bytes_is_served() {
         let get = "GET /livez?verbose HTTP/1.1\r\nHost: a\r\n\r\n";
         for at in 1..get.len() {
-            let answer = exchange(&get[..at], &get[at..]);
-            assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-            assert!(answer.ends_with("\r\n\r\n[+]serializable_read ok\nok\n"), "{answer}");
-            assert!(answer.contains("Access-Control-Allow-Origin: *\r\n"), "{answer}");
+            let output = exchange(&get[..at], &get[at..]);
+            assert!(output.starts_with("HTTP/1.1 200 OK\r\n"), "{output}");
+            assert!(output.ends_with("\r\n\r\n[+]serializable_read ok\nok\n"), "{output}");
+            assert!(output.contains("Access-Control-Allow-Origin: *\r\n"), "{output}");
         }
     }
 
@@ -358,15 +363,15 @@ mod tests {
             "POST /nope HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc",
             "GET /version HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
         ];
-        let answer = exchange("", &many.concat());
-        let lines: Vec<&str> = answer.lines().filter(|line| line.starts_with("HTTP/")).collect();
+        let output = exchange("", &many.concat());
+        let lines: Vec<&str> = output.lines().filter(|line| line.starts_with("HTTP/")).collect();
         let expected = ["503 Service Unavailable", "405 Method Not Allowed", "404 Not Found", "200 OK"];
         assert_eq!(lines, expected.map(|status| format!("HTTP/1.1 {status}")));
-        assert!(answer.contains("RANGE ERROR:etcdserver: leader changed"), "{answer}");
+        assert!(output.contains("RANGE ERROR:etcdserver: leader changed"), "{output}");
         assert_eq!(
-            answer.matches("Method Not Allowed\n").count(),
+            output.matches("Method Not Allowed\n").count(),
             0,
-            "a response to HEAD must have no body: {answer}"
+            "a response to HEAD must have no body: {output}"
         );
     }
 
@@ -374,7 +379,7 @@ mod tests {
     fn malformed_and_oversized_requests_are_rejected() {
         assert!(exchange("nonsense\r\n\r\n", "").starts_with("HTTP/1.1 400 Bad Request"));
         let long = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(2 * HEAD_LEN_MAX));
-        let answer = exchange(&long, "");
-        assert!(answer.starts_with("HTTP/1.1 431"), "{answer}");
+        let output = exchange(&long, "");
+        assert!(output.starts_with("HTTP/1.1 431"), "{output}");
     }
 }

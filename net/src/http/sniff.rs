@@ -16,13 +16,13 @@ pub const LINE_LEN_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// More bytes are needed to decide.
-    Open,
+    Undecided,
     /// The connection starts with the HTTP/2 preface.
     Http2,
     /// The connection starts with an HTTP/1 request line.
     Http1,
     /// The connection starts with the magic bytes of the peer protocol.
-    Member,
+    Peer,
     /// The protocol is not supported, and the connection should be closed.
     Unknown,
 }
@@ -30,10 +30,10 @@ pub enum Protocol {
 /// Classifies a connection by `head`, the bytes received so far. Once the result is not
 /// [`Protocol::Undecided`], more bytes do not change it.
 pub fn sniff(head: &[u8]) -> Protocol {
-    for (first, protocol) in [(&PREFACE[..], Protocol::Http2), (&MAGIC, Protocol::Member)] {
+    for (first, protocol) in [(&PREFACE[..], Protocol::Http2), (&MAGIC, Protocol::Peer)] {
         let common = head.len().min(first.len());
         if head[..common] == first[..common] {
-            return if common == first.len() { protocol } else { Protocol::Open };
+            return if common == first.len() { protocol } else { Protocol::Undecided };
         }
     }
     let head = &head[..head.len().min(LINE_LEN_MAX)];
@@ -41,7 +41,7 @@ pub fn sniff(head: &[u8]) -> Protocol {
         Some(end) if is_request_line(head[..end].strip_suffix(b"\r").unwrap_or(&head[..end])) => {
             Protocol::Http1
         }
-        None if head.len() < LINE_LEN_MAX && !head.iter().any(is_foreign) => Protocol::Open,
+        None if head.len() < LINE_LEN_MAX && !head.iter().any(is_forbidden_control) => Protocol::Undecided,
         _ => Protocol::Unknown,
     }
 }
@@ -55,7 +55,7 @@ fn is_request_line(line: &[u8]) -> bool {
 }
 
 /// Returns whether `byte` is a control character that cannot occur in a request line.
-fn is_foreign(byte: &u8) -> bool {
+fn is_forbidden_control(byte: &u8) -> bool {
     *byte < b' ' && *byte != b'\r'
 }
 
@@ -68,16 +68,16 @@ mod tests {
         let check =
             |head: &[u8], expected: Protocol| assert_eq!(sniff(head), expected, "{}", head.escape_ascii());
         for len in 0..PREFACE.len() {
-            check(&PREFACE[..len], Protocol::Open);
+            check(&PREFACE[..len], Protocol::Undecided);
         }
         check(&PREFACE[..], Protocol::Http2);
         check(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04", Protocol::Http2);
         check(b"PRI * HTTP/2.0\r\n\r\nGET", Protocol::Unknown);
-        check(&MAGIC[..3], Protocol::Open);
-        check(&MAGIC, Protocol::Member);
+        check(&MAGIC[..3], Protocol::Undecided);
+        check(&MAGIC, Protocol::Peer);
         check(b"\0kontike", Protocol::Unknown);
-        for open in [&b"G"[..], b"GET / HTTP/1.1", b"GET / HTTP/1.1\r", b"POST /a b c"] {
-            check(open, Protocol::Open);
+        for undecided in [&b"G"[..], b"GET / HTTP/1.1", b"GET / HTTP/1.1\r", b"POST /a b c"] {
+            check(undecided, Protocol::Undecided);
         }
         for line in
             [&b"GET / HTTP/1.1\r\n"[..], b"GET / HTTP/1.0\nHost: x", b"P / HTTP/1.1\r\n\r\n", b"  HTTP/1.1\n"]
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn overlong_request_line_is_rejected() {
         let line = [b'a'; LINE_LEN_MAX + 1];
-        assert_eq!(sniff(&line[..LINE_LEN_MAX - 1]), Protocol::Open);
+        assert_eq!(sniff(&line[..LINE_LEN_MAX - 1]), Protocol::Undecided);
         assert_eq!(sniff(&line[..LINE_LEN_MAX]), Protocol::Unknown);
         let late = [&line[..], b" / HTTP/1.1\r\n"].concat();
         assert_eq!(sniff(&late), Protocol::Unknown);
@@ -114,7 +114,7 @@ mod tests {
         ) {
             let head = [line.as_bytes(), &head].concat();
             let verdicts: Vec<Protocol> = (0..=head.len()).map(|len| sniff(&head[..len])).collect();
-            let decided = verdicts.iter().skip_while(|verdict| **verdict == Protocol::Open);
+            let decided = verdicts.iter().skip_while(|verdict| **verdict == Protocol::Undecided);
             let first = decided.clone().next();
             assert!(decided.clone().all(|verdict| Some(verdict) == first), "{verdicts:?}");
         }

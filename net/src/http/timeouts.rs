@@ -23,11 +23,11 @@ pub const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
 pub const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Time allowed for a response to start, and then between successive writes. It is longer than any
 /// linearizable read can take.
-pub const ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
+pub const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Tracks the state of an HTTP/1 connection and how long it has been in that state.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct Http1Timer {
     state: State,
     since: Instant,
     /// Whether the last write would have blocked.
@@ -42,20 +42,20 @@ enum State {
     Head,
     /// The request body is being read. Writing `100 Continue` in this state does not start the response.
     Body,
-    Answer {
-        begun: bool,
+    Response {
+        started: bool,
     },
     /// The request is waiting for a gRPC call. There is no timeout, because a call such as `Lock` may wait as
     /// long as the client wants.
     Call,
     /// A streamed response is in progress. It times out only if the client stops reading.
-    Lines,
+    Streaming,
 }
 
-impl Pace {
+impl Http1Timer {
     /// Creates the timer for a newly accepted connection.
-    pub fn new(now: Instant) -> Pace {
-        Pace { state: State::Unknown, since: now, blocked: false }
+    pub fn new(now: Instant) -> Http1Timer {
+        Http1Timer { state: State::Unknown, since: now, blocked: false }
     }
 
     /// Records that bytes were received. On an idle connection, this starts the header timeout.
@@ -67,21 +67,21 @@ impl Pace {
 
     /// Records that the connection was identified as HTTP/1. The header timeout of its first request runs
     /// from the accept.
-    pub fn on_recognised(&mut self) {
+    pub fn on_http1_detected(&mut self) {
         self.state = State::Head;
     }
 
     /// Records that the server is trying to read. If a response has been written without blocking, the
     /// connection becomes idle.
     pub fn on_reading(&mut self, now: Instant) {
-        if self.state == (State::Answer { begun: true }) && !self.blocked {
+        if self.state == (State::Response { started: true }) && !self.blocked {
             self.enter(State::Idle, now);
         }
     }
 
     /// Records that the request line and headers are complete.
     pub fn on_request(&mut self, now: Instant) {
-        self.enter(State::Answer { begun: false }, now);
+        self.enter(State::Response { started: false }, now);
     }
 
     /// Records that the server has started to read the request body.
@@ -93,8 +93,8 @@ impl Pace {
     ///
     /// This is not allowed while a request waits for a gRPC call. The call must be cancelled if the client
     /// has gone, because it could acquire a lock.
-    pub fn may_hang_up(&self) -> bool {
-        matches!(self.state, State::Answer { .. })
+    pub fn allows_half_close(&self) -> bool {
+        matches!(self.state, State::Response { .. })
     }
 
     /// Records that the request is waiting for a gRPC call.
@@ -108,28 +108,28 @@ impl Pace {
         match self.state {
             State::Body => {}
             _ if blocked => {}
-            State::Lines => self.enter(State::Lines, now),
-            _ => self.enter(State::Answer { begun: true }, now),
+            State::Streaming => self.enter(State::Streaming, now),
+            _ => self.enter(State::Response { started: true }, now),
         }
     }
 
     /// Records the start of a streamed response. The connection closes when that response ends.
-    pub fn on_lines(&mut self, now: Instant) {
-        self.enter(State::Lines, now);
+    pub fn on_streaming(&mut self, now: Instant) {
+        self.enter(State::Streaming, now);
     }
 
     /// Returns the name of the timeout that has expired, if any. It is either [`IDLE`] or a limit name that
     /// [`abuse::remedy`](crate::h2::abuse::remedy) knows.
-    pub fn overdue(&self, now: Instant) -> Option<&'static str> {
+    pub fn expired(&self, now: Instant) -> Option<&'static str> {
         let (max, name) = match self.state {
             State::Unknown => (SNIFF_TIME_MAX, "handshake timeout"),
             State::Idle => (IDLE_TIME_MAX, IDLE),
             State::Head => (HEAD_TIME_MAX, "header timeout"),
-            State::Body => (ANSWER_TIME_MAX, "header timeout"),
+            State::Body => (RESPONSE_TIME_MAX, "header timeout"),
             State::Call => return None,
-            State::Lines if !self.blocked => return None,
-            State::Lines => (WRITE_STALL_TIME_MAX, "write stalled"),
-            State::Answer { .. } => (ANSWER_TIME_MAX, "write stalled"),
+            State::Streaming if !self.blocked => return None,
+            State::Streaming => (WRITE_STALL_TIME_MAX, "write stalled"),
+            State::Response { .. } => (RESPONSE_TIME_MAX, "write stalled"),
         };
         (now >= self.since + max).then_some(name)
     }
@@ -148,56 +148,57 @@ mod tests {
     use super::*;
 
     /// An event to apply to the timer.
-    type Step = fn(&mut Pace, Instant);
+    type TimerEvent = fn(&mut Http1Timer, Instant);
 
     /// Applies each event after its delay in seconds. Then checks which timeout, if any, has expired after
     /// `wait` more seconds.
-    fn check(steps: &[(u64, Step)], wait: u64, expected: Option<&str>) {
+    fn check(events: &[(u64, TimerEvent)], wait: u64, expected: Option<&str>) {
         let mut now = Instant::now();
-        let mut pace = Pace::new(now);
-        for (seconds, step) in steps {
+        let mut timer = Http1Timer::new(now);
+        for (seconds, event) in events {
             now += Duration::from_secs(*seconds);
-            assert_eq!(pace.overdue(now), None, "{pace:?}");
-            step(&mut pace, now);
+            assert_eq!(timer.expired(now), None, "{timer:?}");
+            event(&mut timer, now);
         }
-        assert_eq!(pace.overdue(now + Duration::from_secs(wait)), expected, "{pace:?}");
+        assert_eq!(timer.expired(now + Duration::from_secs(wait)), expected, "{timer:?}");
     }
 
     #[test]
     fn each_state_has_its_own_timeout() {
-        const RECOGNISED: (u64, fn(&mut Pace, Instant)) = (0, |pace, _| pace.on_recognised());
-        const REQUEST: (u64, fn(&mut Pace, Instant)) = (9, |pace, now| pace.on_request(now));
-        const SENT: (u64, fn(&mut Pace, Instant)) = (50, |pace, now| pace.on_sent(now, false));
-        const READING: (u64, fn(&mut Pace, Instant)) = (0, |pace, now| pace.on_reading(now));
-        const BYTE: (u64, fn(&mut Pace, Instant)) = (9, |pace, now| pace.on_received(now));
+        const DETECTED: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, _| timer.on_http1_detected());
+        const REQUEST: (u64, fn(&mut Http1Timer, Instant)) = (9, |timer, now| timer.on_request(now));
+        const SENT: (u64, fn(&mut Http1Timer, Instant)) = (50, |timer, now| timer.on_sent(now, false));
+        const READING: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, now| timer.on_reading(now));
+        const BYTE: (u64, fn(&mut Http1Timer, Instant)) = (9, |timer, now| timer.on_received(now));
         check(&[], 9, None);
         check(&[], 10, Some("handshake timeout"));
-        check(&[RECOGNISED], 10, Some("header timeout"));
-        check(&[RECOGNISED, REQUEST, (9, |pace, now| pace.on_call(now))], 100_000, None);
+        check(&[DETECTED], 10, Some("header timeout"));
+        check(&[DETECTED, REQUEST, (9, |timer, now| timer.on_call(now))], 100_000, None);
         // curl waits for `100 Continue` before it sends a large body.
-        const BODY: (u64, fn(&mut Pace, Instant)) = (0, |pace, now| pace.on_body(now));
-        check(&[RECOGNISED, REQUEST, BODY, SENT, READING], 9, None);
-        check(&[RECOGNISED, REQUEST, BODY, SENT, READING], 10, Some("header timeout"));
+        const BODY: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, now| timer.on_body(now));
+        check(&[DETECTED, REQUEST, BODY, SENT, READING], 9, None);
+        check(&[DETECTED, REQUEST, BODY, SENT, READING], 10, Some("header timeout"));
         // Receiving more header bytes does not extend the header timeout.
-        check(&[RECOGNISED, BYTE], 1, Some("header timeout"));
-        check(&[RECOGNISED, REQUEST], 59, None);
-        check(&[RECOGNISED, REQUEST], 60, Some("write stalled"));
-        check(&[RECOGNISED, REQUEST, SENT, SENT, SENT], 59, None);
+        check(&[DETECTED, BYTE], 1, Some("header timeout"));
+        check(&[DETECTED, REQUEST], 59, None);
+        check(&[DETECTED, REQUEST], 60, Some("write stalled"));
+        check(&[DETECTED, REQUEST, SENT, SENT, SENT], 59, None);
         check(
-            &[RECOGNISED, REQUEST, SENT, (0, |pace, now| pace.on_sent(now, true)), READING],
+            &[DETECTED, REQUEST, SENT, (0, |timer, now| timer.on_sent(now, true)), READING],
             60,
             Some("write stalled"),
         );
-        check(&[RECOGNISED, REQUEST, SENT, READING], 299, None);
-        check(&[RECOGNISED, REQUEST, SENT, READING], 300, Some(IDLE));
-        check(&[RECOGNISED, REQUEST, SENT, READING, BYTE], 10, Some("header timeout"));
+        check(&[DETECTED, REQUEST, SENT, READING], 299, None);
+        check(&[DETECTED, REQUEST, SENT, READING], 300, Some(IDLE));
+        check(&[DETECTED, REQUEST, SENT, READING, BYTE], 10, Some("header timeout"));
         // A read before the response has started does not make the connection idle.
-        check(&[RECOGNISED, REQUEST, READING], 60, Some("write stalled"));
+        check(&[DETECTED, REQUEST, READING], 60, Some("write stalled"));
     }
 
     #[test]
     fn streamed_response_survives_a_stall_shorter_than_two_minutes() {
-        let stalled: [(u64, Step); 2] = [(0, Pace::on_lines), (0, |pace, now| pace.on_sent(now, true))];
+        let stalled: [(u64, TimerEvent); 2] =
+            [(0, Http1Timer::on_streaming), (0, |timer, now| timer.on_sent(now, true))];
         check(&stalled, 119, None);
         check(&stalled, 120, Some("write stalled"));
     }

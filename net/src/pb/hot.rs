@@ -136,16 +136,16 @@ fn txn(bytes: &[u8], ops_max: usize, depth: usize) -> Result<Txn<'_>, Malformed>
     let mut txn = Txn::default();
     while let Some(tag) = fields.next_tag()? {
         match tag.number {
-            1 => keep(&mut txn.compare, compare(fields.bytes(tag, "Compare")?)?, ops_max),
-            2 => keep(&mut txn.success, op(fields.bytes(tag, "Success")?, ops_max, depth)?, ops_max),
-            3 => keep(&mut txn.failure, op(fields.bytes(tag, "Failure")?, ops_max, depth)?, ops_max),
+            1 => push_bounded(&mut txn.compare, compare(fields.bytes(tag, "Compare")?)?, ops_max),
+            2 => push_bounded(&mut txn.success, op(fields.bytes(tag, "Success")?, ops_max, depth)?, ops_max),
+            3 => push_bounded(&mut txn.failure, op(fields.bytes(tag, "Failure")?, ops_max, depth)?, ops_max),
             _ => fields.skip(tag)?,
         }
     }
     Ok(txn)
 }
 
-fn keep<T>(list: &mut Vec<T>, item: T, ops_max: usize) {
+fn push_bounded<T>(list: &mut Vec<T>, item: T, ops_max: usize) {
     if list.len() <= ops_max {
         list.push(item);
     }
@@ -172,8 +172,8 @@ fn op(bytes: &[u8], ops_max: usize, depth: usize) -> Result<Op<'_>, Malformed> {
 /// The `target_union` field of a compare. It is used only if its type matches the compare's target; otherwise
 /// the operand is zero or empty.
 #[derive(Clone, Copy)]
-enum Given<'a> {
-    Nothing,
+enum Operand<'a> {
+    Unset,
     Version(i64),
     Create(i64),
     Mod(i64),
@@ -185,23 +185,23 @@ fn compare(bytes: &[u8]) -> Result<Compare<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "Compare");
     let (mut key, mut range_end): (&[u8], &[u8]) = (&[], &[]);
     let (mut result, mut target) = (0, 0);
-    let mut given = Given::Nothing;
+    let mut operand = Operand::Unset;
     while let Some(tag) = fields.next_tag()? {
         match tag.number {
             1 => result = fields.enumeration(tag, "Result")?,
             2 => target = fields.enumeration(tag, "Target")?,
             3 => key = fields.bytes(tag, "Key")?,
-            4 => given = Given::Version(fields.int64(tag, "Version")?),
-            5 => given = Given::Create(fields.int64(tag, "CreateRevision")?),
-            6 => given = Given::Mod(fields.int64(tag, "ModRevision")?),
-            7 => given = Given::Value(fields.bytes(tag, "Value")?),
-            8 => given = Given::Lease(fields.int64(tag, "Lease")?),
+            4 => operand = Operand::Version(fields.int64(tag, "Version")?),
+            5 => operand = Operand::Create(fields.int64(tag, "CreateRevision")?),
+            6 => operand = Operand::Mod(fields.int64(tag, "ModRevision")?),
+            7 => operand = Operand::Value(fields.bytes(tag, "Value")?),
+            8 => operand = Operand::Lease(fields.int64(tag, "Lease")?),
             64 => range_end = fields.bytes(tag, "RangeEnd")?,
             _ => fields.skip(tag)?,
         }
     }
     let keys = KeyRange::new(key, range_end);
-    Ok(Compare { keys, result: compare_result(result), target: compare_target(target, given) })
+    Ok(Compare { keys, result: compare_result(result), target: compare_target(target, operand) })
 }
 
 fn compare_result(number: i32) -> CompareResult {
@@ -214,17 +214,17 @@ fn compare_result(number: i32) -> CompareResult {
     }
 }
 
-fn compare_target(number: i32, given: Given<'_>) -> CompareTarget<'_> {
-    match (number, given) {
-        (0, Given::Version(version)) => CompareTarget::Version(version),
+fn compare_target(number: i32, operand: Operand<'_>) -> CompareTarget<'_> {
+    match (number, operand) {
+        (0, Operand::Version(version)) => CompareTarget::Version(version),
         (0, _) => CompareTarget::Version(0),
-        (1, Given::Create(revision)) => CompareTarget::Create(revision),
+        (1, Operand::Create(revision)) => CompareTarget::Create(revision),
         (1, _) => CompareTarget::Create(0),
-        (2, Given::Mod(revision)) => CompareTarget::Mod(revision),
+        (2, Operand::Mod(revision)) => CompareTarget::Mod(revision),
         (2, _) => CompareTarget::Mod(0),
-        (3, Given::Value(value)) => CompareTarget::Value(value),
+        (3, Operand::Value(value)) => CompareTarget::Value(value),
         (3, _) => CompareTarget::Value(&[]),
-        (4, Given::Lease(lease)) => CompareTarget::Lease(lease),
+        (4, Operand::Lease(lease)) => CompareTarget::Lease(lease),
         (4, _) => CompareTarget::Lease(0),
         (other, _) => CompareTarget::Unknown(other),
     }
@@ -256,7 +256,7 @@ mod tests {
     use crate::pb::etcdserverpb as pb;
     use crate::pb::etcdserverpb::compare::TargetUnion;
     use crate::pb::etcdserverpb::request_op::Request;
-    use crate::pb::reverse::Back;
+    use crate::pb::reverse::ReverseWriter;
     use proptest::collection::vec;
     use proptest::prelude::*;
     use prost::Message;
@@ -298,18 +298,18 @@ mod tests {
     }
 
     fn compare_of(m: &pb::Compare) -> Compare<'_> {
-        let given = match &m.target_union {
-            None => Given::Nothing,
-            Some(TargetUnion::Version(v)) => Given::Version(*v),
-            Some(TargetUnion::CreateRevision(v)) => Given::Create(*v),
-            Some(TargetUnion::ModRevision(v)) => Given::Mod(*v),
-            Some(TargetUnion::Value(v)) => Given::Value(v),
-            Some(TargetUnion::Lease(v)) => Given::Lease(*v),
+        let operand = match &m.target_union {
+            None => Operand::Unset,
+            Some(TargetUnion::Version(v)) => Operand::Version(*v),
+            Some(TargetUnion::CreateRevision(v)) => Operand::Create(*v),
+            Some(TargetUnion::ModRevision(v)) => Operand::Mod(*v),
+            Some(TargetUnion::Value(v)) => Operand::Value(v),
+            Some(TargetUnion::Lease(v)) => Operand::Lease(*v),
         };
         Compare {
             keys: KeyRange::new(&m.key, &m.range_end),
             result: compare_result(m.result),
-            target: compare_target(m.target, given),
+            target: compare_target(m.target, operand),
         }
     }
 
@@ -496,13 +496,13 @@ mod tests {
     #[test]
     fn nesting_is_bounded_and_long_lists_are_truncated() {
         let nested = |levels: usize| {
-            let mut back = Back::default();
-            let end = back.mark();
+            let mut writer = ReverseWriter::default();
+            let end = writer.mark();
             for _ in 1..levels {
-                back.close(4, end); // RequestOp.request_txn
-                back.close(2, end); // TxnRequest.success
+                writer.close(4, end); // RequestOp.request_txn
+                writer.close(2, end); // TxnRequest.success
             }
-            back.finish()
+            writer.finish()
         };
         assert!(decode_txn(&nested(TXN_DEPTH_MAX), 128).is_ok());
         assert_eq!(decode_txn(&nested(TXN_DEPTH_MAX + 1), 128), Err(Malformed::TooDeep));

@@ -8,7 +8,7 @@ use super::wire::{VARINT_LEN_MAX, len_tag, varint_tag, write_varint};
 
 /// A protobuf message that is built by prepending fields.
 #[derive(Debug, Default)]
-pub struct Back {
+pub struct ReverseWriter {
     /// The bytes written so far, in reverse order.
     reversed: Vec<u8>,
     /// The total length of all gaps.
@@ -19,7 +19,7 @@ pub struct Back {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark(u64);
 
-impl Back {
+impl ReverseWriter {
     /// Returns the length of the message so far, in bytes, including gaps.
     pub fn encoded_len(&self) -> u64 {
         self.reversed.len() as u64 + self.gaps_len
@@ -78,15 +78,15 @@ mod tests {
 
     #[test]
     fn nested_message_lengths_include_gaps() {
-        let mut back = Back::default();
-        back.varint_field(4, 300);
-        back.varint_field(3, 0);
-        let end = back.mark();
-        back.bytes(b"xyz");
-        let behind = back.gap(200);
-        back.close(2, end);
-        assert_eq!(behind, 6);
-        assert_eq!(back.encoded_len(), 3 + 3 + 200 + 3);
-        assert_eq!(back.finish(), b"\x12\xcb\x01xyz\x20\xac\x02");
+        let mut writer = ReverseWriter::default();
+        writer.varint_field(4, 300);
+        writer.varint_field(3, 0);
+        let end = writer.mark();
+        writer.bytes(b"xyz");
+        let bytes_after_gap = writer.gap(200);
+        writer.close(2, end);
+        assert_eq!(bytes_after_gap, 6);
+        assert_eq!(writer.encoded_len(), 3 + 3 + 200 + 3);
+        assert_eq!(writer.finish(), b"\x12\xcb\x01xyz\x20\xac\x02");
     }
 }

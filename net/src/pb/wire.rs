@@ -91,7 +91,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the number of unread bytes.
-    pub fn rest_len(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
@@ -165,7 +165,7 @@ impl<'a> Fields<'a> {
             return Ok(());
         }
         let mut packed = Fields::new(self.len_delimited()?, self.message);
-        while packed.rest_len() > 0 {
+        while packed.remaining() > 0 {
             each(packed.varint()? as i32);
         }
         Ok(())
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn skim(bytes: &[u8]) -> Result<Vec<i32>, Malformed> {
+    fn field_numbers(bytes: &[u8]) -> Result<Vec<i32>, Malformed> {
         let mut fields = Fields::new(bytes, "Test");
         let mut numbers = Vec::new();
         while let Some(tag) = fields.next_tag()? {
@@ -356,7 +356,7 @@ mod tests {
     #[test]
     fn unknown_fields_of_every_kind_are_skipped() {
         let check = |bytes: &[u8], expected: Result<&[i32], &str>| {
-            let got = skim(bytes).map_err(|e| e.to_string());
+            let got = field_numbers(bytes).map_err(|e| e.to_string());
             assert_eq!(got.as_deref().map_err(|e| e.as_str()), expected, "{bytes:02x?}");
         };
         check(b"", Ok(&[]));
@@ -412,7 +412,7 @@ mod tests {
 
         #[test]
         fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = skim(&bytes);
+            let _ = field_numbers(&bytes);
         }
     }
 }

@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
 use engine::mvcc::hash::KvHash;
-use engine::replica::message::{HashBody, LeaseBody, LeaseTimes, MemberBody, Message, TransferBody};
+use engine::replica::message::{HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody};
 use engine::types::{LeaseId, Revision, Seq};
 use raft::{
     AppendOutcome, ConfChange, ConfState, Entry, EntryKind, LogIndex, MemberId, Payload, ReadRound,
@@ -26,15 +26,15 @@ use super::{Malformed, frame};
 pub fn decode(input: &mut BytesMut) -> Result<Option<Message>, Malformed> {
     let Some((table, data)) = frame::read(input)? else { return Ok(None) };
     let envelope = fb::root_as_envelope(&table).map_err(|_| Malformed::Message)?;
-    let mut data = Data(data);
+    let mut data = DataReader(data);
     let message = message(&envelope, &mut data).filter(|_| data.0.is_empty());
     message.map(Some).ok_or(Malformed::Message)
 }
 
 /// The unread part of a frame's data section.
-struct Data(Bytes);
+struct DataReader(Bytes);
 
-impl Data {
+impl DataReader {
     fn take(&mut self, len: u32) -> Option<Bytes> {
         let len = len as usize;
         (len <= self.0.len()).then(|| self.0.split_to(len))
@@ -45,60 +45,60 @@ impl Data {
     }
 }
 
-fn message(envelope: &Envelope<'_>, data: &mut Data) -> Option<Message> {
+fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
     let (from, to, term) = (envelope.from(), envelope.to(), Term(envelope.term()));
-    let lease = |number, body| Message::Lease { from, to, number, body };
-    let member = |body| Message::Member { from, to, body };
-    let hash = |number, body| Message::Hash { from, to, number, body };
-    let transfer = |number, body| Message::Transfer { from, to, number, body };
+    let lease = |number, body| Message::Lease { from, to, request_id: number, body };
+    let member = |body| Message::Membership { from, to, body };
+    let hash = |number, body| Message::Hash { from, to, request_id: number, body };
+    let transfer = |number, body| Message::Snapshot { from, to, request_id: number, body };
     let raft = |payload| raft::Message { from: MemberId(from), to: MemberId(to), term, payload };
     Some(match envelope.body_type() {
         Body::LeaseQuestion => {
             let body = envelope.body_as_lease_question()?;
-            lease(body.number(), LeaseBody::Question { id: LeaseId(body.id()), renew: body.renew() })
+            lease(body.number(), LeaseBody::Request { id: LeaseId(body.id()), renew: body.renew() })
         }
         Body::LeaseAnswer => {
             let body = envelope.body_as_lease_answer()?;
-            let times = LeaseTimes { granted: body.granted(), left: body.left() };
-            lease(body.number(), LeaseBody::Answer(body.exists().then_some(times)))
+            let times = LeaseTimes { granted_ttl: body.granted(), remaining_ttl: body.left() };
+            lease(body.number(), LeaseBody::Response(body.exists().then_some(times)))
         }
         Body::MemberChange => {
             let number = envelope.body_as_member_change()?.number();
             let change = ConfChange::decode(&data.take_rest()).ok()?;
-            member(MemberBody::Change { term, number, change })
+            member(MembershipBody::Change { term, request_id: number, change })
         }
         Body::MemberRefused => {
             let body = envelope.body_as_member_refused()?;
             let text = body.error()?;
             let error = *ApiError::ALL.iter().find(|error| error.text() == text)?;
-            member(MemberBody::Refused { number: body.number(), error })
+            member(MembershipBody::Rejected { request_id: body.number(), error })
         }
-        Body::MemberQuestion => member(MemberBody::Question),
-        Body::MemberRemoved => member(MemberBody::Removed),
+        Body::MemberQuestion => member(MembershipBody::Probe),
+        Body::MemberRemoved => member(MembershipBody::Removed),
         Body::TransferPiece => {
             let body = envelope.body_as_transfer_piece()?;
             let meta = raft(Payload::Snapshot { meta: snapshot(&body.snapshot()) });
-            transfer(body.number(), TransferBody::Piece { meta, bytes: data.take_rest() })
+            transfer(body.number(), SnapshotBody::Chunk { meta, bytes: data.take_rest() })
         }
         Body::TransferTaken => {
             let body = envelope.body_as_transfer_taken()?;
-            transfer(body.number(), TransferBody::Taken(Seq(body.next())))
+            transfer(body.number(), SnapshotBody::Ack(Seq(body.next())))
         }
         Body::HashQuestion => {
             let body = envelope.body_as_hash_question()?;
-            hash(body.number(), HashBody::Question(Revision(body.revision())))
+            hash(body.number(), HashBody::Request(Revision(body.revision())))
         }
         Body::HashAnswer => {
             let body = envelope.body_as_hash_answer()?;
             let (compacted, revision) = (Revision(body.compacted()), Revision(body.revision()));
-            let said = KvHash { hash: body.hash(), compacted, revision };
-            hash(body.number(), HashBody::Answer(body.exists().then_some(said)))
+            let kv_hash = KvHash { hash: body.hash(), compacted, revision };
+            hash(body.number(), HashBody::Response(body.exists().then_some(kv_hash)))
         }
         _ => Message::Raft(raft(payload(envelope, data)?)),
     })
 }
 
-fn payload(envelope: &Envelope<'_>, data: &mut Data) -> Option<Payload> {
+fn payload(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Payload> {
     Some(match envelope.body_type() {
         Body::PreVote => {
             let body = envelope.body_as_pre_vote()?;
@@ -158,7 +158,7 @@ fn payload(envelope: &Envelope<'_>, data: &mut Data) -> Option<Payload> {
     })
 }
 
-fn append(body: &fb::Append<'_>, data: &mut Data) -> Option<Payload> {
+fn append(body: &fb::Append<'_>, data: &mut DataReader) -> Option<Payload> {
     let prev_index = LogIndex(body.prev_index());
     let rows = body.entries().into_iter().flatten();
     let entries = rows.zip(1..).map(|(row, n)| {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use engine::mvcc::hash::KvHash;
-use engine::replica::message::{HashBody, LeaseBody, MemberBody, Message, TransferBody};
+use engine::replica::message::{HashBody, LeaseBody, MembershipBody, Message, SnapshotBody};
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
 use raft::{AppendOutcome, EntryKind, MemberId, Payload, SnapshotMeta, Term};
 
@@ -30,10 +30,12 @@ pub fn encode(message: &Message, out: &mut Vec<Bytes>) {
     let mut builder = FlatBufferBuilder::with_capacity(TABLE_LEN);
     let ((body_type, body, data), term) = match message {
         Message::Raft(message) => (payload(&mut builder, &message.payload), message.term),
-        Message::Lease { number, body, .. } => (lease(&mut builder, *number, *body), Term(0)),
-        Message::Member { body, .. } => member(&mut builder, body),
-        Message::Hash { number, body, .. } => (hash(&mut builder, *number, *body), Term(0)),
-        Message::Transfer { from, to, number, body } => transfer(&mut builder, (*from, *to), *number, body),
+        Message::Lease { request_id: number, body, .. } => (lease(&mut builder, *number, *body), Term(0)),
+        Message::Membership { body, .. } => member(&mut builder, body),
+        Message::Hash { request_id: number, body, .. } => (hash(&mut builder, *number, *body), Term(0)),
+        Message::Snapshot { from, to, request_id: number, body } => {
+            transfer(&mut builder, (*from, *to), *number, body)
+        }
     };
     let (from, to) = (message.from(), message.to());
     let envelope = fb::EnvelopeArgs { from, to, term: term.0, body_type, body: Some(body) };
@@ -110,9 +112,9 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
             (fb::Body::Snapshot, snapshot(builder, meta).as_union_value(), Data::Many(&[]))
         }
         Payload::TimeoutNow => body!(builder, TimeoutNow, TimeoutNowArgs {}),
-        Payload::Propose { number, kind: of, data } => {
+        Payload::Propose { number, kind: entry_kind, data } => {
             let lengths = builder.create_vector_from_iter(data.iter().map(|data| data.len() as u32));
-            let fields = fb::ProposeArgs { number: *number, kind: kind(*of), lengths: Some(lengths) };
+            let fields = fb::ProposeArgs { number: *number, kind: kind(*entry_kind), lengths: Some(lengths) };
             let body = fb::Propose::create(builder, &fields).as_union_value();
             (fb::Body::Propose, body, Data::Many(data))
         }
@@ -125,11 +127,12 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
 
 fn lease(builder: &mut Builder, number: u64, body: LeaseBody) -> Body<'static> {
     match body {
-        LeaseBody::Question { id, renew } => {
+        LeaseBody::Request { id, renew } => {
             body!(builder, LeaseQuestion, LeaseQuestionArgs { number, id: id.0, renew })
         }
-        LeaseBody::Answer(times) => {
-            let (exists, times) = (times.is_some(), times.map(|times| (times.granted, times.left)));
+        LeaseBody::Response(times) => {
+            let (exists, times) =
+                (times.is_some(), times.map(|times| (times.granted_ttl, times.remaining_ttl)));
             let (granted, left) = times.unwrap_or_default();
             body!(builder, LeaseAnswer, LeaseAnswerArgs { number, exists, granted, left })
         }
@@ -138,46 +141,46 @@ fn lease(builder: &mut Builder, number: u64, body: LeaseBody) -> Body<'static> {
 
 fn hash(builder: &mut Builder, number: u64, body: HashBody) -> Body<'static> {
     match body {
-        HashBody::Question(revision) => {
+        HashBody::Request(revision) => {
             body!(builder, HashQuestion, HashQuestionArgs { number, revision: revision.0 })
         }
-        HashBody::Answer(None) => {
+        HashBody::Response(None) => {
             body!(builder, HashAnswer, HashAnswerArgs { number, ..Default::default() })
         }
-        HashBody::Answer(Some(KvHash { hash, compacted, revision })) => {
+        HashBody::Response(Some(KvHash { hash, compacted, revision })) => {
             let (compacted, revision) = (compacted.0, revision.0);
             body!(builder, HashAnswer, HashAnswerArgs { number, exists: true, hash, compacted, revision })
         }
     }
 }
 
-fn member(builder: &mut Builder, body: &MemberBody) -> (Body<'static>, Term) {
+fn member(builder: &mut Builder, body: &MembershipBody) -> (Body<'static>, Term) {
     let body = match body {
-        MemberBody::Change { term, number, change } => {
+        MembershipBody::Change { term, request_id: number, change } => {
             let (body_type, body, _) = body!(builder, MemberChange, MemberChangeArgs { number: *number });
             return ((body_type, body, Data::One(change.encode())), *term);
         }
-        MemberBody::Refused { number, error } => {
+        MembershipBody::Rejected { request_id: number, error } => {
             let error = Some(builder.create_string(error.text()));
             body!(builder, MemberRefused, MemberRefusedArgs { number: *number, error })
         }
-        MemberBody::Question => body!(builder, MemberQuestion, MemberQuestionArgs {}),
-        MemberBody::Removed => body!(builder, MemberRemoved, MemberRemovedArgs {}),
+        MembershipBody::Probe => body!(builder, MemberQuestion, MemberQuestionArgs {}),
+        MembershipBody::Removed => body!(builder, MemberRemoved, MemberRemovedArgs {}),
     };
     (body, Term(0))
 }
 
 fn transfer(
     builder: &mut Builder,
-    ends: (u64, u64),
+    from_to: (u64, u64),
     number: u64,
-    body: &TransferBody,
+    body: &SnapshotBody,
 ) -> (Body<'static>, Term) {
     match body {
-        TransferBody::Piece { meta, bytes } => {
+        SnapshotBody::Chunk { meta, bytes } => {
             assert_eq!(
                 (meta.from, meta.to),
-                (MemberId(ends.0), MemberId(ends.1)),
+                (MemberId(from_to.0), MemberId(from_to.1)),
                 "snapshot chunk metadata must have the same sender and receiver as its message"
             );
             let Payload::Snapshot { meta: state } = &meta.payload else {
@@ -187,7 +190,7 @@ fn transfer(
             let (body_type, body, _) = body!(builder, TransferPiece, TransferPieceArgs { number, snapshot });
             ((body_type, body, Data::One(bytes.clone())), meta.term)
         }
-        TransferBody::Taken(next) => {
+        SnapshotBody::Ack(next) => {
             (body!(builder, TransferTaken, TransferTakenArgs { number, next: next.0 }), Term(0))
         }
     }

@@ -72,24 +72,24 @@ pub struct Hello {
 
 /// The listener's response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum HelloResponse {
     /// The listener accepts the connection, and the dialer may send messages.
-    Welcome {
+    Accepted {
         /// The etcd version that the listener reports.
         version: String,
         /// The optional features that the listener supports. See [`Hello::features`].
         features: u32,
     },
     /// The listener rejects the connection and closes it.
-    Refused {
+    Rejected {
         /// The reason for the rejection.
-        reason: Refusal,
+        reason: HandshakeError,
     },
 }
 
 /// The reason why a listener rejects a dialer. The error text is written for the operator of the dialer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum HandshakeError {
     /// The listener belongs to a different cluster.
     #[error(
         "the peer belongs to cluster {theirs:x}: either the peer URL points to another cluster, or the two \
@@ -136,7 +136,7 @@ pub enum Refusal {
 impl Hello {
     /// Encodes the hello, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
-        wrap(|body| {
+        encode_frame(|body| {
             body.put_u64_le(self.cluster);
             body.put_u64_le(self.from);
             body.put_u64_le(self.to);
@@ -160,10 +160,10 @@ impl Hello {
 ///
 /// Returns [`Malformed`] if the magic bytes, the format number, the checksum or the body is wrong.
 pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
-    let Some((body, len)) = unwrap(bytes)? else { return Ok(None) };
-    let mut body = Rest(body);
+    let Some((body, len)) = decode_frame(bytes)? else { return Ok(None) };
+    let mut body = BodyReader(body);
     let hello = (|| {
-        let (cluster, from, to) = (body.long()?, body.long()?, body.long()?);
+        let (cluster, from, to) = (body.read_u64()?, body.read_u64()?, body.read_u64()?);
         let features = u32::from_le_bytes(body.take()?);
         let lane = match body.take()? {
             [0] => Lane::Urgent,
@@ -181,21 +181,21 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
     hello.map(|hello| Some((hello, len))).ok_or(Malformed::Handshake)
 }
 
-impl Answer {
+impl HelloResponse {
     /// Encodes the response, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, number, text) = match self {
-            Answer::Welcome { version, features } => (0, u64::from(*features), version.as_str()),
-            Answer::Refused { reason } => match reason {
-                Refusal::Cluster { theirs } => (1, *theirs, ""),
-                Refusal::Member { theirs } => (2, *theirs, ""),
-                Refusal::Removed => (3, 0, ""),
-                Refusal::TooOld { min_version } => (4, 0, min_version.as_str()),
-                Refusal::Format { theirs } => (5, u64::from(*theirs), ""),
-                Refusal::Other(why) => (u8::MAX, 0, why.as_str()),
+            HelloResponse::Accepted { version, features } => (0, u64::from(*features), version.as_str()),
+            HelloResponse::Rejected { reason } => match reason {
+                HandshakeError::Cluster { theirs } => (1, *theirs, ""),
+                HandshakeError::Member { theirs } => (2, *theirs, ""),
+                HandshakeError::Removed => (3, 0, ""),
+                HandshakeError::TooOld { min_version } => (4, 0, min_version.as_str()),
+                HandshakeError::Format { theirs } => (5, u64::from(*theirs), ""),
+                HandshakeError::Other(reason_text) => (u8::MAX, 0, reason_text.as_str()),
             },
         };
-        wrap(|body| {
+        encode_frame(|body| {
             body.put_u8(kind);
             body.put_u64_le(number);
             put_text(body, text);
@@ -209,27 +209,32 @@ impl Answer {
 /// # Errors
 ///
 /// Returns [`Malformed`] if the magic bytes, the format number, the checksum or the body is wrong.
-pub fn decode_answer(bytes: &[u8]) -> Result<Option<(Answer, usize)>, Malformed> {
-    let Some((body, len)) = unwrap(bytes)? else { return Ok(None) };
-    let mut body = Rest(body);
-    let answer = (|| {
-        let ([kind], number, text) = (body.take()?, body.long()?, body.text()?);
+pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usize)>, Malformed> {
+    let Some((body, len)) = decode_frame(bytes)? else { return Ok(None) };
+    let mut body = BodyReader(body);
+    let response = (|| {
+        let ([kind], number, text) = (body.take()?, body.read_u64()?, body.text()?);
         let reason = match kind {
-            0 => return Some(Answer::Welcome { version: text, features: u32::try_from(number).ok()? }),
-            1 => Refusal::Cluster { theirs: number },
-            2 => Refusal::Member { theirs: number },
-            3 => Refusal::Removed,
-            4 => Refusal::TooOld { min_version: text },
-            5 => Refusal::Format { theirs: u16::try_from(number).ok()? },
-            _ => Refusal::Other(text),
+            0 => {
+                return Some(HelloResponse::Accepted {
+                    version: text,
+                    features: u32::try_from(number).ok()?,
+                });
+            }
+            1 => HandshakeError::Cluster { theirs: number },
+            2 => HandshakeError::Member { theirs: number },
+            3 => HandshakeError::Removed,
+            4 => HandshakeError::TooOld { min_version: text },
+            5 => HandshakeError::Format { theirs: u16::try_from(number).ok()? },
+            _ => HandshakeError::Other(text),
         };
-        Some(Answer::Refused { reason })
+        Some(HelloResponse::Rejected { reason })
     })();
-    answer.map(|answer| Some((answer, len))).ok_or(Malformed::Handshake)
+    response.map(|response| Some((response, len))).ok_or(Malformed::Handshake)
 }
 
 /// Builds a handshake frame around the body that `fill` appends.
-fn wrap(fill: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn encode_frame(fill: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     bytes.put_u16_le(FORMAT);
     bytes.put_u16_le(0);
@@ -243,22 +248,22 @@ fn wrap(fill: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 
 /// Validates a handshake frame, and returns its body and its total length. Another protocol is detected at
 /// the first byte that differs from the magic.
-fn unwrap(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, Malformed> {
+fn decode_frame(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, Malformed> {
     let common = bytes.len().min(MAGIC.len());
     if bytes[..common] != MAGIC[..common] {
-        return Err(Malformed::Stranger);
+        return Err(Malformed::BadMagic);
     }
     let word = |at: usize| bytes.get(at..at + 2).map(|word| u16::from_le_bytes([word[0], word[1]]));
     let (Some(format), Some(len)) = (word(8), word(10)) else { return Ok(None) };
     if format != FORMAT {
         return Err(Malformed::Format { theirs: format });
     }
-    let behind = HEAD_LEN + usize::from(len);
-    let Some(crc) = bytes.get(behind..behind + CRC_LEN) else { return Ok(None) };
-    if crc != crc32c::crc32c(&bytes[..behind]).to_le_bytes() {
+    let body_end = HEAD_LEN + usize::from(len);
+    let Some(crc) = bytes.get(body_end..body_end + CRC_LEN) else { return Ok(None) };
+    if crc != crc32c::crc32c(&bytes[..body_end]).to_le_bytes() {
         return Err(Malformed::Handshake);
     }
-    Ok(Some((&bytes[HEAD_LEN..behind], behind + CRC_LEN)))
+    Ok(Some((&bytes[HEAD_LEN..body_end], body_end + CRC_LEN)))
 }
 
 fn put_text(body: &mut Vec<u8>, text: &str) {
@@ -268,16 +273,16 @@ fn put_text(body: &mut Vec<u8>, text: &str) {
 }
 
 /// The unread part of a handshake body.
-struct Rest<'a>(&'a [u8]);
+struct BodyReader<'a>(&'a [u8]);
 
-impl Rest<'_> {
+impl BodyReader<'_> {
     fn take<const LEN: usize>(&mut self) -> Option<[u8; LEN]> {
         let (taken, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
         Some(*taken)
     }
 
-    fn long(&mut self) -> Option<u64> {
+    fn read_u64(&mut self) -> Option<u64> {
         self.take().map(u64::from_le_bytes)
     }
 
@@ -299,18 +304,18 @@ mod tests {
         Hello { cluster: 0xc1, from: 0xa, to: 0xb, lane: Lane::Bulk, version, features: 5, peer_urls }
     }
 
-    fn answers() -> Vec<Answer> {
-        let refusals = [
-            Refusal::Cluster { theirs: 0xc2 },
-            Refusal::Member { theirs: 0xd },
-            Refusal::Removed,
-            Refusal::TooOld { min_version: "3.7.0".into() },
-            Refusal::Format { theirs: 2 },
-            Refusal::Other("a reason from a later version".into()),
+    fn responses() -> Vec<HelloResponse> {
+        let errors = [
+            HandshakeError::Cluster { theirs: 0xc2 },
+            HandshakeError::Member { theirs: 0xd },
+            HandshakeError::Removed,
+            HandshakeError::TooOld { min_version: "3.7.0".into() },
+            HandshakeError::Format { theirs: 2 },
+            HandshakeError::Other("a reason from a later version".into()),
         ];
-        let mut answers = vec![Answer::Welcome { version: "3.6.16".into(), features: 7 }];
-        answers.extend(refusals.map(|reason| Answer::Refused { reason }));
-        answers
+        let mut responses = vec![HelloResponse::Accepted { version: "3.6.16".into(), features: 7 }];
+        responses.extend(errors.map(|reason| HelloResponse::Rejected { reason }));
+        responses
     }
 
     #[test]
@@ -320,10 +325,10 @@ mod tests {
         for len in 0..bytes.len() {
             assert_eq!(decode_hello(&bytes[..len]), Ok(None), "{len}");
         }
-        for answer in answers() {
-            let bytes = answer.encode();
-            assert_eq!(decode_answer(&bytes), Ok(Some((answer, bytes.len()))));
-            assert_eq!(decode_answer(&bytes[..bytes.len() - 1]), Ok(None));
+        for response in responses() {
+            let bytes = response.encode();
+            assert_eq!(decode_hello_response(&bytes), Ok(Some((response, bytes.len()))));
+            assert_eq!(decode_hello_response(&bytes[..bytes.len() - 1]), Ok(None));
         }
     }
 
@@ -333,25 +338,31 @@ mod tests {
     fn format_1_encoding_is_stable() {
         let expected = b"\0kontiki\x01\0\x32\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x003.6.16\x01\x0a\0http://a:1";
         let bytes = hello().encode();
-        let (words, crc) = bytes.split_at(bytes.len() - CRC_LEN);
-        assert_eq!(words.escape_ascii().to_string(), expected.escape_ascii().to_string());
+        let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
+        assert_eq!(content.escape_ascii().to_string(), expected.escape_ascii().to_string());
         assert_eq!(crc, crc32c::crc32c(expected).to_le_bytes());
     }
 
     #[test]
     fn other_protocols_are_distinguished_from_corruption() {
-        for stranger in [&b"GET /members HTTP/1.1\r\n"[..], b"PRI * HTTP/2.0", b"\x16\x03\x01", b"\0k?"] {
-            assert_eq!(decode_hello(stranger), Err(Malformed::Stranger), "{}", stranger.escape_ascii());
+        for other_protocol in [&b"GET /members HTTP/1.1\r\n"[..], b"PRI * HTTP/2.0", b"\x16\x03\x01", b"\0k?"]
+        {
+            assert_eq!(
+                decode_hello(other_protocol),
+                Err(Malformed::BadMagic),
+                "{}",
+                other_protocol.escape_ascii()
+            );
         }
         let bytes = hello().encode();
-        let damaged = |at: usize| {
+        let corrupted = |at: usize| {
             let mut bytes = bytes.clone();
             bytes[at] ^= 1;
             decode_hello(&bytes)
         };
-        assert_eq!(damaged(8), Err(Malformed::Format { theirs: 0 }));
+        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 0 }));
         for at in HEAD_LEN..bytes.len() {
-            assert_eq!(damaged(at), Err(Malformed::Handshake), "{at}");
+            assert_eq!(corrupted(at), Err(Malformed::Handshake), "{at}");
         }
     }
 
@@ -359,7 +370,7 @@ mod tests {
     fn unknown_trailing_fields_are_ignored() {
         let mut body = hello().encode();
         body.truncate(body.len() - CRC_LEN);
-        let longer = wrap(|bytes| {
+        let longer = encode_frame(|bytes| {
             bytes.extend_from_slice(&body[HEAD_LEN..]);
             bytes.extend_from_slice(b"a future field");
         });
@@ -368,8 +379,8 @@ mod tests {
 
     #[test]
     fn every_rejection_has_a_descriptive_message() {
-        for answer in answers() {
-            if let Answer::Refused { reason } = answer {
+        for response in responses() {
+            if let HelloResponse::Rejected { reason } = response {
                 assert!(reason.to_string().len() > 20, "{reason}");
             }
         }

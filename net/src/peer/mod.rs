@@ -27,7 +27,7 @@ use engine::replica::message::Message;
 pub use decode::decode;
 pub use encode::encode;
 pub use frame::FRAME_LEN_MAX;
-pub use hello::{Answer, Hello, Refusal, decode_answer, decode_hello};
+pub use hello::{HandshakeError, Hello, HelloResponse, decode_hello, decode_hello_response};
 
 /// Identifies one of the two connections from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,7 +53,7 @@ impl Lane {
 pub enum Malformed {
     /// The connection does not start with the magic bytes, so the other end is not a Kontiki member.
     #[error("the remote end is not a Kontiki member: it does not use the Kontiki peer protocol")]
-    Stranger,
+    BadMagic,
     /// The other member uses a different protocol format. A listener replies with [`HandshakeError::Format`].
     #[error("peer uses protocol format {theirs}, but this member uses format {}", hello::FORMAT)]
     Format {

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
 use engine::mvcc::hash::KvHash;
-use engine::replica::message::{HashBody, LeaseBody, LeaseTimes, MemberBody, Message, TransferBody};
+use engine::replica::message::{HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody};
 use engine::types::{LeaseId, Revision, Seq};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -115,21 +115,26 @@ fn payload() -> impl Strategy<Value = Payload> {
 
 fn lease() -> impl Strategy<Value = LeaseBody> {
     prop_oneof![
-        (any::<i64>(), any::<bool>()).prop_map(|(id, renew)| LeaseBody::Question { id: LeaseId(id), renew }),
+        (any::<i64>(), any::<bool>()).prop_map(|(id, renew)| LeaseBody::Request { id: LeaseId(id), renew }),
         any::<Option<(i64, i64)>>().prop_map(|times| {
-            LeaseBody::Answer(times.map(|(granted, left)| LeaseTimes { granted, left }))
+            LeaseBody::Response(
+                times.map(|(granted, left)| LeaseTimes { granted_ttl: granted, remaining_ttl: left }),
+            )
         }),
     ]
 }
 
 fn hash() -> impl Strategy<Value = HashBody> {
     let revision = || any::<i64>().prop_map(Revision);
-    let said = (any::<u32>(), revision(), revision());
-    let said = said.prop_map(|(hash, compacted, revision)| KvHash { hash, compacted, revision });
-    prop_oneof![revision().prop_map(HashBody::Question), prop::option::of(said).prop_map(HashBody::Answer),]
+    let kv_hash = (any::<u32>(), revision(), revision());
+    let kv_hash = kv_hash.prop_map(|(hash, compacted, revision)| KvHash { hash, compacted, revision });
+    prop_oneof![
+        revision().prop_map(HashBody::Request),
+        prop::option::of(kv_hash).prop_map(HashBody::Response),
+    ]
 }
 
-fn member() -> impl Strategy<Value = MemberBody> {
+fn member() -> impl Strategy<Value = MembershipBody> {
     use ConfChangeOp::{AddLearner, AddVoter, Remove, Update};
     let op = prop::sample::select(vec![AddVoter, AddLearner, Remove, Update]);
     let change = (op, any::<u64>(), data()).prop_map(|(op, member, context)| ConfChange {
@@ -138,15 +143,15 @@ fn member() -> impl Strategy<Value = MemberBody> {
         context,
     });
     prop_oneof![
-        (term(), any::<u64>(), change).prop_map(|(term, number, change)| MemberBody::Change {
+        (term(), any::<u64>(), change).prop_map(|(term, number, change)| MembershipBody::Change {
             term,
-            number,
+            request_id: number,
             change
         }),
         (any::<u64>(), prop::sample::select(ApiError::ALL))
-            .prop_map(|(number, error)| MemberBody::Refused { number, error }),
-        Just(MemberBody::Question),
-        Just(MemberBody::Removed),
+            .prop_map(|(number, error)| MembershipBody::Rejected { request_id: number, error }),
+        Just(MembershipBody::Probe),
+        Just(MembershipBody::Removed),
     ]
 }
 
@@ -155,23 +160,23 @@ fn any_message() -> impl Strategy<Value = Message> {
         (term(), snapshot(), data()).prop_map(|(term, state, bytes)| {
             let payload = Payload::Snapshot { meta: state };
             let meta = raft::Message { from: MemberId(0), to: MemberId(0), term, payload };
-            TransferBody::Piece { meta, bytes }
+            SnapshotBody::Chunk { meta, bytes }
         }),
-        any::<u64>().prop_map(|next| TransferBody::Taken(Seq(next))),
+        any::<u64>().prop_map(|next| SnapshotBody::Ack(Seq(next))),
     ];
     (any::<u64>(), any::<u64>(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
         prop_oneof![
             4 => (term(), payload()).prop_map(move |(term, payload)| {
                 Message::Raft(raft::Message { from: MemberId(from), to: MemberId(to), term, payload })
             }),
-            1 => lease().prop_map(move |body| Message::Lease { from, to, number, body }),
-            1 => hash().prop_map(move |body| Message::Hash { from, to, number, body }),
-            1 => member().prop_map(move |body| Message::Member { from, to, body }),
+            1 => lease().prop_map(move |body| Message::Lease { from, to, request_id: number, body }),
+            1 => hash().prop_map(move |body| Message::Hash { from, to, request_id: number, body }),
+            1 => member().prop_map(move |body| Message::Membership { from, to, body }),
             1 => transfer.clone().prop_map(move |mut body| {
-                if let TransferBody::Piece { meta, .. } = &mut body {
+                if let SnapshotBody::Chunk { meta, .. } = &mut body {
                     (meta.from, meta.to) = (MemberId(from), MemberId(to));
                 }
-                Message::Transfer { from, to, number, body }
+                Message::Snapshot { from, to, request_id: number, body }
             }),
         ]
     })
@@ -320,24 +325,37 @@ fn one_of_each() -> Vec<Message> {
         Payload::ReadIndexReply { round, index },
     ];
     let (from, to, number) = (1, 2, 0x1234);
-    let times = LeaseTimes { granted: 60, left: -1 };
-    let said = KvHash { hash: 9, compacted: Revision(-1), revision: Revision(5) };
-    let piece =
-        TransferBody::Piece { meta: raft(Payload::Snapshot { meta }), bytes: Bytes::from_static(b"piece") };
+    let times = LeaseTimes { granted_ttl: 60, remaining_ttl: -1 };
+    let kv_hash = KvHash { hash: 9, compacted: Revision(-1), revision: Revision(5) };
+    let chunk =
+        SnapshotBody::Chunk { meta: raft(Payload::Snapshot { meta }), bytes: Bytes::from_static(b"piece") };
     let mut all: Vec<Message> = payloads.map(|payload| Message::Raft(raft(payload))).into();
     all.extend([
-        Message::Lease { from, to, number, body: LeaseBody::Question { id: LeaseId(-9), renew: true } },
-        Message::Lease { from, to, number, body: LeaseBody::Answer(Some(times)) },
-        Message::Lease { from, to, number, body: LeaseBody::Answer(None) },
-        Message::Member { from, to, body: MemberBody::Change { term: Term(7), number, change } },
-        Message::Member { from, to, body: MemberBody::Refused { number, error: ApiError::UnhealthyCluster } },
-        Message::Member { from, to, body: MemberBody::Question },
-        Message::Member { from, to, body: MemberBody::Removed },
-        Message::Transfer { from, to, number, body: piece },
-        Message::Transfer { from, to, number, body: TransferBody::Taken(Seq(77)) },
-        Message::Hash { from, to, number, body: HashBody::Question(Revision(5)) },
-        Message::Hash { from, to, number, body: HashBody::Answer(Some(said)) },
-        Message::Hash { from, to, number, body: HashBody::Answer(None) },
+        Message::Lease {
+            from,
+            to,
+            request_id: number,
+            body: LeaseBody::Request { id: LeaseId(-9), renew: true },
+        },
+        Message::Lease { from, to, request_id: number, body: LeaseBody::Response(Some(times)) },
+        Message::Lease { from, to, request_id: number, body: LeaseBody::Response(None) },
+        Message::Membership {
+            from,
+            to,
+            body: MembershipBody::Change { term: Term(7), request_id: number, change },
+        },
+        Message::Membership {
+            from,
+            to,
+            body: MembershipBody::Rejected { request_id: number, error: ApiError::UnhealthyCluster },
+        },
+        Message::Membership { from, to, body: MembershipBody::Probe },
+        Message::Membership { from, to, body: MembershipBody::Removed },
+        Message::Snapshot { from, to, request_id: number, body: chunk },
+        Message::Snapshot { from, to, request_id: number, body: SnapshotBody::Ack(Seq(77)) },
+        Message::Hash { from, to, request_id: number, body: HashBody::Request(Revision(5)) },
+        Message::Hash { from, to, request_id: number, body: HashBody::Response(Some(kv_hash)) },
+        Message::Hash { from, to, request_id: number, body: HashBody::Response(None) },
     ]);
     all
 }

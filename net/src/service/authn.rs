@@ -10,15 +10,15 @@
 
 use std::time::Instant;
 
-use engine::auth::By;
+use engine::auth::Principal;
 use engine::error::ApiError;
-use engine::replica::view::Backend;
-use engine::replica::{Replica, Shown};
+use engine::replica::view::ReadStore;
+use engine::replica::{Replica, TokenLookup};
 
-use super::{ConnId, Front, Place};
+use super::{CallKey, ConnId, Dispatcher};
 use crate::api::route::Method;
 use crate::grpc::Metadata;
-use crate::tls::names::Names;
+use crate::tls::names::CertNames;
 
 /// The credentials that a call presents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,23 +30,25 @@ pub struct Credentials {
 
 /// Prefix of a pseudo-token that carries an already verified user name, such as a certificate's common name.
 /// It is honoured only on internal connections. Real tokens contain no space, so they cannot collide with it.
-pub(super) const BY_CERTIFICATE: &str = "certificate ";
+pub(super) const VERIFIED_USER_PREFIX: &str = "certificate ";
 
 /// The outcome of authenticating a call whose credentials were not rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Known {
+pub enum AuthnResult {
     /// The caller has been determined (it may be anonymous), or the call needs no authentication.
-    Yes,
+    Resolved,
     /// The token may have been issued by an entry that this member has not applied yet. The call must wait
     /// for a read index and try again.
-    Later,
+    NeedsReadIndex,
 }
 
 impl Credentials {
     /// Extracts the credentials of a call. `is_internal` and `common_name` describe the call's connection.
-    pub fn of(is_own: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
+    pub fn from_call(is_internal: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
         let token = metadata.auth_token().map(|token| String::from_utf8_lossy(token).into_owned());
-        if is_own && let Some(name) = token.as_ref().and_then(|token| token.strip_prefix(BY_CERTIFICATE)) {
+        if is_internal
+            && let Some(name) = token.as_ref().and_then(|token| token.strip_prefix(VERIFIED_USER_PREFIX))
+        {
             return Credentials { common_name: Some(name.to_owned()), token: None };
         }
         // A call that came through a gateway carries the gateway's certificate, not that of its user.
@@ -54,122 +56,122 @@ impl Credentials {
     }
 
     /// Returns the token that represents these credentials when the call is forwarded to the replica thread.
-    pub fn passed_on(&self) -> Option<String> {
+    pub fn forwarded_token(&self) -> Option<String> {
         match (&self.token, &self.common_name) {
             // Replace spaces so that a client's token can never be taken for a verified user name.
             (Some(token), _) => Some(token.replace(' ', "_")),
-            (None, name) => name.as_ref().map(|name| BY_CERTIFICATE.to_owned() + name),
+            (None, name) => name.as_ref().map(|name| VERIFIED_USER_PREFIX.to_owned() + name),
         }
     }
 }
 
-impl Front {
+impl Dispatcher {
     /// Records the DER-encoded certificate that the client presented in the TLS handshake.
     ///
     /// The certificate must already have been verified. If client certificate authentication is enabled, its
     /// common name identifies the user of calls that carry no token.
-    pub fn introduce(&mut self, conn: ConnId, certificate: &[u8]) {
-        if self.config.knows_by_certificate
+    pub fn set_client_cert(&mut self, conn: ConnId, certificate: &[u8]) {
+        if self.config.client_cert_auth
             && let Some(connection) = self.conns.get_mut(conn.0)
         {
-            connection.common_name = Some(Names::of(certificate).common);
+            connection.common_name = Some(CertNames::of(certificate).common_name);
         }
     }
 
     /// Authenticates a call. [`Dispatcher::principal`] returns the result until the next call is handled.
-    pub(super) fn identify(
+    pub(super) fn authenticate_call(
         &mut self,
         now: Instant,
         method: Method,
         credentials: &Credentials,
-        backend: &mut impl Backend,
-    ) -> Result<Known, ApiError> {
+        store: &mut impl ReadStore,
+    ) -> Result<AuthnResult, ApiError> {
         self.caller = None;
         // Clients send their old token when they request a new one, so `Authenticate` must ignore it. Health
         // checks need no credentials.
-        let asks = !matches!(
+        let needs_auth = !matches!(
             method,
             Method::Authenticate | Method::HealthCheck | Method::HealthList | Method::HealthWatch
         );
-        match backend.auth_here().is_some_and(|auth| auth.enabled && asks) {
-            true => self.recognise(now, credentials, backend.replica()),
-            false => Ok(Known::Yes),
+        match store.local_auth().is_some_and(|auth| auth.enabled && needs_auth) {
+            true => self.resolve_principal(now, credentials, store.replica()),
+            false => Ok(AuthnResult::Resolved),
         }
     }
 
     /// Sets `self.caller` from a JWT, a simple token or, if there is no token, the certificate's common name.
-    fn recognise(
+    fn resolve_principal(
         &mut self,
         now: Instant,
         credentials: &Credentials,
         replica: &mut Replica,
-    ) -> Result<Known, ApiError> {
+    ) -> Result<AuthnResult, ApiError> {
         let unix_seconds = self.config.clock.unix_seconds(now);
         let name = match &credentials.token {
             None => credentials.common_name.clone(),
-            Some(token) if let Some(signed) = &mut self.signed => {
-                let claims = signed.check(token, unix_seconds).ok_or(ApiError::InvalidAuthToken)?;
+            Some(token) if let Some(checker) = &mut self.jwt_checker => {
+                let claims = checker.verify(token, unix_seconds).ok_or(ApiError::InvalidAuthToken)?;
                 self.caller = Some((claims.username.clone(), claims.revision));
-                return Ok(Known::Yes);
+                return Ok(AuthnResult::Resolved);
             }
-            Some(token) => match replica.show_token(now, token)? {
-                Shown::User(name) => Some(name),
-                Shown::Later => return Ok(Known::Later),
+            Some(token) => match replica.lookup_token(now, token)? {
+                TokenLookup::User(name) => Some(name),
+                TokenLookup::NotYetApplied => return Ok(AuthnResult::NeedsReadIndex),
             },
         };
         let revision = replica.auth().revision;
         self.caller = name.map(|name| (name, revision));
-        Ok(Known::Yes)
+        Ok(AuthnResult::Resolved)
     }
 
     /// Authenticates a message of a request stream with the credentials that opened the stream.
     ///
     /// The stream has already waited for a read index if it needed one (see `streams`), so an unknown token
     /// is invalid.
-    pub(super) fn identify_now(
+    pub(super) fn authenticate_stream(
         &mut self,
         now: Instant,
         credentials: &Credentials,
         replica: &mut Replica,
     ) -> Result<(), ApiError> {
         self.caller = None;
-        match self.recognise(now, credentials, replica)? {
-            Known::Yes => Ok(()),
-            Known::Later => Err(ApiError::InvalidAuthToken),
+        match self.resolve_principal(now, credentials, replica)? {
+            AuthnResult::Resolved => Ok(()),
+            AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
         }
     }
 
     /// Authenticates a call again after it has waited, because other calls have overwritten `self.caller`.
     ///
     /// Every token that existed when the call arrived is known by now, so an unknown token is invalid.
-    pub(super) fn identify_again(
+    pub(super) fn reauthenticate_call(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<(), ApiError> {
         self.caller = None;
-        let Some(auth) = backend.auth_here() else {
+        let Some(auth) = store.local_auth() else {
             // This is a frontend thread. Authentication was disabled when the call arrived, or the call would
             // have been forwarded. If it has been enabled since, the call has no authenticated user.
-            return if backend.standing().asks_who { Err(ApiError::UserEmpty) } else { Ok(()) };
+            return if store.status().auth_enabled { Err(ApiError::UserEmpty) } else { Ok(()) };
         };
         if !auth.enabled {
             return Ok(());
         }
-        let Some(connection) = self.conns.get_mut(place.conn.0) else { return Ok(()) };
-        let (is_own, common_name) = (connection.is_own, connection.common_name.as_ref());
-        let metadata = connection.server.metadata(place.call);
-        let credentials = metadata.map(|metadata| Credentials::of(is_own, common_name, metadata));
-        match self.identify(now, method, &credentials.unwrap_or_default(), backend)? {
-            Known::Yes => Ok(()),
-            Known::Later => Err(ApiError::InvalidAuthToken),
+        let Some(connection) = self.conns.get_mut(call_key.conn.0) else { return Ok(()) };
+        let (is_internal, common_name) = (connection.is_internal, connection.common_name.as_ref());
+        let metadata = connection.server.metadata(call_key.call);
+        let credentials = metadata.map(|metadata| Credentials::from_call(is_internal, common_name, metadata));
+        match self.authenticate_call(now, method, &credentials.unwrap_or_default(), store)? {
+            AuthnResult::Resolved => Ok(()),
+            AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
         }
     }
 
     /// Returns the user of the call that was authenticated most recently.
-    pub(super) fn by(&self) -> By<'_> {
-        self.caller.as_ref().map_or(By::Nobody, |(name, revision)| By::User(name, *revision))
+    pub(super) fn principal(&self) -> Principal<'_> {
+        self.caller.as_ref().map_or(Principal::Anonymous, |(name, revision)| Principal::User(name, *revision))
     }
 }

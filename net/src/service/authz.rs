@@ -7,53 +7,53 @@
 //! A check may have to read the store, so it returns a nested result. The outer error is a cache miss, after
 //! which the check must be repeated. The inner result is the decision.
 
-use engine::apply::authorize::Judge;
+use engine::apply::authorize::Authorizer;
 use engine::auth::permission::Access;
 use engine::error::ApiError;
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::replica::Replica;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::types::LeaseId;
 
-use super::Front;
+use super::Dispatcher;
 use crate::api::kv::KvRequest;
 use crate::api::route::Method;
 use crate::api::{cluster, lease};
-use crate::concurrency::is_recipe;
+use crate::concurrency::is_concurrency_method;
 
-impl Front {
+impl Dispatcher {
     /// Checks that the caller may read every key that a range or a read-only transaction accesses.
-    pub(super) fn check_read(
+    pub(super) fn authorize_read(
         &self,
         request: &KvRequest<'_>,
-        backend: &impl Backend,
-    ) -> Result<Result<(), ApiError>, Cold> {
-        let Some(auth) = backend.auth_here().filter(|auth| auth.enabled) else { return Ok(Ok(())) };
+        store: &impl ReadStore,
+    ) -> Result<Result<(), ApiError>, CacheMiss> {
+        let Some(auth) = store.local_auth().filter(|auth| auth.enabled) else { return Ok(Ok(())) };
         match request {
-            KvRequest::Range(range) => Ok(auth.check(self.by(), Access::Read, range.keys)),
-            KvRequest::Txn(txn) => Judge::new(auth, &backend.view(), self.by()).txn(txn),
+            KvRequest::Range(range) => Ok(auth.check(self.principal(), Access::Read, range.keys)),
+            KvRequest::Txn(txn) => Authorizer::new(auth, &store.view(), self.principal()).check_txn(txn),
             request => unreachable!("expected a read request, got {request:?}"),
         }
     }
 
     /// Checks that the caller has `access` to every key attached to a lease.
-    pub(super) fn check_lease(
+    pub(super) fn authorize_lease(
         &self,
         access: Access,
         id: LeaseId,
         replica: &Replica,
-    ) -> Result<Result<(), ApiError>, Cold> {
-        Judge::new(replica.auth(), &replica.view(), self.by()).lease(access, id)
+    ) -> Result<Result<(), ApiError>, CacheMiss> {
+        Authorizer::new(replica.auth(), &replica.view(), self.principal()).check_lease_keys(access, id)
     }
 
     /// Checks that the caller may call a method outside the KV service. Proposed writes and Auth requests
     /// pass here, because they are authorized when they are applied.
-    pub(super) fn check_method(
+    pub(super) fn authorize_method(
         &self,
         method: Method,
         message: &[u8],
         replica: &Replica,
-    ) -> Result<Result<(), ApiError>, Cold> {
+    ) -> Result<Result<(), ApiError>, CacheMiss> {
         use Method::*;
         let auth = replica.auth();
         if !auth.enabled {
@@ -64,23 +64,23 @@ impl Front {
             // request.
             MemberAdd if cluster::decode_member_add(message, 0).is_err() => Ok(Ok(())),
             MemberAdd | MemberRemove | MemberUpdate | MemberPromote | Defragment | Hash | HashKV
-            | Snapshot | MoveLeader | Downgrade => Ok(auth.check_admin(self.by())),
+            | Snapshot | MoveLeader | Downgrade => Ok(auth.check_admin(self.principal())),
             LeaseTimeToLive => match lease::decode_time_to_live(message) {
-                Ok((id, true)) => self.check_lease(Access::Read, id, replica),
-                _ => Ok(auth.check_known(self.by())),
+                Ok((id, true)) => self.authorize_lease(Access::Read, id, replica),
+                _ => Ok(auth.check_authenticated(self.principal())),
             },
-            LeaseLeases if !auth.is_root(self.by()) => {
-                for id in replica.lessor().by_due() {
-                    if let Err(error) = self.check_lease(Access::Read, id, replica)? {
+            LeaseLeases if !auth.is_root(self.principal()) => {
+                for id in replica.lessor().ids_by_expiry() {
+                    if let Err(error) = self.authorize_lease(Access::Read, id, replica)? {
                         return Ok(Err(error));
                     }
                 }
-                Ok(auth.check_known(self.by()))
+                Ok(auth.check_authenticated(self.principal()))
             }
-            MemberList | Status | LeaseLeases => Ok(auth.check_known(self.by())),
+            MemberList | Status | LeaseLeases => Ok(auth.check_authenticated(self.principal())),
             // The internal calls that implement locks and elections carry only the user name, so an outdated
             // auth revision must be detected here.
-            method if is_recipe(method) => Ok(auth.check_revision(self.by())),
+            method if is_concurrency_method(method) => Ok(auth.check_revision(self.principal())),
             _ => Ok(Ok(())),
         }
     }

@@ -10,29 +10,29 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use engine::types::{Member, Revision};
 
-use super::scan::Task;
-use super::{ConnId, Front};
-use crate::api::auth::Asked;
+use super::scan::ScanTask;
+use super::{ConnId, Dispatcher};
+use crate::api::auth::OwnedAuthRequest;
 use crate::api::route::Method;
 use crate::grpc;
 use crate::slot_key::Key;
 
 /// Identifies a gRPC call among all connections of a dispatcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct CallKey {
     pub conn: ConnId,
     pub call: grpc::CallId,
 }
 
-impl Place {
+impl CallKey {
     /// Returns the key of this call in the dispatcher's ordered maps. The connection comes first, so that the
     /// calls of one connection form a contiguous range.
-    pub fn key(self) -> (u64, u64) {
+    pub fn map_key(self) -> (u64, u64) {
         (self.conn.0.to_u64(), self.call.to_u64())
     }
 
-    pub fn of_key((conn, call): (u64, u64)) -> Place {
-        Place { conn: ConnId(Key::from_u64(conn)), call: grpc::CallId::from_u64(call) }
+    pub fn from_map_key((conn, call): (u64, u64)) -> CallKey {
+        CallKey { conn: ConnId(Key::from_u64(conn)), call: grpc::CallId::from_u64(call) }
     }
 }
 
@@ -40,79 +40,79 @@ impl Place {
 ///
 /// Pending calls are stored in `Dispatcher::pending`. The key of an entry identifies the call to the replica.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(super) enum PendingCall {
     /// A write waits to be applied.
-    Write(Place),
+    Write(CallKey),
     /// `MemberAdd` waits to be applied. The new member is kept because the response includes it.
-    Add(Place, Box<Member>),
+    MemberAdd(CallKey, Box<Member>),
     /// `MoveLeader` waits for the leader transfer to complete.
-    Leader(Place),
+    MoveLeader(CallKey),
     /// A physical compaction at this revision waits to be applied. It then also waits for reclaim.
-    Compaction(Place, Revision),
+    PhysicalCompaction(CallKey, Revision),
     /// A request waits until it can be retried. Its message is in `Dispatcher::held_requests`.
     ///
     /// If `from_start` is set, the caller has not been authenticated or authorized yet, and the request is
     /// dispatched as if it had just arrived. Otherwise it only remains to be executed.
-    Again { place: Place, method: Method, anew: bool },
+    Retry { call_key: CallKey, method: Method, from_start: bool },
     /// An Auth request waits for its password to be hashed or verified.
-    Password(Place, Box<Asked>),
+    Password(CallKey, Box<OwnedAuthRequest>),
     /// A scan waits for data to be loaded after a cache miss.
-    Slice(Task),
+    Scan(ScanTask),
     /// A streamed response or a watch stream waits for data to be loaded after a cache miss.
-    Stream(Place),
+    Response(CallKey),
     /// The oldest unanswered request of a `LeaseKeepAlive` stream waits.
-    KeepAlive(Place),
+    KeepAlive(CallKey),
     /// A request stream waits for a read index, after which its token can be resolved.
-    Stranger(Place),
+    StreamAuth(CallKey),
     /// An operation that the server itself started, such as a health check, waits. The value is the ID that
     /// the server chose for it.
-    Outside(u64),
+    Internal(u64),
 }
 
-impl Waiting {
+impl PendingCall {
     /// Returns the gRPC call that is waiting, or `None` for an internal operation.
-    pub fn place(&self) -> Option<Place> {
+    pub fn call_key(&self) -> Option<CallKey> {
         Some(match self {
-            Waiting::Write(place)
-            | Waiting::Add(place, _)
-            | Waiting::Leader(place)
-            | Waiting::Compaction(place, _)
-            | Waiting::Again { place, .. }
-            | Waiting::Password(place, _)
-            | Waiting::Slice(Task { place, .. })
-            | Waiting::Stream(place)
-            | Waiting::KeepAlive(place)
-            | Waiting::Stranger(place) => *place,
-            Waiting::Outside(_) => return None,
+            PendingCall::Write(call_key)
+            | PendingCall::MemberAdd(call_key, _)
+            | PendingCall::MoveLeader(call_key)
+            | PendingCall::PhysicalCompaction(call_key, _)
+            | PendingCall::Retry { call_key, .. }
+            | PendingCall::Password(call_key, _)
+            | PendingCall::Scan(ScanTask { call_key, .. })
+            | PendingCall::Response(call_key)
+            | PendingCall::KeepAlive(call_key)
+            | PendingCall::StreamAuth(call_key) => *call_key,
+            PendingCall::Internal(_) => return None,
         })
     }
 }
 
-impl Front {
+impl Dispatcher {
     /// Keeps a copy of a request so that it can be executed again when the replica resumes it. Returns the
     /// key of the pending call.
-    pub(super) fn hold(&mut self, place: Place, method: Method, message: &[u8]) -> Key {
-        self.held.insert(place.key(), Bytes::copy_from_slice(message));
-        self.waiting.insert(Waiting::Again { place, method, anew: false })
+    pub(super) fn hold_request(&mut self, call_key: CallKey, method: Method, message: &[u8]) -> Key {
+        self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
+        self.pending.insert(PendingCall::Retry { call_key, method, from_start: false })
     }
 
     /// Undoes [`Dispatcher::hold_request`] for a request that does not need to wait after all.
-    pub(super) fn unhold(&mut self, place: Place, key: Key) {
-        self.waiting.remove(key);
-        self.held.remove(&place.key());
+    pub(super) fn release_request(&mut self, call_key: CallKey, key: Key) {
+        self.pending.remove(key);
+        self.held_requests.remove(&call_key.map_key());
     }
 }
 
 /// Removes the entries for the calls of `conn`, except those for which `keep` returns `true`.
-pub(super) fn drop_of<T>(
-    kept: &mut BTreeMap<(u64, u64), T>,
+pub(super) fn retain_calls_of<T>(
+    map: &mut BTreeMap<(u64, u64), T>,
     conn: ConnId,
     keep: impl Fn(grpc::CallId) -> bool,
 ) {
-    let number = conn.0.to_u64();
-    let all = kept.range((number, 0)..=(number, u64::MAX)).map(|(&key, _)| key);
-    let gone: Vec<_> = all.filter(|&(_, call)| !keep(grpc::CallId::from_u64(call))).collect();
-    for key in gone {
-        kept.remove(&key);
+    let conn_key = conn.0.to_u64();
+    let all = map.range((conn_key, 0)..=(conn_key, u64::MAX)).map(|(&key, _)| key);
+    let removed: Vec<_> = all.filter(|&(_, call)| !keep(grpc::CallId::from_u64(call))).collect();
+    for key in removed {
+        map.remove(&key);
     }
 }

@@ -13,9 +13,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::mvcc::Cold;
-use engine::mvcc::range_stream::Chunks;
-use engine::replica::view::Backend;
+use engine::mvcc::CacheMiss;
+use engine::mvcc::range_stream::RangeStream;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, ReadStart, Replica};
 use engine::request::Write;
 use engine::response::Response;
@@ -23,46 +23,46 @@ use engine::types::Revision;
 
 use super::handlers::kv::is_serializable;
 use super::handlers::maintenance::store_hash;
-use super::{Front, Place, Waiting};
+use super::{CallKey, Dispatcher, PendingCall};
 use crate::api::route::{self, Method, OnLearner};
 use crate::api::snapshot::Snapshot;
-use crate::api::{Refusal, auth, cluster, health, kv, lease, maintenance};
-use crate::concurrency::is_recipe;
+use crate::api::{RpcError, auth, cluster, health, kv, lease, maintenance};
+use crate::concurrency::is_concurrency_method;
 use crate::grpc::{self, Metadata};
 
 /// The result of handling a request.
 #[derive(Debug)]
-pub enum Served {
+pub enum HandlerResult {
     /// A response from the engine. It is not encoded yet and may refer to stored records.
-    Answer(Response),
+    Response(Response),
     /// An encoded response message.
     Message(Vec<u8>),
     /// A snapshot whose size is known and that is ready to be streamed.
     Snapshot(Box<Snapshot>),
     /// A `RangeStream` response that is ready to be streamed.
-    Chunks(Box<Chunks>),
+    RangeStream(Box<RangeStream>),
     /// The call fails with this error.
-    Refused(Refusal),
+    Error(RpcError),
     /// The encoded first message of a `Health/Watch` call, which stays open.
-    Open(Vec<u8>),
+    HealthWatch(Vec<u8>),
     /// The call is waiting and will get its response later.
-    Later,
+    Pending,
 }
 
-impl From<Refusal> for Served {
-    fn from(refusal: Refusal) -> Served {
-        Served::Refused(refusal)
+impl From<RpcError> for HandlerResult {
+    fn from(error: RpcError) -> HandlerResult {
+        HandlerResult::Error(error)
     }
 }
 
-impl From<ApiError> for Served {
-    fn from(error: ApiError) -> Served {
-        Served::Refused(error.into())
+impl From<ApiError> for HandlerResult {
+    fn from(error: ApiError) -> HandlerResult {
+        HandlerResult::Error(error.into())
     }
 }
 
 /// Returns whether Kontiki implements a method. Calls of other methods fail as if the method did not exist.
-pub fn is_built(method: Method) -> bool {
+pub fn is_implemented(method: Method) -> bool {
     matches!(
         method,
         Method::Kv(_)
@@ -88,10 +88,10 @@ pub fn is_built(method: Method) -> bool {
             | Method::HealthList
             | Method::HealthWatch
     ) || auth::is_auth(method)
-        || is_recipe(method)
+        || is_concurrency_method(method)
 }
 
-impl Front {
+impl Dispatcher {
     /// Applies the checks that precede every handler: the restrictions on learners, the client API version,
     /// and the client's request for a leader. Also counts the call under its client API version.
     pub(super) fn admit(
@@ -99,154 +99,161 @@ impl Front {
         method: grpc::MethodId,
         metadata: &Metadata,
         message: &[u8],
-        backend: &impl Backend,
+        store: &impl ReadStore,
     ) -> Result<(), ApiError> {
-        if backend.standing().is_learner
-            && !learner_serves(route::method_of(method), message, self.config.ops_max)
+        if store.status().is_learner
+            && !learner_serves(route::method_of(method), message, self.config.txn_ops_max)
         {
             return Err(ApiError::NotSupportedForLearner);
         }
         let version = metadata.client_api_version().map(std::str::from_utf8).transpose();
         let version = version.map_err(|_| ApiError::InvalidClientApiVersion)?;
-        self.versions.count(version, route::kind_of(method));
-        if metadata.has_leader() && backend.standing().leader.is_none() {
+        self.client_versions.count(version, route::kind_of(method));
+        if metadata.requires_leader() && store.status().leader.is_none() {
             return Err(ApiError::NoLeader);
         }
         Ok(())
     }
 
     /// Handles a newly arrived request whose caller has been authenticated.
-    pub(super) fn serve(
+    pub(super) fn dispatch(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
-        backend: &mut impl Backend,
-    ) -> Result<Served, Fatal> {
+        store: &mut impl ReadStore,
+    ) -> Result<HandlerResult, Fatal> {
         match method {
-            Method::Kv(kv_method) => match kv::decode(kv_method, message, self.config.ops_max) {
-                Ok(request) => self.serve_kv(now, place, method, message, request, backend),
-                Err(malformed) => Ok(Refusal::from(malformed).into()),
+            Method::Kv(kv_method) => match kv::decode(kv_method, message, self.config.txn_ops_max) {
+                Ok(request) => self.dispatch_kv(now, call_key, method, message, request, store),
+                Err(malformed) => Ok(RpcError::from(malformed).into()),
             },
-            _ => self.serve_member(now, place, method, message, backend.replica()),
+            _ => self.dispatch_on_replica(now, call_key, method, message, store.replica()),
         }
     }
 
     /// Authorizes and routes a request outside the KV service. Such requests run only on the replica thread.
-    fn serve_member(
+    fn dispatch_on_replica(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Result<Served, Fatal> {
-        match self.check_method(method, message, replica) {
+    ) -> Result<HandlerResult, Fatal> {
+        match self.authorize_method(method, message, replica) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Ok(error.into()),
-            Err(cold) => {
-                self.held.insert(place.key(), Bytes::copy_from_slice(message));
-                let key = self.waiting.insert(Waiting::Again { place, method, anew: true });
-                return replica.fetch(&cold, CallId(key.to_u64())).map(|()| Served::Later);
+            Err(miss) => {
+                self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
+                let key = self.pending.insert(PendingCall::Retry { call_key, method, from_start: true });
+                return replica.fetch(&miss, CallId(key.to_u64())).map(|()| HandlerResult::Pending);
             }
         }
         match method {
-            method if is_recipe(method) => Ok(self.begin_recipe(place, method, message)),
-            method if auth::is_auth(method) => Ok(self.serve_auth(now, place, method, message, replica)),
+            method if is_concurrency_method(method) => {
+                Ok(self.begin_concurrency_call(call_key, method, message))
+            }
+            method if auth::is_auth(method) => {
+                Ok(self.dispatch_auth(now, call_key, method, message, replica))
+            }
             Method::Alarm => match maintenance::decode_alarm(message) {
-                Ok(alarm) => Ok(self.propose(now, place, &Write::Alarm(alarm), message.len(), replica)),
-                Err(refusal) => Ok(refusal.into()),
+                Ok(alarm) => Ok(self.propose(now, call_key, &Write::Alarm(alarm), message.len(), replica)),
+                Err(error) => Ok(error.into()),
             },
             Method::LeaseGrant | Method::LeaseRevoke => {
-                Ok(self.serve_lease(now, place, method, message, replica))
+                Ok(self.propose_lease_request(now, call_key, method, message, replica))
             }
             Method::MemberList => match cluster::decode_member_list(message) {
-                Ok(true) => match self.confirm(now, place, method, message, replica) {
-                    ReadStart::Ready => self.serve_now(now, place, method, message, replica),
-                    ReadStart::Waiting => Ok(Served::Later),
+                Ok(true) => match self.begin_read_index(now, call_key, method, message, replica) {
+                    ReadStart::Ready => self.execute(now, call_key, method, message, replica),
+                    ReadStart::Waiting => Ok(HandlerResult::Pending),
                 },
-                Ok(false) => self.serve_now(now, place, method, message, replica),
-                Err(malformed) => Ok(Refusal::from(malformed).into()),
+                Ok(false) => self.execute(now, call_key, method, message, replica),
+                Err(malformed) => Ok(RpcError::from(malformed).into()),
             },
             // The attached keys are read from this member's store, so it must be up to date first.
             Method::LeaseTimeToLive if replica.raft().leader().is_some() => {
-                match self.confirm(now, place, method, message, replica) {
-                    ReadStart::Ready => self.serve_now(now, place, method, message, replica),
-                    ReadStart::Waiting => Ok(Served::Later),
+                match self.begin_read_index(now, call_key, method, message, replica) {
+                    ReadStart::Ready => self.execute(now, call_key, method, message, replica),
+                    ReadStart::Waiting => Ok(HandlerResult::Pending),
                 }
             }
-            Method::MemberAdd => Ok(self.add_member(now, place, message, replica)),
+            Method::MemberAdd => Ok(self.add_member(now, call_key, message, replica)),
             Method::MemberRemove => {
-                Ok(self.change_member(now, place, cluster::decode_member_remove(message), replica))
+                Ok(self.change_member(now, call_key, cluster::decode_member_remove(message), replica))
             }
             Method::MemberUpdate => {
-                Ok(self.change_member(now, place, cluster::decode_member_update(message), replica))
+                Ok(self.change_member(now, call_key, cluster::decode_member_update(message), replica))
             }
             Method::MemberPromote => {
-                Ok(self.change_member(now, place, cluster::decode_member_promote(message), replica))
+                Ok(self.change_member(now, call_key, cluster::decode_member_promote(message), replica))
             }
-            Method::MoveLeader => Ok(self.move_leader(now, place, message, replica)),
-            _ => self.serve_now(now, place, method, message, replica),
+            Method::MoveLeader => Ok(self.move_leader(now, call_key, message, replica)),
+            _ => self.execute(now, call_key, method, message, replica),
         }
     }
 
     /// Executes a request that has been validated and whose read index, if it needed one, has been reached.
-    pub(super) fn serve_now(
+    pub(super) fn execute(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
-        backend: &mut impl Backend,
-    ) -> Result<Served, Fatal> {
+        store: &mut impl ReadStore,
+    ) -> Result<HandlerResult, Fatal> {
         match method {
             Method::Kv(kv_method) => {
-                let request = kv::decode(kv_method, message, self.config.ops_max)
+                let request = kv::decode(kv_method, message, self.config.txn_ops_max)
                     .expect("the request was decoded successfully when it arrived");
-                self.read(place, method, message, &request, backend)
+                self.execute_read(call_key, method, message, &request, store)
             }
-            _ => self.tell_member(now, place, method, message, backend.replica()),
+            _ => self.execute_on_replica(now, call_key, method, message, store.replica()),
         }
     }
 
     /// Executes a request outside the KV service that reads this member's state.
-    fn tell_member(
+    fn execute_on_replica(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Result<Served, Fatal> {
-        let header = Front::origin(replica).at(replica.store().published().1.revision);
+    ) -> Result<HandlerResult, Fatal> {
+        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
         Ok(match method {
-            Method::Authenticate => self.authenticate(now, place, message, replica),
+            Method::Authenticate => self.verify_password(now, call_key, message, replica),
             Method::LeaseTimeToLive => {
                 // Authorize again, because keys may have been attached while the call waited.
-                match self.check_method(method, message, replica) {
-                    Ok(Ok(())) => self.time_to_live(now, place, message, replica),
+                match self.authorize_method(method, message, replica) {
+                    Ok(Ok(())) => self.time_to_live(now, call_key, message, replica),
                     Ok(Err(error)) => error.into(),
-                    Err(cold) => return self.again(place, method, message, &cold, replica),
+                    Err(miss) => return self.retry_after_load(call_key, method, message, &miss, replica),
                 }
             }
             Method::LeaseLeases => match lease::decode_leases(message) {
-                Ok(()) => Served::Message(lease::leases(header, replica.lessor().by_due())),
-                Err(malformed) => Refusal::from(malformed).into(),
+                Ok(()) => HandlerResult::Message(lease::leases(header, replica.lessor().ids_by_expiry())),
+                Err(malformed) => RpcError::from(malformed).into(),
             },
-            Method::MemberList => {
-                Served::Message(cluster::member_list(Front::origin(replica), replica.roster().members()))
+            Method::MemberList => HandlerResult::Message(cluster::member_list(
+                Dispatcher::header_ids(replica),
+                replica.members().members(),
+            )),
+            Method::Status => HandlerResult::Message(maintenance::status(header, &self.status_info(replica))),
+            Method::Defragment => self.defragment(call_key, replica),
+            Method::HashKV => self.hash_kv(call_key, message, replica),
+            Method::Snapshot => return self.snapshot(call_key, message, replica),
+            Method::Hash => HandlerResult::Message(maintenance::hash(header, store_hash(replica))),
+            Method::HealthCheck => {
+                health::check(message, true).map_or_else(HandlerResult::Error, HandlerResult::Message)
             }
-            Method::Status => Served::Message(maintenance::status(header, &self.status_info(replica))),
-            Method::Defragment => self.defragment(place, replica),
-            Method::HashKV => self.hash_kv(place, message, replica),
-            Method::Snapshot => return self.snapshot(place, message, replica),
-            Method::Hash => Served::Message(maintenance::hash(header, store_hash(replica))),
-            Method::HealthCheck => health::check(message, true).map_or_else(Served::Refused, Served::Message),
-            Method::HealthList => Served::Message(health::list(true)),
+            Method::HealthList => HandlerResult::Message(health::list(true)),
             Method::HealthWatch => match health::HealthWatch::new(message) {
-                Ok(watch) => Served::Open(watch.message(true)),
-                Err(refusal) => refusal.into(),
+                Ok(watch) => HandlerResult::HealthWatch(watch.message(true)),
+                Err(error) => error.into(),
             },
             method => unreachable!("no handler for method {method:?}"),
         })
@@ -258,21 +265,21 @@ impl Front {
     pub(super) fn propose(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         write: &Write<'_>,
         message_len: usize,
         replica: &mut Replica,
-    ) -> Served {
-        let key = self.waiting.insert(match write {
+    ) -> HandlerResult {
+        let key = self.pending.insert(match write {
             Write::Compact(compact) if compact.physical => {
-                Waiting::Compaction(place, Revision(compact.revision))
+                PendingCall::PhysicalCompaction(call_key, Revision(compact.revision))
             }
-            _ => Waiting::Write(place),
+            _ => PendingCall::Write(call_key),
         });
-        match replica.propose_by(now, CallId(key.to_u64()), self.by(), write, message_len) {
-            Ok(()) => Served::Later,
+        match replica.propose_as(now, CallId(key.to_u64()), self.principal(), write, message_len) {
+            Ok(()) => HandlerResult::Pending,
             Err(error) => {
-                self.waiting.remove(key);
+                self.pending.remove(key);
                 error.into()
             }
         }
@@ -280,49 +287,49 @@ impl Front {
 
     /// Requests a read index for a linearizable read. If the read must wait, the request is held and later
     /// passed to [`Dispatcher::execute`].
-    pub(super) fn confirm(
+    pub(super) fn begin_read_index(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> ReadStart {
         // Most reads do not wait, so the message is copied only when this one does.
-        let key = self.waiting.insert(Waiting::Again { place, method, anew: false });
-        let start = backend.read_index(now, CallId(key.to_u64()));
+        let key = self.pending.insert(PendingCall::Retry { call_key, method, from_start: false });
+        let start = store.read_index(now, CallId(key.to_u64()));
         if start == ReadStart::Waiting {
-            self.held.insert(place.key(), Bytes::copy_from_slice(message));
+            self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
         } else {
-            self.waiting.remove(key);
+            self.pending.remove(key);
         }
         start
     }
 
     /// Starts loading the data that a request missed, and executes the request again once it is in memory.
-    pub(super) fn again(
+    pub(super) fn retry_after_load(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
-        cold: &Cold,
-        backend: &mut impl Backend,
-    ) -> Result<Served, Fatal> {
-        let key = self.hold(place, method, message);
-        backend.fetch(cold, CallId(key.to_u64()))?;
-        Ok(Served::Later)
+        miss: &CacheMiss,
+        store: &mut impl ReadStore,
+    ) -> Result<HandlerResult, Fatal> {
+        let key = self.hold_request(call_key, method, message);
+        store.fetch(miss, CallId(key.to_u64()))?;
+        Ok(HandlerResult::Pending)
     }
 }
 
 /// Returns whether a learner serves a request. An undecodable range is admitted, so that it fails with a
 /// decoding error.
-fn learner_serves(method: Method, message: &[u8], ops_max: usize) -> bool {
+fn learner_serves(method: Method, message: &[u8], txn_ops_max: usize) -> bool {
     match method.on_learner() {
         OnLearner::Served => true,
-        OnLearner::Refused => false,
+        OnLearner::Rejected => false,
         OnLearner::IfSerializable => match method {
             Method::Kv(method) => {
-                kv::decode(method, message, ops_max).map_or(true, |read| is_serializable(&read))
+                kv::decode(method, message, txn_ops_max).map_or(true, |read| is_serializable(&read))
             }
             _ => false,
         },

@@ -6,56 +6,58 @@
 
 use std::collections::VecDeque;
 
-use super::{ConnId, Connection, Front};
+use super::{ConnId, Connection, Dispatcher};
 use crate::h2::{Reason, abuse};
 
 /// Maximum bytes buffered by all connections of a thread. A hundred clients that each upload a message of the
 /// maximum size at the same time need about two thirds of this.
-pub const WAITING_BYTES_MAX: usize = 256 << 20;
+pub const BUFFERED_BYTES_MAX: usize = 256 << 20;
 
 /// The total bytes buffered by client connections, and the connections evicted for exceeding the limit.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct MemoryAccount {
     bytes: usize,
-    ended: VecDeque<ConnId>,
+    evicted: VecDeque<ConnId>,
 }
 
-impl Ledger {
+impl MemoryAccount {
     /// Updates the total with the connection's current usage. Returns `true` if the total exceeds the limit.
-    pub(super) fn settle(&mut self, connection: &mut Connection) -> bool {
-        if connection.is_own {
+    pub(super) fn update(&mut self, connection: &mut Connection) -> bool {
+        if connection.is_internal {
             // Memory for a forwarded call is accounted on the frontend thread, against the real client.
             return false;
         }
-        let bytes = connection.server.waiting_bytes();
-        self.note(std::mem::replace(&mut connection.noted_bytes, bytes), bytes)
+        let bytes = connection.server.buffered_bytes();
+        self.record(std::mem::replace(&mut connection.accounted_bytes, bytes), bytes)
     }
 
     /// Records that a connection now holds `new` bytes instead of `old`. Returns `true` if the total exceeds
     /// the limit.
-    pub(super) fn note(&mut self, old: usize, new: usize) -> bool {
+    pub(super) fn record(&mut self, old: usize, new: usize) -> bool {
         debug_assert!(self.bytes >= old, "released {old} bytes, but only {} are accounted", self.bytes);
         self.bytes = self.bytes - old + new;
-        self.bytes > WAITING_BYTES_MAX
+        self.bytes > BUFFERED_BYTES_MAX
     }
 
-    pub(super) fn poll_ended(&mut self) -> Option<ConnId> {
-        self.ended.pop_front()
+    pub(super) fn poll_evicted(&mut self) -> Option<ConnId> {
+        self.evicted.pop_front()
     }
 }
 
-impl Front {
+impl Dispatcher {
     /// Evicts the connection that holds the most memory. Its bytes are subtracted immediately, before the
     /// event loop closes it, so that no other connection is evicted for the same bytes.
-    pub(super) fn end_largest(&mut self) {
+    pub(super) fn evict_largest(&mut self) {
         let conns = self.conns.keys().collect::<Vec<_>>();
-        let noted = |front: &mut Front, key| front.conns.get_mut(key).map_or(0, |conn| conn.noted_bytes);
-        let Some(key) = conns.into_iter().max_by_key(|key| noted(self, *key)) else { return };
+        let accounted = |dispatcher: &mut Dispatcher, key| {
+            dispatcher.conns.get_mut(key).map_or(0, |conn| conn.accounted_bytes)
+        };
+        let Some(key) = conns.into_iter().max_by_key(|key| accounted(self, *key)) else { return };
         let Some(connection) = self.conns.get_mut(key) else { return };
-        self.ledger.note(std::mem::take(&mut connection.noted_bytes), 0);
+        self.memory.record(std::mem::take(&mut connection.accounted_bytes), 0);
         connection.server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes());
-        self.ledger.ended.push_back(ConnId(key));
-        self.touch(ConnId(key));
+        self.memory.evicted.push_back(ConnId(key));
+        self.mark_dirty(ConnId(key));
     }
 }
 
@@ -65,11 +67,11 @@ mod tests {
 
     #[test]
     fn limit_applies_to_the_total_of_all_connections() {
-        let mut ledger = Ledger::default();
-        assert!(!ledger.note(0, WAITING_BYTES_MAX));
-        assert!(ledger.note(0, 1));
-        assert!(!ledger.note(2, 1));
-        ledger.note(WAITING_BYTES_MAX, 0);
-        assert_eq!(ledger.bytes, 0);
+        let mut account = MemoryAccount::default();
+        assert!(!account.record(0, BUFFERED_BYTES_MAX));
+        assert!(account.record(0, 1));
+        assert!(!account.record(2, 1));
+        account.record(BUFFERED_BYTES_MAX, 0);
+        assert_eq!(account.bytes, 0);
     }
 }

@@ -67,36 +67,36 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::replica::view::Backend;
-use engine::replica::write_timings::Passage;
+use engine::replica::view::ReadStore;
+use engine::replica::write_timings::WriteTimings;
 use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
 use engine::request::{Compact, Write};
 use engine::types::Revision;
 use slotmap::SlotMap;
 
-use crate::api::header::Origin;
-use crate::api::route::{self, Kind};
-use crate::api::{Refusal, maintenance};
-use crate::concurrency::cancel::Presence;
+use crate::api::header::HeaderIds;
+use crate::api::route::{self, RpcKind};
+use crate::api::{RpcError, maintenance};
+use crate::concurrency::cancel::CancelGuard;
 use crate::grpc;
 use crate::h2::{self, ConnectionError};
 use crate::jwt::{self, Jwt};
 use crate::slot_key::Key;
-use authn::{Credentials, Known};
-use calls::{Place, Waiting, drop_of};
-pub use forward::Line;
-use forward::Relay;
-pub use handlers::auth::{PasswordDone, PasswordWork};
-pub use handlers::concurrency::Recipe;
+use authn::{AuthnResult, Credentials};
+use calls::{CallKey, PendingCall, retain_calls_of};
+pub use forward::ChannelId;
+use forward::Forwarder;
+pub use handlers::auth::{PasswordJob, PasswordResult};
+pub use handlers::concurrency::ConcurrencyCall;
 use handlers::keep_alive::KeepAlive;
-use handlers::maintenance::Finishing;
-use handlers::watch::Watches;
-use memory::Ledger;
+use handlers::maintenance::ReclaimWaiter;
+use handlers::watch::WatchCalls;
+use memory::MemoryAccount;
 use pins::Pins;
-use response::Sending;
-use scan::Task;
-use stats::{Operations, Versions};
-use streams::{Stranger, Streamed};
+use response::StreamedResponse;
+use scan::ScanTask;
+use stats::{ClientVersionCounts, OperationCounts};
+use streams::{StreamAction, StreamAwaitingAuth};
 
 /// Identifies a connection of one [`Dispatcher`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -106,14 +106,14 @@ pub struct ConnId(Key);
 ///
 /// The dispatcher needs Unix time to derive the IDs of new members and to sign and check JWTs.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
+pub struct WallClock {
     /// Monotonic time of the reading.
     pub at: Instant,
     /// Seconds since the Unix epoch at that time.
     pub unix_seconds: u64,
 }
 
-impl Clock {
+impl WallClock {
     /// Returns the Unix time at `now`, assuming that the system clock has not been set since the reading.
     fn unix_seconds(&self, now: Instant) -> u64 {
         self.unix_seconds + now.saturating_duration_since(self.at).as_secs()
@@ -122,16 +122,16 @@ impl Clock {
 
 /// The kinds of request that an HTTP/2 connection may carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum ConnKind {
     /// Only gRPC. On such a listener, plain HTTP requests must use HTTP/1.
-    Calls,
+    Grpc,
     /// Both gRPC and plain HTTP requests. Used on TLS client listeners.
-    Both,
+    GrpcAndHttp,
     /// Only plain HTTP requests. Used on TLS listeners that do not serve gRPC.
-    Pages,
+    Http,
     /// gRPC calls from within this process, such as those that a frontend thread forwards. The sender has
     /// already admitted and counted the client's call, so the receiver does neither.
-    Own,
+    Internal,
 }
 
 /// Settings of a [`Dispatcher`].
@@ -140,23 +140,23 @@ pub struct Config {
     /// gRPC and HTTP/2 settings for every connection.
     pub grpc: grpc::Config,
     /// Maximum number of operations in a transaction (`--max-txn-ops`).
-    pub ops_max: usize,
+    pub txn_ops_max: usize,
     /// Target size in bytes of each message of a `RangeStream` response (`--max-request-bytes`).
-    pub chunk_len: u64,
+    pub range_chunk_bytes: u64,
     /// The etcd version reported to clients, such as `3.6.16`.
     pub version: String,
     /// The storage version reported to clients, such as `3.6.0`.
     pub storage_version: String,
     /// The storage quota in bytes, or 0 if there is none.
-    pub quota: i64,
+    pub quota_bytes: i64,
     /// The latest reading of the wall clock.
-    pub clock: Clock,
+    pub clock: WallClock,
     /// Settings of the watch engine.
     pub watch: engine::watch::Config,
     /// How long the member may be without a leader before it closes the watch streams that require one.
-    pub leader_grace: Duration,
+    pub no_leader_timeout: Duration,
     /// Whether the common name of a client certificate identifies the user (`--client-cert-auth`).
-    pub knows_by_certificate: bool,
+    pub client_cert_auth: bool,
     /// Signs and verifies JWTs. If `None`, simple tokens are used, which every member keeps in memory.
     pub jwt: Option<Arc<Jwt>>,
 }
@@ -166,128 +166,129 @@ pub struct Config {
 struct Connection {
     server: grpc::Server,
     /// Whether the connection was accepted as [`ConnKind::Internal`].
-    is_own: bool,
+    is_internal: bool,
     /// Common name of the client certificate, if client certificate authentication is enabled.
     common_name: Option<String>,
     /// Whether the connection is in `Dispatcher::dirty`.
     dirty: bool,
     /// Bytes that the [`MemoryAccount`] currently attributes to this connection.
-    noted_bytes: usize,
+    accounted_bytes: usize,
 }
 
 /// Serves the gRPC calls of all client connections of one thread.
 ///
 /// See the [module documentation](self) for how an event loop drives it.
 #[derive(Debug)]
-pub struct Front {
+pub struct Dispatcher {
     config: Config,
     /// Open connections. They are boxed because each one is moved out of the table while it is being worked
     /// on.
     conns: SlotMap<Key, Box<Connection>>,
     /// Calls that wait for the replica or for a password job.
-    waiting: SlotMap<Key, Waiting>,
+    pending: SlotMap<Key, PendingCall>,
     /// Scans that are ready for their next slice, in round-robin order.
-    tasks: VecDeque<Task>,
+    scans: VecDeque<ScanTask>,
     /// Messages of requests that are waiting. Each counts against the memory limit of its connection and is
     /// removed when its call ends.
-    held: BTreeMap<(u64, u64), Bytes>,
+    held_requests: BTreeMap<(u64, u64), Bytes>,
     /// Streamed responses that are being sent.
-    answers: BTreeMap<(u64, u64), Sending>,
+    responses: BTreeMap<(u64, u64), StreamedResponse>,
     /// Revisions that scans and streamed responses still need.
     pins: Pins,
     /// Time of the last check for stalled responses.
-    looked_at: Option<Instant>,
+    stall_checked_at: Option<Instant>,
     /// Calls that complete when reclaim has finished.
-    finishing: Vec<Finishing>,
+    reclaim_waiters: Vec<ReclaimWaiter>,
     /// Rate limit shared by all snapshots of this thread.
-    throttle: throttle::Throttle,
+    snapshot_throttle: throttle::SnapshotThrottle,
     /// Snapshot tasks that wait for the rate limit. The task that was added last received the least of the
     /// previous budget, so it is at the front.
-    throttled: VecDeque<Task>,
+    throttled_scans: VecDeque<ScanTask>,
     /// Open `LeaseKeepAlive` streams.
     keep_alives: BTreeMap<(u64, u64), KeepAlive>,
     /// Open `Health/Watch` calls.
     health_watches: BTreeSet<(u64, u64)>,
-    watches: Watches,
+    watches: WatchCalls,
     /// Connections that may have output to send.
     dirty: Vec<ConnId>,
     /// Results of completed internal operations, with their IDs.
-    outside: VecDeque<(u64, Result<(), ApiError>)>,
+    internal_results: VecDeque<(u64, Result<(), ApiError>)>,
     /// Reusable buffer for encoding responses.
     scratch: Vec<u8>,
     /// Request streams whose token cannot be resolved yet.
-    strangers: BTreeMap<(u64, u64), Stranger>,
-    ledger: Ledger,
+    streams_awaiting_auth: BTreeMap<(u64, u64), StreamAwaitingAuth>,
+    memory: MemoryAccount,
     /// Forwards calls to the replica thread. `None` on the replica thread itself.
-    relay: Option<Relay>,
+    forwarder: Option<Forwarder>,
     /// User name of the call that is being served, and the auth revision at which it was authenticated. Every
     /// code path must set this, through a function in `authn`, before it authorizes or proposes anything.
     caller: Option<(String, u64)>,
     /// Verifies tokens if JWTs are enabled.
-    signed: Option<jwt::Checker>,
+    jwt_checker: Option<jwt::JwtVerifier>,
     /// Password jobs that the event loop has not taken yet.
-    passwords: VecDeque<PasswordWork>,
+    password_jobs: VecDeque<PasswordJob>,
     /// Number of password jobs that are queued or running.
-    passwords_waiting: usize,
+    password_jobs_pending: usize,
     /// Lock and Election calls that the event loop has not taken yet.
-    recipes: VecDeque<Recipe>,
+    concurrency_calls: VecDeque<ConcurrencyCall>,
     /// One guard for each Lock or Election call in progress. Removing the guard cancels the call.
-    present: BTreeMap<(u64, u64), Presence>,
-    tally: Rc<grpc::Tally>,
-    operations: Operations,
-    versions: Versions,
+    cancel_guards: BTreeMap<(u64, u64), CancelGuard>,
+    call_stats: Rc<grpc::CallStats>,
+    operation_counts: OperationCounts,
+    client_versions: ClientVersionCounts,
 }
 
-impl Front {
+impl Dispatcher {
     /// Creates a dispatcher with no connections.
-    pub fn new(config: Config) -> Front {
-        Front {
-            watches: Watches::new(config.watch),
+    pub fn new(config: Config) -> Dispatcher {
+        Dispatcher {
+            watches: WatchCalls::new(config.watch),
             conns: SlotMap::with_key(),
-            waiting: SlotMap::with_key(),
-            tasks: VecDeque::new(),
-            held: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            throttle: throttle::Throttle::default(),
-            throttled: VecDeque::new(),
+            pending: SlotMap::with_key(),
+            scans: VecDeque::new(),
+            held_requests: BTreeMap::new(),
+            responses: BTreeMap::new(),
+            snapshot_throttle: throttle::SnapshotThrottle::default(),
+            throttled_scans: VecDeque::new(),
             keep_alives: BTreeMap::new(),
             health_watches: BTreeSet::new(),
             pins: Pins::default(),
-            looked_at: None,
-            finishing: Vec::new(),
+            stall_checked_at: None,
+            reclaim_waiters: Vec::new(),
             dirty: Vec::new(),
-            outside: VecDeque::new(),
+            internal_results: VecDeque::new(),
             scratch: Vec::new(),
-            strangers: BTreeMap::new(),
-            ledger: Ledger::default(),
-            relay: None,
+            streams_awaiting_auth: BTreeMap::new(),
+            memory: MemoryAccount::default(),
+            forwarder: None,
             caller: None,
-            signed: config.jwt.clone().map(jwt::Checker::new),
+            jwt_checker: config.jwt.clone().map(jwt::JwtVerifier::new),
             config,
-            passwords: VecDeque::new(),
-            passwords_waiting: 0,
-            recipes: VecDeque::new(),
-            present: BTreeMap::new(),
-            tally: Rc::default(),
-            operations: Operations::default(),
-            versions: Versions::default(),
+            password_jobs: VecDeque::new(),
+            password_jobs_pending: 0,
+            concurrency_calls: VecDeque::new(),
+            cancel_guards: BTreeMap::new(),
+            call_stats: Rc::default(),
+            operation_counts: OperationCounts::default(),
+            client_versions: ClientVersionCounts::default(),
         }
     }
 
     /// Registers a newly accepted connection that has been identified as HTTP/2.
-    pub fn accept(&mut self, now: Instant, wanted: Wanted) -> ConnId {
+    pub fn accept(&mut self, now: Instant, kind: ConnKind) -> ConnId {
         let mut config = self.config.grpc;
-        let is_own = wanted == Wanted::Own;
-        config.http.is_web = matches!(wanted, Wanted::Both | Wanted::Pages);
-        if wanted == Wanted::Pages {
+        let is_internal = kind == ConnKind::Internal;
+        config.http.serves_http = matches!(kind, ConnKind::GrpcAndHttp | ConnKind::Http);
+        if kind == ConnKind::Http {
             config.route = |_, _| grpc::Lookup::UnknownService;
         }
-        if is_own {
-            config.http = h2::Config { is_own, max_concurrent_streams: None, ..config.http };
+        if is_internal {
+            config.http = h2::Config { is_internal, max_concurrent_streams: None, ..config.http };
         }
-        let tally = if is_own { Rc::default() } else { Rc::clone(&self.tally) };
-        let server = grpc::Server::counting(config, now, tally);
-        let connection = Connection { server, is_own, common_name: None, dirty: false, noted_bytes: 0 };
+        let call_stats = if is_internal { Rc::default() } else { Rc::clone(&self.call_stats) };
+        let server = grpc::Server::with_stats(config, now, call_stats);
+        let connection =
+            Connection { server, is_internal, common_name: None, dirty: false, accounted_bytes: 0 };
         ConnId(self.conns.insert(Box::new(connection)))
     }
 
@@ -305,12 +306,12 @@ impl Front {
         now: Instant,
         conn: ConnId,
         input: &mut &[u8],
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
-        self.tally.advance(now);
-        let Some(mut connection) = self.take(conn) else { return Ok(Ok(())) };
-        let outcome = self.poll_events(now, conn, &mut connection, input, backend);
-        self.put_back(conn, connection);
+        self.call_stats.advance(now);
+        let Some(mut connection) = self.take_connection(conn) else { return Ok(Ok(())) };
+        let outcome = self.poll_events(now, conn, &mut connection, input, store);
+        self.restore_connection(conn, connection);
         outcome
     }
 
@@ -322,7 +323,7 @@ impl Front {
         conn: ConnId,
         connection: &mut Connection,
         input: &mut &[u8],
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
         loop {
             let event = match connection.server.poll_event(now, input) {
@@ -332,95 +333,104 @@ impl Front {
             };
             match event {
                 grpc::Event::Request { call, method, metadata, message } => {
-                    let place = Place { conn, call };
-                    let credentials =
-                        Credentials::of(connection.is_own, connection.common_name.as_ref(), metadata);
-                    let admitted = match connection.is_own {
+                    let call_key = CallKey { conn, call };
+                    let credentials = Credentials::from_call(
+                        connection.is_internal,
+                        connection.common_name.as_ref(),
+                        metadata,
+                    );
+                    let admitted = match connection.is_internal {
                         true => Ok(()),
-                        false => self.admit(method, metadata, message, backend),
+                        false => self.admit(method, metadata, message, store),
                     };
                     if admitted.is_ok()
-                        && let Some(relay) = &mut self.relay
-                        && (backend.standing().asks_who || relay.takes(method, message, self.config.ops_max))
+                        && let Some(forwarder) = &mut self.forwarder
+                        && (store.status().auth_enabled
+                            || forwarder.should_forward(method, message, self.config.txn_ops_max))
                     {
-                        match relay.begin(place, method, metadata.has_leader(), &credentials) {
+                        match forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
                             true => {
                                 // The replica thread may hold the message for as long as the call waits, so
                                 // charge at least its length to the client's connection.
-                                let queued = relay.send(place, message, true).unwrap_or(0).max(message.len());
+                                let queued =
+                                    forwarder.send(call_key, message, true).unwrap_or(0).max(message.len());
                                 connection.server.charge(call, queued);
                             }
-                            false => drop(connection.server.finish(call, &forward::lost_status())),
+                            false => drop(connection.server.finish(call, &forward::unavailable_status())),
                         }
                         continue;
                     }
                     let method = route::method_of(method);
-                    let known = admitted.and_then(|()| self.identify(now, method, &credentials, backend));
-                    let served = match known {
-                        Ok(Known::Yes) => self.serve(now, place, method, message, backend)?,
-                        Ok(Known::Later) => {
-                            self.wait_for_token(now, place, method, message, backend.replica())
+                    let authenticated =
+                        admitted.and_then(|()| self.authenticate_call(now, method, &credentials, store));
+                    let result = match authenticated {
+                        Ok(AuthnResult::Resolved) => self.dispatch(now, call_key, method, message, store)?,
+                        Ok(AuthnResult::NeedsReadIndex) => {
+                            self.wait_for_token(now, call_key, method, message, store.replica())
                         }
-                        Err(error) => dispatch::Served::Refused(error.into()),
+                        Err(error) => dispatch::HandlerResult::Error(error.into()),
                     };
-                    self.settle(place, served, &mut connection.server, backend)?;
+                    self.respond(call_key, result, &mut connection.server, store)?;
                 }
                 grpc::Event::Call { call, method, metadata } => {
-                    let place = Place { conn, call };
-                    let credentials =
-                        Credentials::of(connection.is_own, connection.common_name.as_ref(), metadata);
-                    let admitted = match connection.is_own {
+                    let call_key = CallKey { conn, call };
+                    let credentials = Credentials::from_call(
+                        connection.is_internal,
+                        connection.common_name.as_ref(),
+                        metadata,
+                    );
+                    let admitted = match connection.is_internal {
                         true => Ok(()),
-                        false => self.admit(method, metadata, &[], backend),
+                        false => self.admit(method, metadata, &[], store),
                     };
                     if admitted.is_ok()
-                        && let Some(relay) = &mut self.relay
-                        && (backend.standing().asks_who || relay.takes_stream(method))
+                        && let Some(forwarder) = &mut self.forwarder
+                        && (store.status().auth_enabled || forwarder.should_forward_stream(method))
                     {
-                        if !relay.begin(place, method, metadata.has_leader(), &credentials) {
-                            connection.server.finish(call, &forward::lost_status());
+                        if !forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
+                            connection.server.finish(call, &forward::unavailable_status());
                         }
                         continue;
                     }
-                    let opened = match admitted {
+                    let action = match admitted {
                         Ok(()) => self.open_call(
                             now,
-                            place,
+                            call_key,
                             route::method_of(method),
-                            metadata.has_leader(),
+                            metadata.requires_leader(),
                             credentials,
-                            backend,
+                            store,
                         ),
-                        Err(error) => Streamed::End(Refusal::from(error).into()),
+                        Err(error) => StreamAction::End(RpcError::from(error).into()),
                     };
-                    streams::settle(place, opened, &mut connection.server);
+                    streams::apply_action(call_key, action, &mut connection.server);
                 }
                 grpc::Event::Message { call, method, message } => {
-                    let place = Place { conn, call };
+                    let call_key = CallKey { conn, call };
                     if let Some(queued) =
-                        self.relay.as_mut().and_then(|relay| relay.send(place, message, false))
+                        self.forwarder.as_mut().and_then(|forwarder| forwarder.send(call_key, message, false))
                     {
                         connection.server.charge(call, queued);
                         continue;
                     }
                     let method = route::method_of(method);
-                    let taken = self.take_message(now, place, method, message, backend)?;
-                    connection.server.charge(call, self.kept_bytes(place));
-                    streams::settle(place, taken, &mut connection.server);
+                    let action = self.handle_stream_message(now, call_key, method, message, store)?;
+                    connection.server.charge(call, self.retained_bytes(call_key));
+                    streams::apply_action(call_key, action, &mut connection.server);
                 }
                 grpc::Event::HalfClosed { call } => {
-                    let place = Place { conn, call };
-                    if self.relay.as_mut().is_some_and(|relay| relay.end(place)) {
+                    let call_key = CallKey { conn, call };
+                    if self.forwarder.as_mut().is_some_and(|forwarder| forwarder.end(call_key)) {
                         continue;
                     }
-                    streams::settle(place, self.half_close(place), &mut connection.server);
+                    streams::apply_action(call_key, self.half_close(call_key), &mut connection.server);
                 }
                 grpc::Event::Cancelled { call } => {
-                    self.answers.remove(&Place { conn, call }.key());
-                    self.held.remove(&Place { conn, call }.key());
-                    self.present.remove(&Place { conn, call }.key());
-                    self.finishing.retain(|waiter| waiter.place != Place { conn, call });
-                    self.cancel_call(Place { conn, call });
+                    self.responses.remove(&CallKey { conn, call }.map_key());
+                    self.held_requests.remove(&CallKey { conn, call }.map_key());
+                    self.cancel_guards.remove(&CallKey { conn, call }.map_key());
+                    self.reclaim_waiters.retain(|waiter| waiter.call_key != CallKey { conn, call });
+                    self.cancel_call(CallKey { conn, call });
                 }
             }
         }
@@ -434,44 +444,44 @@ impl Front {
 
     /// Marks the start of an event-loop iteration. Calls that complete during the iteration use `now` as
     /// their end time in latency metrics.
-    pub fn begin_turn(&mut self, now: Instant) {
-        self.tally.advance(now);
+    pub fn begin_iteration(&mut self, now: Instant) {
+        self.call_stats.advance(now);
     }
 
     /// Updates the wall clock reading, which picks up any adjustment of the system clock.
-    pub fn set_clock(&mut self, clock: Clock) {
+    pub fn set_clock(&mut self, clock: WallClock) {
         self.config.clock = clock;
     }
 
     /// Returns the storage quota in bytes, or 0 if there is none.
-    pub fn quota(&self) -> i64 {
-        self.config.quota
+    pub fn quota_bytes(&self) -> i64 {
+        self.config.quota_bytes
     }
 
     /// Returns the gRPC statistics of all client connections. Internal connections are not included.
-    pub fn tally(&self) -> &grpc::Tally {
-        &self.tally
+    pub fn call_stats(&self) -> &grpc::CallStats {
+        &self.call_stats
     }
 
     /// Returns the number of KV operations of each kind that this dispatcher has served.
-    pub fn operations(&self) -> Operations {
-        self.operations
+    pub fn operation_counts(&self) -> OperationCounts {
+        self.operation_counts
     }
 
     /// Returns the number of calls per client API version.
-    pub fn versions(&self) -> &Versions {
-        &self.versions
+    pub fn client_versions(&self) -> &ClientVersionCounts {
+        &self.client_versions
     }
 
     /// Returns the number of `Defragment` calls that are waiting for reclaim.
-    pub fn defragments(&self) -> usize {
-        self.finishing.iter().filter(|waiter| waiter.is_defragment()).count()
+    pub fn pending_defragments(&self) -> usize {
+        self.reclaim_waiters.iter().filter(|waiter| waiter.is_defragment()).count()
     }
 
     /// Returns the next connection that was evicted because all connections together used too much memory.
     /// The caller must send its remaining output and then close it.
-    pub fn poll_ended(&mut self) -> Option<ConnId> {
-        self.ledger.poll_ended()
+    pub fn poll_evicted(&mut self) -> Option<ConnId> {
+        self.memory.poll_evicted()
     }
 
     /// Returns whether the connection accepts more input before its pending output has been sent.
@@ -484,129 +494,142 @@ impl Front {
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that the call needs is corrupt.
-    pub fn on_event(&mut self, now: Instant, event: Event, backend: &mut impl Backend) -> Result<(), Fatal> {
-        let (call, outcome, passage) = match event {
-            Event::Answer { call, answer, passage } => (call, Some(answer), passage),
-            Event::Go { call } => (call, None, Passage { logged: Some(now), durable: None }),
-            Event::Refused { call, error } => (call, Some(Err(error)), Passage::default()),
-            Event::Lease { call, times } => return self.on_lease_times(now, call, times, backend.replica()),
+    pub fn on_event(&mut self, now: Instant, event: Event, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        let (call, outcome, timings) = match event {
+            Event::Applied { call, result: response, timings } => (call, Some(response), timings),
+            Event::Resume { call } => {
+                (call, None, WriteTimings { submitted_at: Some(now), durable_at: None })
+            }
+            Event::Failed { call, error } => (call, Some(Err(error)), WriteTimings::default()),
+            Event::Lease { call, times } => return self.on_lease_times(now, call, times, store.replica()),
         };
-        let Some(waiting) = self.waiting.remove(Key::from_u64(call.0)) else { return Ok(()) };
-        if let Some(place) = waiting.place() {
-            self.note_passage(place, passage);
+        let Some(pending) = self.pending.remove(Key::from_u64(call.0)) else { return Ok(()) };
+        if let Some(call_key) = pending.call_key() {
+            self.record_write_timings(call_key, timings);
         }
-        match (waiting, outcome) {
-            (Waiting::Outside(id), outcome) => {
-                let read = outcome.map_or(Ok(()), |answer| answer.map(|_| ()));
-                self.outside.push_back((id, read));
+        match (pending, outcome) {
+            (PendingCall::Internal(id), outcome) => {
+                let read = outcome.map_or(Ok(()), |response| response.map(|_| ()));
+                self.internal_results.push_back((id, read));
                 Ok(())
             }
-            (Waiting::KeepAlive(place), outcome) => self.with(place, |front, server| {
-                let outcome = outcome.map_or(Ok(()), |answer| answer.map(drop));
-                front.resume_keep_alive(now, place, outcome, server, backend.replica())
+            (PendingCall::KeepAlive(call_key), outcome) => self.with_call(call_key, |dispatcher, server| {
+                let outcome = outcome.map_or(Ok(()), |response| response.map(drop));
+                dispatcher.resume_keep_alive(now, call_key, outcome, server, store.replica())
             }),
-            (Waiting::Stranger(place), outcome) => self.with(place, |front, server| {
-                let outcome = outcome.map_or(Ok(()), |answer| answer.map(drop));
-                front.resume_stranger(now, place, outcome, server, backend)
+            (PendingCall::StreamAuth(call_key), outcome) => self.with_call(call_key, |dispatcher, server| {
+                let outcome = outcome.map_or(Ok(()), |response| response.map(drop));
+                dispatcher.resume_authenticated_stream(now, call_key, outcome, server, store)
             }),
-            (Waiting::Write(place), Some(answer)) => {
-                if let Ok(answer) = &answer {
-                    self.operations.count(answer);
+            (PendingCall::Write(call_key), Some(response)) => {
+                if let Ok(response) = &response {
+                    self.operation_counts.count(response);
                 }
-                self.deliver(place, answer, backend)
+                self.deliver_response(call_key, response, store)
             }
-            (Waiting::Add(place, added), Some(answer)) => self.deliver_served(
-                place,
-                handlers::cluster::answer_add(Front::origin(backend), &added, answer),
-                backend,
+            (PendingCall::MemberAdd(call_key, added), Some(response)) => self.deliver_result(
+                call_key,
+                handlers::cluster::member_add_result(Dispatcher::header_ids(store), &added, response),
+                store,
             ),
-            (Waiting::Leader(place), None) => {
-                self.deliver_served(place, dispatch::Served::Message(maintenance::move_leader()), backend)
+            (PendingCall::MoveLeader(call_key), None) => self.deliver_result(
+                call_key,
+                dispatch::HandlerResult::Message(maintenance::move_leader()),
+                store,
+            ),
+            (PendingCall::MoveLeader(call_key), Some(failure)) => {
+                self.deliver_response(call_key, failure, store)
             }
-            (Waiting::Leader(place), Some(refused)) => self.deliver(place, refused, backend),
-            (Waiting::Compaction(place, revision), Some(Ok(answer))) => {
-                self.finish_compaction(place, revision, answer);
-                self.answer_finished(backend)
+            (PendingCall::PhysicalCompaction(call_key, revision), Some(Ok(response))) => {
+                self.wait_for_reclaim(call_key, revision, response);
+                self.respond_to_reclaim_waiters(store)
             }
-            (Waiting::Compaction(place, _), Some(refused)) => self.deliver(place, refused, backend),
-            (Waiting::Again { place, .. }, Some(answer)) => {
-                self.held.remove(&place.key());
-                self.deliver(place, answer, backend)
+            (PendingCall::PhysicalCompaction(call_key, _), Some(failure)) => {
+                self.deliver_response(call_key, failure, store)
             }
-            (Waiting::Again { place, method, anew }, None) => {
+            (PendingCall::Retry { call_key, .. }, Some(response)) => {
+                self.held_requests.remove(&call_key.map_key());
+                self.deliver_response(call_key, response, store)
+            }
+            (PendingCall::Retry { call_key, method, from_start }, None) => {
                 // The message is gone if the call was cancelled or its connection was closed.
-                let Some(message) = self.held.remove(&place.key()) else { return Ok(()) };
-                let known = self.identify_again(now, place, method, backend);
-                self.with(place, |front, server| {
-                    let served = match known {
-                        Ok(()) if anew => front.serve(now, place, method, &message, backend)?,
-                        Ok(()) => front.serve_now(now, place, method, &message, backend)?,
+                let Some(message) = self.held_requests.remove(&call_key.map_key()) else { return Ok(()) };
+                let authenticated = self.reauthenticate_call(now, call_key, method, store);
+                self.with_call(call_key, |dispatcher, server| {
+                    let result = match authenticated {
+                        Ok(()) if from_start => {
+                            dispatcher.dispatch(now, call_key, method, &message, store)?
+                        }
+                        Ok(()) => dispatcher.execute(now, call_key, method, &message, store)?,
                         Err(error) => error.into(),
                     };
-                    front.settle(place, served, server, backend)
+                    dispatcher.respond(call_key, result, server, store)
                 })
             }
-            (Waiting::Slice(task), None) => {
-                self.tasks.push_back(task);
+            (PendingCall::Scan(task), None) => {
+                self.scans.push_back(task);
                 Ok(())
             }
-            (Waiting::Stream(place), None) => self.with(place, |_, server| {
-                server.want_writable(place.call);
+            (PendingCall::Response(call_key), None) => self.with_call(call_key, |_, server| {
+                server.want_writable(call_key.call);
                 Ok(())
             }),
-            (waiting, outcome) => {
-                unreachable!("unexpected replica event {outcome:?} for pending call {waiting:?}")
+            (pending, outcome) => {
+                unreachable!("unexpected replica event {outcome:?} for pending call {pending:?}")
             }
         }
     }
 
     /// Records when a call's write reached the WAL (or its read resumed) and when the write became durable,
     /// for the slow request log.
-    fn note_passage(&mut self, place: Place, passage: Passage) {
-        let connection = self.conns.get_mut(place.conn.0);
-        let stages = connection.and_then(|connection| connection.server.stages(place.call));
+    fn record_write_timings(&mut self, call_key: CallKey, timings: WriteTimings) {
+        let connection = self.conns.get_mut(call_key.conn.0);
+        let stages = connection.and_then(|connection| connection.server.timings(call_key.call));
         // Cache misses of a streamed response also arrive here. They occur after the response has started and
         // must not change the times of earlier stages.
-        if let Some(stages) = stages.filter(|stages| stages.answered.is_none()) {
-            stages.started = passage.logged.or(stages.started);
-            stages.durable = passage.durable.or(stages.durable);
+        if let Some(stages) = stages.filter(|stages| stages.responded.is_none()) {
+            stages.started = timings.submitted_at.or(stages.started);
+            stages.durable = timings.durable_at.or(stages.durable);
         }
     }
 
     /// Runs `work` with the gRPC server of a call's connection. Does nothing if the call or the connection
     /// has ended.
-    fn with(
+    fn with_call(
         &mut self,
-        place: Place,
-        work: impl FnOnce(&mut Front, &mut grpc::Server) -> Result<(), Fatal>,
+        call_key: CallKey,
+        work: impl FnOnce(&mut Dispatcher, &mut grpc::Server) -> Result<(), Fatal>,
     ) -> Result<(), Fatal> {
-        let Some(mut connection) = self.take(place.conn) else { return Ok(()) };
-        let outcome =
-            if connection.server.is_live(place.call) { work(self, &mut connection.server) } else { Ok(()) };
-        self.put_back(place.conn, connection);
+        let Some(mut connection) = self.take_connection(call_key.conn) else { return Ok(()) };
+        let outcome = if connection.server.is_live(call_key.call) {
+            work(self, &mut connection.server)
+        } else {
+            Ok(())
+        };
+        self.restore_connection(call_key.conn, connection);
         outcome
     }
 
     /// Starts a linearizable read on behalf of the server itself, for example for a health check.
     ///
     /// [`Dispatcher::poll_internal`] returns `id` with the result.
-    pub fn read_outside(&mut self, now: Instant, id: u64, replica: &mut Replica) {
-        let key = self.waiting.insert(Waiting::Outside(id));
+    pub fn internal_read(&mut self, now: Instant, id: u64, replica: &mut Replica) {
+        let key = self.pending.insert(PendingCall::Internal(id));
         if replica.read_index(now, CallId(key.to_u64())) == ReadStart::Ready {
-            self.waiting.remove(key);
-            self.outside.push_back((id, Ok(())));
+            self.pending.remove(key);
+            self.internal_results.push_back((id, Ok(())));
         }
     }
 
     /// Proposes a compaction at `revision` on behalf of the server itself.
     ///
     /// [`Dispatcher::poll_internal`] returns `id` with the result.
-    pub fn compact_outside(&mut self, now: Instant, id: u64, revision: Revision, replica: &mut Replica) {
-        let key = self.waiting.insert(Waiting::Outside(id));
+    pub fn internal_compact(&mut self, now: Instant, id: u64, revision: Revision, replica: &mut Replica) {
+        let key = self.pending.insert(PendingCall::Internal(id));
         let compact = Write::Compact(Compact { revision: revision.0, physical: false });
         if let Err(error) = replica.propose(now, CallId(key.to_u64()), &compact, 0) {
-            self.waiting.remove(key);
-            self.outside.push_back((id, Err(error)));
+            self.pending.remove(key);
+            self.internal_results.push_back((id, Err(error)));
         }
     }
 
@@ -614,14 +637,14 @@ impl Front {
     ///
     /// [`Dispatcher::poll_internal`] returns `id` with the result, which is [`ApiError::Corrupt`] if the data
     /// differs.
-    pub fn compare_outside(&mut self, id: u64, replica: &mut Replica) {
-        let key = self.waiting.insert(Waiting::Outside(id));
-        replica.compare_at_start(CallId(key.to_u64()));
+    pub fn internal_corruption_check(&mut self, id: u64, replica: &mut Replica) {
+        let key = self.pending.insert(PendingCall::Internal(id));
+        replica.begin_initial_corruption_check(CallId(key.to_u64()));
     }
 
     /// Returns the ID and result of the next completed internal read, compaction or corruption check.
-    pub fn poll_outside(&mut self) -> Option<(u64, Result<(), ApiError>)> {
-        self.outside.pop_front()
+    pub fn poll_internal(&mut self) -> Option<(u64, Result<(), ApiError>)> {
+        self.internal_results.pop_front()
     }
 
     /// Returns the next connection that may have output to send. A connection is returned once, and again
@@ -652,19 +675,19 @@ impl Front {
     pub fn output(
         &mut self,
         conn: ConnId,
-        backend: &mut impl Backend,
-        room: &mut usize,
+        store: &mut impl ReadStore,
+        bytes_left: &mut usize,
     ) -> Result<&[u8], Fatal> {
         if let Some(mut connection) = self.conns.detach(conn.0) {
-            let outcome = self.fill_answers(conn, &mut connection.server, backend, room);
-            let is_over = self.ledger.settle(&mut connection);
+            let outcome = self.fill_responses(conn, &mut connection.server, store, bytes_left);
+            let is_over_limit = self.memory.update(&mut connection);
             self.conns.reattach(conn.0, connection);
             outcome?;
-            if is_over {
-                self.end_largest();
+            if is_over_limit {
+                self.evict_largest();
             }
-            if *room == 0 {
-                self.touch(conn);
+            if *bytes_left == 0 {
+                self.mark_dirty(conn);
             }
         }
         Ok(self.conns.get_mut(conn.0).map_or(&[], |connection| connection.server.output()))
@@ -681,20 +704,20 @@ impl Front {
     pub fn consume_output(&mut self, now: Instant, conn: ConnId, bytes: usize) {
         if let Some(connection) = self.conns.get_mut(conn.0) {
             connection.server.consume_output(now, bytes);
-            self.ledger.settle(connection);
+            self.memory.update(connection);
         }
     }
 
     /// Removes a closed connection and cancels all of its calls.
     pub fn close(&mut self, conn: ConnId) {
-        if let Some(mut gone) = self.conns.remove(conn.0) {
-            gone.server.on_closed();
-            self.ledger.note(gone.noted_bytes, 0);
+        if let Some(mut closed) = self.conns.remove(conn.0) {
+            closed.server.on_closed();
+            self.memory.record(closed.accounted_bytes, 0);
         }
-        drop_of(&mut self.answers, conn, |_| false);
-        drop_of(&mut self.held, conn, |_| false);
-        drop_of(&mut self.present, conn, |_| false);
-        self.drop_finishing(conn, |_| false);
+        retain_calls_of(&mut self.responses, conn, |_| false);
+        retain_calls_of(&mut self.held_requests, conn, |_| false);
+        retain_calls_of(&mut self.cancel_guards, conn, |_| false);
+        self.retain_reclaim_waiters(conn, |_| false);
         self.cancel_calls_of(conn);
     }
 
@@ -702,20 +725,22 @@ impl Front {
     pub fn shutdown(&mut self, now: Instant) {
         self.stop_watches();
         self.stop_health_watches();
-        self.shut_down(now, false);
+        self.shutdown_connections(now, false);
     }
 
     /// Starts a graceful shutdown of the internal connections. Call it after the clients of the frontend
     /// threads have disconnected.
-    pub fn shutdown_own(&mut self, now: Instant) {
-        self.shut_down(now, true);
+    pub fn shutdown_internal(&mut self, now: Instant) {
+        self.shutdown_connections(now, true);
     }
 
-    fn shut_down(&mut self, now: Instant, own: bool) {
+    fn shutdown_connections(&mut self, now: Instant, internal: bool) {
         for key in self.conns.keys().collect::<Vec<_>>() {
-            if let Some(connection) = self.conns.get_mut(key).filter(|connection| connection.is_own == own) {
+            if let Some(connection) =
+                self.conns.get_mut(key).filter(|connection| connection.is_internal == internal)
+            {
                 connection.server.shutdown(now);
-                self.touch(ConnId(key));
+                self.mark_dirty(ConnId(key));
             }
         }
     }
@@ -728,8 +753,8 @@ impl Front {
 
     /// Returns the bytes that the connection holds because of its client, such as partial requests and unread
     /// responses.
-    pub fn waiting_bytes(&mut self, conn: ConnId) -> usize {
-        self.conns.get_mut(conn.0).map_or(0, |connection| connection.server.waiting_bytes())
+    pub fn buffered_bytes(&mut self, conn: ConnId) -> usize {
+        self.conns.get_mut(conn.0).map_or(0, |connection| connection.server.buffered_bytes())
     }
 
     /// Returns the time at which [`Dispatcher::handle_timeout`] must next be called for the connection.
@@ -743,22 +768,22 @@ impl Front {
     ///
     /// Returns [`ConnectionError`] if the connection itself has timed out. The caller must close it.
     pub fn handle_timeout(&mut self, now: Instant, conn: ConnId) -> Result<(), ConnectionError> {
-        self.touch(conn);
+        self.mark_dirty(conn);
         let Some(connection) = self.conns.get_mut(conn.0) else { return Ok(()) };
         if !connection.server.handle_timeout(now)? {
             return Ok(());
         }
         // At least one call has passed its deadline. Release the state of every call that has ended.
-        drop_of(&mut self.answers, conn, |call| connection.server.is_live(call));
-        drop_of(&mut self.held, conn, |call| connection.server.is_live(call));
-        drop_of(&mut self.strangers, conn, |call| connection.server.is_live(call));
-        drop_of(&mut self.present, conn, |call| connection.server.is_live(call));
-        if let Some(relay) = &mut self.relay {
-            relay.cancel_of(conn, |call| connection.server.is_live(call));
+        retain_calls_of(&mut self.responses, conn, |call| connection.server.is_live(call));
+        retain_calls_of(&mut self.held_requests, conn, |call| connection.server.is_live(call));
+        retain_calls_of(&mut self.streams_awaiting_auth, conn, |call| connection.server.is_live(call));
+        retain_calls_of(&mut self.cancel_guards, conn, |call| connection.server.is_live(call));
+        if let Some(forwarder) = &mut self.forwarder {
+            forwarder.cancel_calls_of(conn, |call| connection.server.is_live(call));
         }
-        self.finishing
-            .retain(|waiter| waiter.place.conn != conn || connection.server.is_live(waiter.place.call));
-        self.close_dead_watches(conn);
+        self.reclaim_waiters
+            .retain(|waiter| waiter.call_key.conn != conn || connection.server.is_live(waiter.call_key.call));
+        self.close_ended_watches(conn);
         Ok(())
     }
 
@@ -773,11 +798,11 @@ impl Front {
     }
 
     /// Returns whether scans or watchers have work left, in which case the event loop should not sleep.
-    pub fn has_slices(&self) -> bool {
-        !self.tasks.is_empty() || self.watches.has_more
+    pub fn has_pending_work(&self) -> bool {
+        !self.scans.is_empty() || self.watches.has_more
     }
 
-    fn touch(&mut self, conn: ConnId) {
+    fn mark_dirty(&mut self, conn: ConnId) {
         if let Some(connection) = self.conns.get_mut(conn.0)
             && !std::mem::replace(&mut connection.dirty, true)
         {
@@ -787,23 +812,23 @@ impl Front {
 
     /// Moves a connection out of the table, so that it and the dispatcher can both be borrowed mutably. The
     /// caller must return it with [`Dispatcher::restore_connection`].
-    fn take(&mut self, conn: ConnId) -> Option<Box<Connection>> {
+    fn take_connection(&mut self, conn: ConnId) -> Option<Box<Connection>> {
         self.conns.detach(conn.0)
     }
 
     /// Returns a connection to the table, marks it dirty, and enforces the memory limit.
-    fn put_back(&mut self, conn: ConnId, mut connection: Box<Connection>) {
-        let is_over = self.ledger.settle(&mut connection);
+    fn restore_connection(&mut self, conn: ConnId, mut connection: Box<Connection>) {
+        let is_over_limit = self.memory.update(&mut connection);
         self.conns.reattach(conn.0, connection);
-        self.touch(conn);
-        if is_over {
-            self.end_largest();
+        self.mark_dirty(conn);
+        if is_over_limit {
+            self.evict_largest();
         }
     }
 
-    fn origin(backend: &impl Backend) -> Origin {
-        let standing = backend.standing();
-        Origin { cluster_id: standing.cluster, member_id: standing.member, raft_term: standing.term }
+    fn header_ids(store: &impl ReadStore) -> HeaderIds {
+        let status = store.status();
+        HeaderIds { cluster_id: status.cluster, member_id: status.member, raft_term: status.term }
     }
 }
 
@@ -811,11 +836,11 @@ impl Front {
 /// implemented is reported as unknown.
 pub fn lookup(service: &str, method: &str) -> grpc::Lookup {
     match route::find_parts(service, method) {
-        Some((row, route)) if dispatch::is_built(route.method) => {
+        Some((row, route)) if dispatch::is_implemented(route.method) => {
             let row = u16::try_from(row).expect("the route table has fewer than 65,536 rows");
             let kind = match route.kind {
-                Kind::Unary | Kind::ServerStream => grpc::MethodKind::OneMessage,
-                Kind::BidiStream => grpc::MethodKind::Streaming,
+                RpcKind::Unary | RpcKind::ServerStream => grpc::MethodKind::OneMessage,
+                RpcKind::BidiStream => grpc::MethodKind::Streaming,
             };
             grpc::Lookup::Method(grpc::MethodId(row), kind)
         }

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use engine::response::{OpAnswer, Response, TxnAnswer};
+use engine::response::{OpResponse, Response, TxnResponse};
 use engine::types::Revision;
 
-use super::Front;
+use super::Dispatcher;
 
 /// Interval between checks for stalled responses.
-const LOOK_AFTER: Duration = Duration::from_secs(1);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pinned revisions, each with its number of pins. Clones share the same table.
 #[derive(Clone, Debug, Default)]
@@ -54,12 +54,12 @@ impl Drop for Pin {
 
 /// Returns the revision to pin so that all records in a response stay readable. For a range, this is the
 /// revision that it read. For the previous values of a write, it is the revision before the write.
-pub fn oldest_named(answer: &Response) -> Revision {
-    match answer {
+pub fn revision_to_pin(response: &Response) -> Revision {
+    match response {
         Response::Range(range) => range.read_at,
         Response::Put(put) => before(put.revision),
         Response::DeleteRange(deleted) => before(deleted.revision),
-        Response::Txn(txn) => oldest_in(txn),
+        Response::Txn(txn) => txn_revision_to_pin(txn),
         Response::Compact { revision }
         | Response::Alarm { revision, .. }
         | Response::LeaseGrant { revision, .. }
@@ -70,13 +70,13 @@ pub fn oldest_named(answer: &Response) -> Revision {
     }
 }
 
-fn oldest_in(txn: &TxnAnswer) -> Revision {
+fn txn_revision_to_pin(txn: &TxnResponse) -> Revision {
     // The transaction may have overwritten records that one of its own ranges returned.
     let own = before(txn.revision);
     txn.ops.iter().fold(own, |oldest, op| match op {
-        OpAnswer::Range(range) => oldest.min(range.read_at),
-        OpAnswer::Txn(nested) => oldest.min(oldest_in(nested)),
-        OpAnswer::Put(_) | OpAnswer::DeleteRange(_) => oldest,
+        OpResponse::Range(range) => oldest.min(range.read_at),
+        OpResponse::Txn(nested) => oldest.min(txn_revision_to_pin(nested)),
+        OpResponse::Put(_) | OpResponse::DeleteRange(_) => oldest,
     })
 }
 
@@ -84,18 +84,18 @@ fn before(revision: Revision) -> Revision {
     Revision(revision.0 - 1)
 }
 
-impl Front {
+impl Dispatcher {
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs.
     ///
     /// Call this once per event-loop iteration. It also aborts responses that their clients have stopped
     /// reading.
     pub fn oldest_pin(&mut self, now: Instant) -> Option<Revision> {
-        if self.looked_at.is_none_or(|at| now.saturating_duration_since(at) >= LOOK_AFTER) {
-            self.looked_at = Some(now);
-            self.end_stalled(now);
+        if self.stall_checked_at.is_none_or(|at| now.saturating_duration_since(at) >= STALL_CHECK_INTERVAL) {
+            self.stall_checked_at = Some(now);
+            self.abort_stalled_responses(now);
         }
-        let answers = self.pins.oldest();
-        answers.into_iter().chain(self.watches.core.oldest(now)).min()
+        let oldest_read = self.pins.oldest();
+        oldest_read.into_iter().chain(self.watches.watchers.oldest(now)).min()
     }
 }
 

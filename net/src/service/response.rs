@@ -12,169 +12,174 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::mvcc::Cold;
-use engine::mvcc::history::cold::ASKED_MIN;
+use engine::mvcc::CacheMiss;
+use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
 use engine::mvcc::range::Progress;
-use engine::mvcc::range_stream::Chunks;
+use engine::mvcc::range_stream::RangeStream;
 use engine::mvcc::scan::Budget;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
 use engine::types::Seq;
 
-use super::dispatch::Served;
+use super::dispatch::HandlerResult;
 use super::pins::{self, Pin};
-use super::scan::{Task, Work};
-use super::{Front, Place, Waiting};
-use crate::api::encoder::{Encoder, Fill};
+use super::scan::{ScanKind, ScanTask};
+use super::{CallKey, Dispatcher, PendingCall};
+use crate::api::encoder::{Encoder, FillStatus};
 use crate::api::kv;
 use crate::api::records::{self, RecordRef, Records};
-use crate::api::snapshot::{Next, Snapshot};
+use crate::api::snapshot::{Snapshot, SnapshotStep};
 use crate::grpc::{self, Status};
 
 /// Number of records that a large range response looks up in the index at a time.
-const WALK_BATCH: usize = 256;
+const SCAN_BATCH_RECORDS: usize = 256;
 
 /// Maximum number of keys that the streamed responses of one connection visit per iteration. A limit on bytes
 /// is not enough, because a filtered range may visit many keys for each one that it sends.
-const WALK_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
+const RESPONSE_SCAN_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
 
 /// Maximum number of records examined for prefetching after a cache miss. This is half the number of records
 /// that the cache keeps regardless of their size.
-const PREFETCH_MAX: usize = ASKED_MIN / 2;
+const PREFETCH_RECORDS_MAX: usize = REQUESTED_RECORDS_MIN / 2;
 
 /// Maximum bytes prefetched after a cache miss. Copying large records takes time, which delays writes.
 const PREFETCH_BYTES_MAX: usize = 256 << 10;
 
 /// A streamed response is aborted if its client reads none of it for this long. Its pin would otherwise keep
 /// the space of everything compacted since from being freed.
-const STALLED_MAX: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A response that is encoded and sent incrementally.
 #[derive(Debug)]
-pub struct Sending {
+pub struct StreamedResponse {
     /// The part of the response that has not been sent.
-    pub outgoing: Outgoing,
+    pub body: ResponseBody,
     /// Keeps the records of the response from being reclaimed.
     _pin: Pin,
     /// Whether any bytes have been sent since the last stall check.
-    pub moved: bool,
+    pub made_progress: bool,
     /// Time of the last stall check that found progress.
-    since: Option<Instant>,
+    progress_seen_at: Option<Instant>,
 }
 
 /// The content of a streamed response.
 #[derive(Debug)]
-pub(super) enum Outgoing {
+pub(super) enum ResponseBody {
     /// A single message.
     Message(Encoder),
     /// A snapshot, which is sent as a sequence of messages.
     Snapshot(Box<Snapshot>),
     /// A `RangeStream` response: the source of its chunks, and the chunk that is being sent.
-    Chunks(Box<Chunks>, Option<Encoder>),
+    RangeStream(Box<RangeStream>, Option<Encoder>),
 }
 
-impl Sending {
+impl StreamedResponse {
     /// Creates a response of which nothing has been sent yet.
-    pub fn new(outgoing: Outgoing, pin: Pin) -> Sending {
-        Sending { outgoing, _pin: pin, moved: true, since: None }
+    pub fn new(body: ResponseBody, pin: Pin) -> StreamedResponse {
+        StreamedResponse { body, _pin: pin, made_progress: true, progress_seen_at: None }
     }
 
     fn is_stalled(&mut self, now: Instant) -> bool {
-        if std::mem::take(&mut self.moved) {
-            self.since = Some(now);
+        if std::mem::take(&mut self.made_progress) {
+            self.progress_seen_at = Some(now);
         }
-        self.since.is_some_and(|since| now.saturating_duration_since(since) >= STALLED_MAX)
+        self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= STALL_TIMEOUT)
     }
 }
 
 /// Gives response encoders access to the records in a [`ReadStore`].
-pub struct Stored<'a, B>(pub &'a B);
+pub struct StoreRecords<'a, B>(pub &'a B);
 
-impl<B: Backend> Records for Stored<'_, B> {
-    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, records::Cold> {
+impl<B: ReadStore> Records for StoreRecords<'_, B> {
+    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, records::RecordMiss> {
         match self.0.view().history.record(seq) {
             Ok(Some(record)) => Ok(RecordRef { wire: record.wire() }),
             Ok(None) => unreachable!("record {seq} was reclaimed while a response still refers to it"),
-            Err(_) => Err(records::Cold(seq)),
+            Err(_) => Err(records::RecordMiss(seq)),
         }
     }
 }
 
-impl Front {
+impl Dispatcher {
     /// Sends the engine's response or error to a call, if the call is still open.
-    pub(super) fn deliver(
+    pub(super) fn deliver_response(
         &mut self,
-        place: Place,
-        answer: Result<Response, ApiError>,
-        backend: &mut impl Backend,
+        call_key: CallKey,
+        response: Result<Response, ApiError>,
+        store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let served = match answer {
-            Ok(answer) => Served::Answer(answer),
-            Err(error) => Served::Refused(error.into()),
+        let result = match response {
+            Ok(response) => HandlerResult::Response(response),
+            Err(error) => HandlerResult::Error(error.into()),
         };
-        self.deliver_served(place, served, backend)
+        self.deliver_result(call_key, result, store)
     }
 
     /// Sends a handler's result to a call, if the call is still open.
-    pub(super) fn deliver_served(
+    pub(super) fn deliver_result(
         &mut self,
-        place: Place,
-        served: Served,
-        backend: &mut impl Backend,
+        call_key: CallKey,
+        result: HandlerResult,
+        store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        self.with(place, |front, server| front.settle(place, served, server, backend))
+        self.with_call(call_key, |dispatcher, server| dispatcher.respond(call_key, result, server, store))
     }
 
     /// Sends a handler's result to the client, or starts a streamed response for it.
-    pub(super) fn settle(
+    pub(super) fn respond(
         &mut self,
-        place: Place,
-        served: Served,
+        call_key: CallKey,
+        result: HandlerResult,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        if !matches!(served, Served::Later)
-            && let Some(stages) = server.stages(place.call)
+        if !matches!(result, HandlerResult::Pending)
+            && let Some(stages) = server.timings(call_key.call)
         {
-            stages.answered = stages.answered.or(self.tally.now());
+            stages.responded = stages.responded.or(self.call_stats.now());
         }
-        match served {
-            Served::Later => {
+        match result {
+            HandlerResult::Pending => {
                 // Charge the held message to the connection. A forwarded call is charged to its client by the
                 // frontend thread instead. All of that thread's clients share the internal connection, so one
                 // of them could otherwise use up its limit and block the others.
-                let held = self.held.get(&place.key()).filter(|_| !server.is_own());
-                server.charge(place.call, held.map_or(0, Bytes::len));
+                let held = self.held_requests.get(&call_key.map_key()).filter(|_| !server.is_internal());
+                server.charge(call_key.call, held.map_or(0, Bytes::len));
             }
-            Served::Refused(refusal) => {
-                server.reply_error(place.call, &refusal.into());
+            HandlerResult::Error(error) => {
+                server.reply_error(call_key.call, &error.into());
             }
-            Served::Message(message) => {
-                server.reply_unary(place.call, |out| out.extend_from_slice(&message));
+            HandlerResult::Message(message) => {
+                server.reply_unary(call_key.call, |out| out.extend_from_slice(&message));
             }
-            Served::Open(message) => self.open_health_watch(place, &message, server),
-            Served::Snapshot(snapshot) => {
-                let pin = self.pins.pin(snapshot.pin());
-                self.answers.insert(place.key(), Sending::new(Outgoing::Snapshot(snapshot), pin));
-                server.want_writable(place.call);
+            HandlerResult::HealthWatch(message) => self.open_health_watch(call_key, &message, server),
+            HandlerResult::Snapshot(snapshot) => {
+                let pin = self.pins.pin(snapshot.pinned_revision());
+                self.responses
+                    .insert(call_key.map_key(), StreamedResponse::new(ResponseBody::Snapshot(snapshot), pin));
+                server.want_writable(call_key.call);
             }
-            Served::Chunks(chunks) => {
+            HandlerResult::RangeStream(chunks) => {
                 let pin = self.pins.pin(chunks.pinned());
-                self.answers.insert(place.key(), Sending::new(Outgoing::Chunks(chunks, None), pin));
-                server.want_writable(place.call);
+                self.responses.insert(
+                    call_key.map_key(),
+                    StreamedResponse::new(ResponseBody::RangeStream(chunks, None), pin),
+                );
+                server.want_writable(call_key.call);
             }
-            Served::Answer(answer) => {
+            HandlerResult::Response(response) => {
                 self.scratch.clear();
-                let records = Stored(backend);
-                let encoded = kv::encode_whole(Front::origin(backend), &answer, &records, &mut self.scratch);
+                let records = StoreRecords(store);
+                let encoded =
+                    kv::encode_small(Dispatcher::header_ids(store), &response, &records, &mut self.scratch);
                 // An encoded response that cannot be sent now would be buffered in full. A streamed response
                 // holds only references to its records, so it needs less memory while it waits.
-                if encoded && server.has_room(place.call, self.scratch.len()) {
+                if encoded && server.can_send_unchunked(call_key.call, self.scratch.len()) {
                     let scratch = &self.scratch;
-                    server.reply_unary(place.call, |out| out.extend_from_slice(scratch));
+                    server.reply_unary(call_key.call, |out| out.extend_from_slice(scratch));
                 } else {
-                    self.begin_answer(place, answer, server, backend);
+                    self.begin_streamed_response(call_key, response, server, store);
                 }
             }
         }
@@ -182,43 +187,44 @@ impl Front {
     }
 
     /// Starts sending an engine response as a streamed response.
-    fn begin_answer(
+    fn begin_streamed_response(
         &mut self,
-        place: Place,
-        answer: Response,
+        call_key: CallKey,
+        response: Response,
         server: &mut grpc::Server,
-        backend: &impl Backend,
+        store: &impl ReadStore,
     ) {
-        let pin = self.pins.pin(pins::oldest_named(&answer));
-        let encoder = Encoder::new(Front::origin(backend), answer);
-        if !server.begin_message(place.call, encoder.encoded_len()) {
+        let pin = self.pins.pin(pins::revision_to_pin(&response));
+        let encoder = Encoder::new(Dispatcher::header_ids(store), response);
+        if !server.begin_message(call_key.call, encoder.encoded_len()) {
             return;
         }
-        server.charge(place.call, encoder.memory_bytes());
+        server.charge(call_key.call, encoder.memory_bytes());
         if encoder.remaining() == 0 {
-            server.finish(place.call, &Status::OK);
+            server.finish(call_key.call, &Status::OK);
         } else {
-            self.answers.insert(place.key(), Sending::new(Outgoing::Message(encoder), pin));
+            self.responses
+                .insert(call_key.map_key(), StreamedResponse::new(ResponseBody::Message(encoder), pin));
         }
     }
 
     /// Encodes more of each writable call of a connection, as far as its flow-control window allows and
     /// within a total of `bytes_left` bytes.
-    pub(super) fn fill_answers(
+    pub(super) fn fill_responses(
         &mut self,
         conn: super::ConnId,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
-        room_left: &mut usize,
+        store: &mut impl ReadStore,
+        bytes_left: &mut usize,
     ) -> Result<(), Fatal> {
-        let mut walk_budget = WALK_BUDGET;
-        while *room_left > 0
+        let mut scan_budget = RESPONSE_SCAN_BUDGET;
+        while *bytes_left > 0
             && let Some((call, offered)) = server.poll_writable()
         {
-            let (room, before) = (offered.min(*room_left), server.output().len());
-            self.fill_call(Place { conn, call }, room, &mut walk_budget, server, backend)?;
+            let (capacity, before) = (offered.min(*bytes_left), server.output().len());
+            self.fill_call(CallKey { conn, call }, capacity, &mut scan_budget, server, store)?;
             let filled = server.output().len() - before;
-            *room_left = room_left.saturating_sub(filled);
+            *bytes_left = bytes_left.saturating_sub(filled);
         }
         Ok(())
     }
@@ -227,35 +233,41 @@ impl Front {
     /// forwarded or a watch stream.
     fn fill_call(
         &mut self,
-        place: Place,
-        room: usize,
-        walk_budget: &mut Budget,
+        call_key: CallKey,
+        capacity: usize,
+        scan_budget: &mut Budget,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let Some(mut sending) = self.answers.remove(&place.key()) else {
-            if let Some(relay) = &mut self.relay {
-                relay.release(place);
+        let Some(mut streamed) = self.responses.remove(&call_key.map_key()) else {
+            if let Some(forwarder) = &mut self.forwarder {
+                forwarder.release(call_key);
             }
-            return self.fill_watch(place, room, server, backend);
+            return self.fill_watch(call_key, capacity, server, store);
         };
         let before = server.output().len();
-        let complete = match &mut sending.outgoing {
-            Outgoing::Message(encoder) => self.fill(place, encoder, room, walk_budget, server, backend)?,
-            Outgoing::Snapshot(snapshot) => self.stream(place, snapshot, room, server, backend)?,
-            Outgoing::Chunks(chunks, message) => {
+        let complete = match &mut streamed.body {
+            ResponseBody::Message(encoder) => {
+                self.fill_message(call_key, encoder, capacity, scan_budget, server, store)?
+            }
+            ResponseBody::Snapshot(snapshot) => {
+                self.fill_snapshot(call_key, snapshot, capacity, server, store)?
+            }
+            ResponseBody::RangeStream(chunks, message) => {
                 let is_sent = match message {
-                    Some(encoder) => self.fill(place, encoder, room, walk_budget, server, backend)?,
+                    Some(encoder) => {
+                        self.fill_message(call_key, encoder, capacity, scan_budget, server, store)?
+                    }
                     None => true,
                 };
-                is_sent && self.begin_chunk(place, chunks, message, walk_budget, server, backend)?
+                is_sent && self.begin_chunk(call_key, chunks, message, scan_budget, server, store)?
             }
         };
         if complete {
-            server.finish(place.call, &Status::OK);
+            server.finish(call_key.call, &Status::OK);
         } else {
-            sending.moved |= server.output().len() > before;
-            self.answers.insert(place.key(), sending);
+            streamed.made_progress |= server.output().len() > before;
+            self.responses.insert(call_key.map_key(), streamed);
         }
         Ok(())
     }
@@ -264,28 +276,28 @@ impl Front {
     /// the response has no more messages.
     fn begin_chunk(
         &mut self,
-        place: Place,
-        chunks: &mut Chunks,
+        call_key: CallKey,
+        chunks: &mut RangeStream,
         message: &mut Option<Encoder>,
-        walk_budget: &mut Budget,
+        scan_budget: &mut Budget,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         *message = None;
-        match chunks.advance(&backend.view(), walk_budget) {
+        match chunks.advance(&store.view(), scan_budget) {
             Ok(Progress::Done(None)) => return Ok(true),
             Ok(Progress::Done(Some(chunk))) => {
-                let encoder = Encoder::of_chunk(Front::origin(backend), chunk);
-                if !server.begin_message(place.call, encoder.encoded_len()) {
+                let encoder = Encoder::for_chunk(Dispatcher::header_ids(store), chunk);
+                if !server.begin_message(call_key.call, encoder.encoded_len()) {
                     return Ok(true);
                 }
-                server.charge(place.call, encoder.memory_bytes());
+                server.charge(call_key.call, encoder.memory_bytes());
                 *message = Some(encoder);
             }
-            Ok(Progress::More) => self.tasks.push_back(Task::of_now(place, Work::Resume)),
-            Err(cold) => {
-                let key = self.waiting.insert(Waiting::Stream(place));
-                backend.fetch(&cold, CallId(key.to_u64()))?;
+            Ok(Progress::More) => self.scans.push_back(ScanTask::unpinned(call_key, ScanKind::Resume)),
+            Err(miss) => {
+                let key = self.pending.insert(PendingCall::Response(call_key));
+                store.fetch(&miss, CallId(key.to_u64()))?;
             }
         }
         Ok(false)
@@ -293,42 +305,42 @@ impl Front {
 
     /// Encodes up to `capacity` more bytes of one message, stopping early at a cache miss or when the scan
     /// budget is used up. Returns `true` if the message is complete.
-    fn fill(
+    fn fill_message(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         encoder: &mut Encoder,
-        mut room: usize,
-        walk_budget: &mut Budget,
+        mut capacity: usize,
+        scan_budget: &mut Budget,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         loop {
             self.scratch.clear();
-            let fill = encoder.fill(&Stored(backend), &mut self.scratch, room);
-            room -= self.scratch.len();
+            let fill = encoder.fill(&StoreRecords(store), &mut self.scratch, capacity);
+            capacity -= self.scratch.len();
             if !self.scratch.is_empty() {
                 let scratch = &self.scratch;
-                server.push_chunk(place.call, |out| out.extend_from_slice(scratch));
+                server.push_chunk(call_key.call, |out| out.extend_from_slice(scratch));
             }
             match fill {
-                Fill::Done => return Ok(true),
-                Fill::Full => return Ok(false),
-                Fill::Cold(seq) => {
-                    self.wait_for_record(place, seq, backend)?;
-                    prefetch(encoder.upcoming(), backend)?;
+                FillStatus::Done => return Ok(true),
+                FillStatus::Full => return Ok(false),
+                FillStatus::CacheMiss(seq) => {
+                    self.wait_for_record(call_key, seq, store)?;
+                    prefetch(encoder.upcoming(), store)?;
                     return Ok(false);
                 }
-                Fill::WalkBatch => {
-                    let list = encoder.walk().expect("the encoder requests a batch only for a scanned list");
-                    match list.next(&backend.view(), WALK_BATCH, walk_budget) {
+                FillStatus::NeedsBatch => {
+                    let list = encoder.scan().expect("the encoder requests a batch only for a scanned list");
+                    match list.next(&store.view(), SCAN_BATCH_RECORDS, scan_budget) {
                         Ok(batch) if batch.is_empty() => {
-                            self.tasks.push_back(Task::of_now(place, Work::Resume));
+                            self.scans.push_back(ScanTask::unpinned(call_key, ScanKind::Resume));
                             return Ok(false);
                         }
                         Ok(batch) => encoder.feed(&batch),
-                        Err(cold) => {
-                            let key = self.waiting.insert(Waiting::Stream(place));
-                            backend.fetch(&cold, CallId(key.to_u64()))?;
+                        Err(miss) => {
+                            let key = self.pending.insert(PendingCall::Response(call_key));
+                            store.fetch(&miss, CallId(key.to_u64()))?;
                             return Ok(false);
                         }
                     }
@@ -339,63 +351,68 @@ impl Front {
 
     /// Sends snapshot messages totalling about `capacity` bytes, stopping early at a cache miss or at the
     /// rate limit. Returns `true` once the last message has been sent.
-    fn stream(
+    fn fill_snapshot(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         snapshot: &mut Snapshot,
-        mut room: usize,
+        mut capacity: usize,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         loop {
-            match snapshot.next(&backend.view(), &mut self.throttle.budget) {
-                Ok(Next::Message(message)) => {
-                    room = room.saturating_sub(message.len());
-                    server.send_message(place.call, |out| out.extend_from_slice(&message));
+            match snapshot.next(&store.view(), &mut self.snapshot_throttle.budget) {
+                Ok(SnapshotStep::Message(message)) => {
+                    capacity = capacity.saturating_sub(message.len());
+                    server.send_message(call_key.call, |out| out.extend_from_slice(&message));
                 }
-                Ok(Next::Later) => {
-                    self.wait_for_slice(Task::of_now(place, Work::Resume));
+                Ok(SnapshotStep::BudgetExhausted) => {
+                    self.wait_for_slice(ScanTask::unpinned(call_key, ScanKind::Resume));
                     return Ok(false);
                 }
-                Ok(Next::End) => return Ok(true),
-                Err(cold) => {
-                    let key = self.waiting.insert(Waiting::Stream(place));
-                    backend.fetch(&cold, CallId(key.to_u64()))?;
+                Ok(SnapshotStep::End) => return Ok(true),
+                Err(miss) => {
+                    let key = self.pending.insert(PendingCall::Response(call_key));
+                    store.fetch(&miss, CallId(key.to_u64()))?;
                     return Ok(false);
                 }
             }
-            if room == 0 {
-                server.want_writable(place.call);
+            if capacity == 0 {
+                server.want_writable(call_key.call);
                 return Ok(false);
             }
         }
     }
 
     /// Starts loading a record that a streamed response needs. The response resumes when it is in memory.
-    fn wait_for_record(&mut self, place: Place, seq: Seq, backend: &mut impl Backend) -> Result<(), Fatal> {
-        let key = self.waiting.insert(Waiting::Stream(place));
-        let cold = match backend.view().history.record(seq) {
-            Err(cold) => cold,
-            Ok(_) => Cold::Record(seq),
+    fn wait_for_record(
+        &mut self,
+        call_key: CallKey,
+        seq: Seq,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        let key = self.pending.insert(PendingCall::Response(call_key));
+        let miss = match store.view().history.record(seq) {
+            Err(miss) => miss,
+            Ok(_) => CacheMiss::Record(seq),
         };
-        backend.fetch(&cold, CallId(key.to_u64()))
+        store.fetch(&miss, CallId(key.to_u64()))
     }
 
     /// Fails every streamed response that has made no progress for [`STALL_TIMEOUT`].
-    pub(super) fn end_stalled(&mut self, now: Instant) {
-        let all = self.answers.iter_mut();
+    pub(super) fn abort_stalled_responses(&mut self, now: Instant) {
+        let all = self.responses.iter_mut();
         let stalled: Vec<_> =
-            all.filter_map(|(key, sending)| sending.is_stalled(now).then_some(*key)).collect();
+            all.filter_map(|(key, streamed)| streamed.is_stalled(now).then_some(*key)).collect();
         for key in stalled {
-            self.answers.remove(&key);
-            let place = Place::of_key(key);
-            if let Some(mut connection) = self.take(place.conn) {
+            self.responses.remove(&key);
+            let call_key = CallKey::from_map_key(key);
+            if let Some(mut connection) = self.take_connection(call_key.conn) {
                 let status = Status::new(
                     grpc::Code::DeadlineExceeded,
                     "etcdserver: response aborted because the client read none of it for one minute",
                 );
-                connection.server.finish(place.call, &status);
-                self.put_back(place.conn, connection);
+                connection.server.finish(call_key.call, &status);
+                self.restore_connection(call_key.conn, connection);
             }
         }
     }
@@ -403,16 +420,16 @@ impl Front {
 
 /// Starts loading those of the upcoming records that are not in memory, so that their disk reads overlap. No
 /// call waits for these loads.
-pub(super) fn prefetch(seqs: &[Seq], backend: &mut impl Backend) -> Result<(), Fatal> {
+pub(super) fn prefetch(seqs: &[Seq], store: &mut impl ReadStore) -> Result<(), Fatal> {
     let mut left = PREFETCH_BYTES_MAX;
-    for &seq in seqs.iter().take(PREFETCH_MAX) {
-        let history = backend.view().history;
-        let Err(cold) = history.record(seq) else { continue };
+    for &seq in seqs.iter().take(PREFETCH_RECORDS_MAX) {
+        let history = store.view().history;
+        let Err(miss) = history.record(seq) else { continue };
         // If the record table of the history chunk is not in memory, the record's length is unknown and the
         // table is loaded instead.
         let Some(rest) = left.checked_sub(history.cold_len(seq).unwrap_or(0)) else { break };
         left = rest;
-        backend.fetch(&cold, CallId::NOBODY)?;
+        store.fetch(&miss, CallId::DETACHED)?;
     }
     Ok(())
 }

@@ -11,45 +11,45 @@ use engine::apply::read_txn::ReadTxn;
 use engine::mvcc::hash::HashTask;
 use engine::mvcc::range::{Progress, RangeTask};
 use engine::mvcc::scan::Budget;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
 use engine::types::Revision;
 
-use super::dispatch::Served;
-use super::handlers::lease::Listing;
+use super::dispatch::HandlerResult;
+use super::handlers::lease::LeaseKeyScan;
 use super::pins::Pin;
-use super::{Front, Place, Waiting};
+use super::{CallKey, Dispatcher, PendingCall};
 use crate::api::maintenance;
 use crate::api::snapshot::Snapshot;
 use crate::grpc;
 
 /// Maximum number of keys that one scan visits before the next scan runs.
-const SLICE: u32 = 1024;
+const SLICE_KEYS: u32 = 1024;
 
 /// Fixed cost of a slice, in keys. It is charged in addition to the keys visited.
-const SLICE_COST: u32 = 16;
+const SLICE_OVERHEAD_KEYS: u32 = 16;
 
 /// A scan in progress.
 #[derive(Debug)]
-pub struct Task {
-    pub place: Place,
-    pub work: Work,
+pub struct ScanTask {
+    pub call_key: CallKey,
+    pub kind: ScanKind,
     /// Pins the revision that the scan reads. A streamed response has its own pin.
     pub _pin: Option<Pin>,
 }
 
-impl Task {
+impl ScanTask {
     /// Creates a task without a pin, for work that needs no old revision or that is pinned elsewhere.
-    pub fn of_now(place: Place, work: Work) -> Task {
-        Task { place, work, _pin: None }
+    pub fn unpinned(call_key: CallKey, kind: ScanKind) -> ScanTask {
+        ScanTask { call_key, kind, _pin: None }
     }
 }
 
 /// The work that a [`ScanTask`] performs.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "the state of every variant is already boxed")]
-pub enum Work {
+pub enum ScanKind {
     /// A range over several keys.
     Range(Box<RangeTask>),
     /// A read-only transaction.
@@ -57,33 +57,38 @@ pub enum Work {
     /// A `HashKV` computation over all keys.
     Hash(Box<HashTask>),
     /// Computing the size of a snapshot before it is sent.
-    Count(Box<Snapshot>),
+    SnapshotSize(Box<Snapshot>),
     /// Listing the keys attached to a lease.
-    Lease(Box<Listing>),
+    LeaseKeys(Box<LeaseKeyScan>),
     /// Not a read: resumes a streamed response or a watch stream that used up its budget in an earlier
     /// iteration.
     Resume,
 }
 
-impl Front {
+impl Dispatcher {
     /// Queues a scan and pins the revision that it reads. The first slice runs in the next call of
     /// [`Dispatcher::run_scans`].
-    pub(super) fn begin(&mut self, place: Place, revision: Revision, work: Work) -> Served {
+    pub(super) fn start_scan(
+        &mut self,
+        call_key: CallKey,
+        revision: Revision,
+        kind: ScanKind,
+    ) -> HandlerResult {
         let pin = Some(self.pins.pin(revision));
-        self.tasks.push_back(Task { place, work, _pin: pin });
-        Served::Later
+        self.scans.push_back(ScanTask { call_key, kind, _pin: pin });
+        HandlerResult::Pending
     }
 
     /// Returns whether any scan or streamed response is in progress. Watch streams do not count, because
     /// delivering events is as urgent as serving writes.
-    pub fn has_long_reads(&self) -> bool {
-        !self.answers.is_empty() || self.tasks.iter().any(|task| !matches!(task.work, Work::Resume))
+    pub fn has_bulk_reads(&self) -> bool {
+        !self.responses.is_empty() || self.scans.iter().any(|task| !matches!(task.kind, ScanKind::Resume))
     }
 
     /// Returns when [`Dispatcher::run_scans`] must be called again for snapshots that are waiting for the
     /// rate limit, or `None` if no such timer is needed.
     pub fn next_slice_at(&self) -> Option<Instant> {
-        self.throttle.next_slice_at().filter(|_| !self.throttled.is_empty())
+        self.snapshot_throttle.next_slice_at().filter(|_| !self.throttled_scans.is_empty())
     }
 
     /// Runs at most one slice of each queued scan, in round-robin order, until `budget` (in keys) is used up.
@@ -92,37 +97,37 @@ impl Front {
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a scan needs is corrupt.
-    pub fn run_slices(
+    pub fn run_scans(
         &mut self,
         now: Instant,
         budget: Budget,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        if self.throttle.begin_turn(now, backend.view().revision) {
-            self.tasks.extend(self.throttled.drain(..));
+        if self.snapshot_throttle.begin_iteration(now, store.view().revision) {
+            self.scans.extend(self.throttled_scans.drain(..));
         }
-        self.answer_finished(backend)?;
+        self.respond_to_reclaim_waiters(store)?;
         let Budget(mut left) = budget;
-        for _ in 0..self.tasks.len() {
+        for _ in 0..self.scans.len() {
             if left == 0 {
                 break;
             }
-            let task = self.tasks.pop_front().expect("the loop runs at most once per queued scan");
-            let place = task.place;
+            let task = self.scans.pop_front().expect("the loop runs at most once per queued scan");
+            let call_key = task.call_key;
             // If the call has ended, the closure does not run and the task is dropped.
             let mut slot = Some(task);
-            let slice = left.min(SLICE);
+            let slice = left.min(SLICE_KEYS);
             let mut budget = Budget(slice);
-            self.with(place, |front, server| {
-                front.run_slice(
+            self.with_call(call_key, |dispatcher, server| {
+                dispatcher.run_slice(
                     now,
                     slot.take().expect("the closure runs at most once"),
                     &mut budget,
                     server,
-                    backend,
+                    store,
                 )
             })?;
-            left = left.saturating_sub(slice - budget.0 + SLICE_COST);
+            left = left.saturating_sub(slice - budget.0 + SLICE_OVERHEAD_KEYS);
         }
         Ok(())
     }
@@ -131,70 +136,75 @@ impl Front {
     fn run_slice(
         &mut self,
         now: Instant,
-        mut task: Task,
+        mut task: ScanTask,
         budget: &mut Budget,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let progress = match &mut task.work {
-            Work::Range(range) => range
-                .advance(&backend.view(), budget)
-                .map(|progress| progress.map(Response::Range).map(Served::Answer)),
-            Work::Txn(txn) => txn.advance(&backend.view(), budget).map(|progress| {
-                progress.map(|answer| {
-                    answer.map_or_else(Served::from, |answer| Served::Answer(Response::Txn(answer)))
+        let progress = match &mut task.kind {
+            ScanKind::Range(range) => range
+                .advance(&store.view(), budget)
+                .map(|progress| progress.map(Response::Range).map(HandlerResult::Response)),
+            ScanKind::Txn(txn) => txn.advance(&store.view(), budget).map(|progress| {
+                progress.map(|response| {
+                    response.map_or_else(HandlerResult::from, |response| {
+                        HandlerResult::Response(Response::Txn(response))
+                    })
                 })
             }),
-            Work::Lease(listing) => listing.advance(backend, *budget).map(|complete| match complete {
-                true => Progress::Done(Served::Message(listing.answer(now, backend.replica()))),
+            ScanKind::LeaseKeys(listing) => listing.advance(store, *budget).map(|complete| match complete {
+                true => Progress::Done(HandlerResult::Message(listing.encode_response(now, store.replica()))),
                 false => Progress::More,
             }),
-            Work::Hash(task) => {
-                let header = Front::origin(backend).at(task.current());
-                task.advance(&backend.view(), budget)
-                    .map(|progress| progress.map(|hash| Served::Message(maintenance::hash_kv(header, hash))))
+            ScanKind::Hash(task) => {
+                let header = Dispatcher::header_ids(store).at(task.current());
+                task.advance(&store.view(), budget).map(|progress| {
+                    progress.map(|hash| HandlerResult::Message(maintenance::hash_kv(header, hash)))
+                })
             }
-            Work::Count(snapshot) => match snapshot.count(&backend.view(), &mut self.throttle.budget) {
-                Ok(Progress::Done(())) => {
-                    let Work::Count(snapshot) = task.work else {
-                        unreachable!("the task was just matched as a snapshot")
-                    };
-                    return self.settle(task.place, Served::Snapshot(snapshot), server, backend);
+            ScanKind::SnapshotSize(snapshot) => {
+                match snapshot.compute_size(&store.view(), &mut self.snapshot_throttle.budget) {
+                    Ok(Progress::Done(())) => {
+                        let ScanKind::SnapshotSize(snapshot) = task.kind else {
+                            unreachable!("the task was just matched as a snapshot")
+                        };
+                        return self.respond(task.call_key, HandlerResult::Snapshot(snapshot), server, store);
+                    }
+                    Ok(Progress::More) => {
+                        self.wait_for_slice(task);
+                        return Ok(());
+                    }
+                    Err(miss) => Err(miss),
                 }
-                Ok(Progress::More) => {
-                    self.wait_for_slice(task);
-                    return Ok(());
-                }
-                Err(cold) => Err(cold),
-            },
-            Work::Resume => {
-                server.want_writable(task.place.call);
+            }
+            ScanKind::Resume => {
+                server.want_writable(task.call_key.call);
                 return Ok(());
             }
         };
         match progress {
-            Ok(Progress::Done(served)) => {
-                if let Served::Answer(answer) = &served {
-                    self.operations.count(answer);
+            Ok(Progress::Done(result)) => {
+                if let HandlerResult::Response(response) = &result {
+                    self.operation_counts.count(response);
                 }
-                self.settle(task.place, served, server, backend)
+                self.respond(task.call_key, result, server, store)
             }
             Ok(Progress::More) => {
-                self.tasks.push_back(task);
+                self.scans.push_back(task);
                 Ok(())
             }
-            Err(cold) => {
-                let key = self.waiting.insert(Waiting::Slice(task));
-                backend.fetch(&cold, CallId(key.to_u64()))
+            Err(miss) => {
+                let key = self.pending.insert(PendingCall::Scan(task));
+                store.fetch(&miss, CallId(key.to_u64()))
             }
         }
     }
 
     /// Requeues a snapshot task that has used up its budget. The task waits if the rate limit is active.
-    pub(super) fn wait_for_slice(&mut self, task: Task) {
-        match self.throttle.next_slice_at() {
-            Some(_) => self.throttled.push_front(task),
-            None => self.tasks.push_back(task),
+    pub(super) fn wait_for_slice(&mut self, task: ScanTask) {
+        match self.snapshot_throttle.next_slice_at() {
+            Some(_) => self.throttled_scans.push_front(task),
+            None => self.scans.push_back(task),
         }
     }
 }

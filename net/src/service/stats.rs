@@ -3,16 +3,16 @@
 //!
 //! The counters are plain integers that belong to one thread. The server reads them and exports the metrics.
 
-use engine::response::{OpAnswer, Response, TxnAnswer};
+use engine::response::{OpResponse, Response, TxnResponse};
 
-use crate::api::route::Kind;
+use crate::api::route::RpcKind;
 
 /// Counts of the KV operations that have been served.
 ///
 /// They are counted as in etcd (`mvcc/metrics_txn.go`): operations inside a transaction are included, and the
 /// transaction itself counts only if it executed more than one operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Operations {
+pub struct OperationCounts {
     /// Number of range operations.
     pub ranges: u64,
     /// Number of put operations.
@@ -23,10 +23,10 @@ pub struct Operations {
     pub txns: u64,
 }
 
-impl Operations {
+impl OperationCounts {
     /// Counts the operations that produced a response.
-    pub fn count(&mut self, answer: &Response) {
-        match answer {
+    pub fn count(&mut self, response: &Response) {
+        match response {
             Response::Range(_) => self.ranges += 1,
             Response::Put(_) => self.puts += 1,
             Response::DeleteRange(_) => self.deletes += 1,
@@ -45,13 +45,13 @@ impl Operations {
         }
     }
 
-    fn count_ops(&mut self, txn: &TxnAnswer) {
+    fn count_ops(&mut self, txn: &TxnResponse) {
         for op in &txn.ops {
             match op {
-                OpAnswer::Range(_) => self.ranges += 1,
-                OpAnswer::Put(_) => self.puts += 1,
-                OpAnswer::DeleteRange(_) => self.deletes += 1,
-                OpAnswer::Txn(inner) => self.count_ops(inner),
+                OpResponse::Range(_) => self.ranges += 1,
+                OpResponse::Put(_) => self.puts += 1,
+                OpResponse::DeleteRange(_) => self.deletes += 1,
+                OpResponse::Txn(inner) => self.count_ops(inner),
             }
         }
     }
@@ -74,7 +74,7 @@ const OTHER: &str = "other";
 
 /// The number of calls from clients that report one API version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct ClientVersionRow {
     /// The reported version, or `unknown` or `other`.
     pub version: String,
     /// Number of unary calls.
@@ -85,39 +85,40 @@ pub struct Row {
 
 /// Call counts by client API version, for etcd's metric `etcd_server_client_requests_total`.
 #[derive(Debug, Default)]
-pub struct Versions {
-    rows: Vec<Row>,
+pub struct ClientVersionCounts {
+    rows: Vec<ClientVersionRow>,
     /// Index of the row that the previous call used. The next call usually has the same version.
     last: usize,
 }
 
-impl Versions {
+impl ClientVersionCounts {
     /// Counts one call. `version` is the client's `client-api-version` metadata, if it sent any.
-    pub fn count(&mut self, version: Option<&str>, kind: Kind) {
+    pub fn count(&mut self, version: Option<&str>, kind: RpcKind) {
         let version = version.unwrap_or(UNKNOWN);
         if self.rows.get(self.last).is_none_or(|row| row.version != version) {
             self.last = self.find(version);
         }
         let row = &mut self.rows[self.last];
         match kind {
-            Kind::Unary => row.unary += 1,
-            Kind::ServerStream | Kind::BidiStream => row.streams += 1,
+            RpcKind::Unary => row.unary += 1,
+            RpcKind::ServerStream | RpcKind::BidiStream => row.streams += 1,
         }
     }
 
     /// Returns one row per version, in the order in which the versions were first seen.
-    pub fn rows(&self) -> &[Row] {
+    pub fn rows(&self) -> &[ClientVersionRow] {
         &self.rows
     }
 
     /// Returns the index of the row that counts `version`, and adds the row if necessary.
     fn find(&mut self, version: &str) -> usize {
-        let at = |rows: &[Row], version: &str| rows.iter().position(|row| row.version == version);
-        let is_new = at(&self.rows, version).is_none();
-        let has_room = version.len() <= VERSION_LEN_MAX && self.rows.len() < ROWS_MAX;
-        let version = if is_new && !has_room { OTHER } else { version };
-        at(&self.rows, version).unwrap_or_else(|| {
-            self.rows.push(Row { version: version.to_owned(), unary: 0, streams: 0 });
+        let position_of =
+            |rows: &[ClientVersionRow], version: &str| rows.iter().position(|row| row.version == version);
+        let is_new = position_of(&self.rows, version).is_none();
+        let is_within_limits = version.len() <= VERSION_LEN_MAX && self.rows.len() < ROWS_MAX;
+        let version = if is_new && !is_within_limits { OTHER } else { version };
+        position_of(&self.rows, version).unwrap_or_else(|| {
+            self.rows.push(ClientVersionRow { version: version.to_owned(), unary: 0, streams: 0 });
             self.rows.len() - 1
         })
     }
@@ -126,42 +127,43 @@ impl Versions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use engine::response::PutAnswer;
+    use engine::response::PutResponse;
     use engine::types::Revision;
 
     #[test]
     fn transaction_counts_its_operations_and_itself_only_if_it_has_several() {
-        let put = || PutAnswer { revision: Revision(2), prev: None };
+        let put = || PutResponse { revision: Revision(2), prev: None };
         let txn = |count: usize| {
-            let ops = (0..count).map(|_| OpAnswer::Put(put())).collect();
-            TxnAnswer { revision: Revision(2), succeeded: true, ops }
+            let ops = (0..count).map(|_| OpResponse::Put(put())).collect();
+            TxnResponse { revision: Revision(2), succeeded: true, ops }
         };
-        let check = |answer: Response, expected: (u64, u64)| {
-            let mut operations = Operations::default();
-            operations.count(&answer);
-            assert_eq!((operations.puts, operations.txns), expected, "{answer:?}");
+        let check = |response: Response, expected: (u64, u64)| {
+            let mut operations = OperationCounts::default();
+            operations.count(&response);
+            assert_eq!((operations.puts, operations.txns), expected, "{response:?}");
         };
         check(Response::Put(put()), (1, 0));
         check(Response::Txn(txn(0)), (0, 0));
         check(Response::Txn(txn(1)), (1, 0));
         check(Response::Txn(txn(3)), (3, 1));
-        let nested = TxnAnswer { ops: vec![OpAnswer::Txn(txn(2)), OpAnswer::Put(put())], ..txn(0) };
+        let nested = TxnResponse { ops: vec![OpResponse::Txn(txn(2)), OpResponse::Put(put())], ..txn(0) };
         check(Response::Txn(nested), (3, 1));
     }
 
     #[test]
     fn number_of_distinct_client_versions_is_bounded() {
-        let mut versions = Versions::default();
+        let mut versions = ClientVersionCounts::default();
         for _ in 0..2 {
-            versions.count(Some("3.6"), Kind::Unary);
-            versions.count(None, Kind::Unary);
-            versions.count(Some("3.6"), Kind::BidiStream);
-            versions.count(Some(&"x".repeat(VERSION_LEN_MAX + 1)), Kind::ServerStream);
+            versions.count(Some("3.6"), RpcKind::Unary);
+            versions.count(None, RpcKind::Unary);
+            versions.count(Some("3.6"), RpcKind::BidiStream);
+            versions.count(Some(&"x".repeat(VERSION_LEN_MAX + 1)), RpcKind::ServerStream);
         }
-        let row = |version: &str, unary, streams| Row { version: version.to_owned(), unary, streams };
+        let row =
+            |version: &str, unary, streams| ClientVersionRow { version: version.to_owned(), unary, streams };
         assert_eq!(versions.rows(), [row("3.6", 2, 2), row(UNKNOWN, 2, 0), row(OTHER, 0, 2)]);
         for n in 0..2 * ROWS_MAX {
-            versions.count(Some(&n.to_string()), Kind::Unary);
+            versions.count(Some(&n.to_string()), RpcKind::Unary);
         }
         assert_eq!(versions.rows().len(), ROWS_MAX);
         assert_eq!(versions.rows().iter().map(|row| row.unary).sum::<u64>(), 4 + 2 * ROWS_MAX as u64);

@@ -7,18 +7,18 @@
 use std::time::Instant;
 
 use engine::error::ApiError;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, ReadStart};
 
-use super::authn::{Credentials, Known};
-use super::{ConnId, Front, Place, Waiting, drop_of};
-use crate::api::Refusal;
+use super::authn::{AuthnResult, Credentials};
+use super::{CallKey, ConnId, Dispatcher, PendingCall, retain_calls_of};
+use crate::api::RpcError;
 use crate::api::route::Method;
 use crate::grpc::{self, Code, Status};
 
 /// The action that a handler requests for a streaming call.
 #[derive(Debug)]
-pub enum Streamed {
+pub enum StreamAction {
     /// Nothing needs to be sent now.
     Nothing,
     /// Send this encoded message and keep the stream open.
@@ -32,156 +32,158 @@ pub enum Streamed {
 /// Maximum bytes of responses that one call may queue while its flow-control window is closed. A client that
 /// keeps sending requests without reading the responses has its call aborted.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
-const SLOW_TEXT: &str = "too many messages are queued on this stream; the client must read its responses";
+const QUEUE_FULL_MESSAGE: &str =
+    "too many messages are queued on this stream; the client must read its responses";
 
 /// Carries out a handler's [`StreamAction`] on the call.
-pub fn settle(place: Place, streamed: Streamed, server: &mut grpc::Server) {
-    match streamed {
-        Streamed::Nothing => {}
-        Streamed::Message(_) if server.queued(place.call) > QUEUED_BYTES_MAX => {
-            server.abort(place.call, &Status::new(Code::ResourceExhausted, SLOW_TEXT));
+pub fn apply_action(call_key: CallKey, action: StreamAction, server: &mut grpc::Server) {
+    match action {
+        StreamAction::Nothing => {}
+        StreamAction::Message(_) if server.queued(call_key.call) > QUEUED_BYTES_MAX => {
+            server.abort(call_key.call, &Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE));
         }
-        Streamed::Message(message) => {
-            server.send_message(place.call, |out| out.extend_from_slice(&message));
+        StreamAction::Message(message) => {
+            server.send_message(call_key.call, |out| out.extend_from_slice(&message));
         }
-        Streamed::Writable => server.want_writable(place.call),
-        Streamed::End(status) => {
-            server.finish(place.call, &status);
+        StreamAction::Writable => server.want_writable(call_key.call),
+        StreamAction::End(status) => {
+            server.finish(call_key.call, &status);
         }
     }
 }
 
 /// Maximum bytes buffered for a stream that awaits authentication, including the overhead of each message.
-const STRANGER_BYTES_MAX: usize = 1 << 20;
+const AWAITING_AUTH_BYTES_MAX: usize = 1 << 20;
 /// Estimated memory overhead of buffering one message.
-const MESSAGE_COST: usize = 64;
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
 /// A streaming call whose token cannot be resolved until a read index is reached, with its buffered messages.
 #[derive(Debug)]
-pub struct Stranger {
+pub struct StreamAwaitingAuth {
     method: Method,
     messages: Vec<Vec<u8>>,
     bytes: usize,
     half_closed: bool,
 }
 
-impl Front {
+impl Dispatcher {
     /// Opens an admitted streaming call. Invalid credentials do not fail it here, because the handlers
     /// authenticate its individual messages.
     pub(super) fn open_call(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         requires_leader: bool,
         credentials: Credentials,
-        backend: &mut impl Backend,
-    ) -> Streamed {
-        if self.identify(now, method, &credentials, backend) == Ok(Known::Later) {
-            let key = self.waiting.insert(Waiting::Stranger(place));
-            if backend.read_index(now, CallId(key.to_u64())) == ReadStart::Waiting {
-                let stranger = Stranger { method, messages: Vec::new(), bytes: 0, half_closed: false };
-                self.strangers.insert(place.key(), stranger);
+        store: &mut impl ReadStore,
+    ) -> StreamAction {
+        if self.authenticate_call(now, method, &credentials, store) == Ok(AuthnResult::NeedsReadIndex) {
+            let key = self.pending.insert(PendingCall::StreamAuth(call_key));
+            if store.read_index(now, CallId(key.to_u64())) == ReadStart::Waiting {
+                let stream =
+                    StreamAwaitingAuth { method, messages: Vec::new(), bytes: 0, half_closed: false };
+                self.streams_awaiting_auth.insert(call_key.map_key(), stream);
             } else {
-                self.waiting.remove(key);
+                self.pending.remove(key);
             }
         }
         match method {
-            Method::Watch => self.open_watch(now, place, requires_leader, credentials),
-            Method::LeaseKeepAlive => self.open_keep_alive(place, credentials),
+            Method::Watch => self.open_watch(now, call_key, requires_leader, credentials),
+            Method::LeaseKeepAlive => self.open_keep_alive(call_key, credentials),
             method => unreachable!("method {method:?} has no request stream"),
         }
     }
 
     /// Passes the next request message of a stream to its handler, or buffers it if the stream awaits
     /// authentication.
-    pub(super) fn take_message(
+    pub(super) fn handle_stream_message(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
-        backend: &mut impl Backend,
-    ) -> Result<Streamed, Fatal> {
-        if let Some(stranger) = self.strangers.get_mut(&place.key()) {
-            stranger.bytes += message.len() + MESSAGE_COST;
-            if stranger.bytes > STRANGER_BYTES_MAX {
-                self.cancel_call(place);
-                return Ok(Streamed::End(Status::new(Code::ResourceExhausted, SLOW_TEXT)));
+        store: &mut impl ReadStore,
+    ) -> Result<StreamAction, Fatal> {
+        if let Some(stream) = self.streams_awaiting_auth.get_mut(&call_key.map_key()) {
+            stream.bytes += message.len() + MESSAGE_OVERHEAD_BYTES;
+            if stream.bytes > AWAITING_AUTH_BYTES_MAX {
+                self.cancel_call(call_key);
+                return Ok(StreamAction::End(Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE)));
             }
-            stranger.messages.push(message.to_vec());
-            return Ok(Streamed::Nothing);
+            stream.messages.push(message.to_vec());
+            return Ok(StreamAction::Nothing);
         }
         Ok(match method {
-            Method::Watch => self.take_watch_request(now, place, message, backend),
-            Method::LeaseKeepAlive => self.take_keep_alive(now, place, message, backend.replica())?,
+            Method::Watch => self.handle_watch_request(now, call_key, message, store),
+            Method::LeaseKeepAlive => self.handle_keep_alive(now, call_key, message, store.replica())?,
             method => unreachable!("method {method:?} has no request stream"),
         })
     }
 
     /// Returns the bytes retained from a stream's requests: its buffered messages, or the keys of its
     /// watchers.
-    pub(super) fn kept_bytes(&self, place: Place) -> usize {
-        match self.strangers.get(&place.key()) {
-            Some(stranger) => stranger.bytes,
-            None => self.watched_bytes(place),
+    pub(super) fn retained_bytes(&self, call_key: CallKey) -> usize {
+        match self.streams_awaiting_auth.get(&call_key.map_key()) {
+            Some(stream) => stream.bytes,
+            None => self.watcher_key_bytes(call_key),
         }
     }
 
     /// Handles the end of a client's request stream. As in etcd, a `Watch` call continues until the client
     /// resets it.
-    pub(super) fn half_close(&mut self, place: Place) -> Streamed {
-        if let Some(stranger) = self.strangers.get_mut(&place.key()) {
-            stranger.half_closed = true;
-            return Streamed::Nothing;
+    pub(super) fn half_close(&mut self, call_key: CallKey) -> StreamAction {
+        if let Some(stream) = self.streams_awaiting_auth.get_mut(&call_key.map_key()) {
+            stream.half_closed = true;
+            return StreamAction::Nothing;
         }
-        self.half_close_keep_alive(place).unwrap_or(Streamed::Nothing)
+        self.half_close_keep_alive(call_key).unwrap_or(StreamAction::Nothing)
     }
 
     /// Replays the buffered messages of a stream once its read index is reached, or ends the call if the read
     /// index failed.
-    pub(super) fn resume_stranger(
+    pub(super) fn resume_authenticated_stream(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         outcome: Result<(), ApiError>,
         server: &mut grpc::Server,
-        backend: &mut impl Backend,
+        store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let Some(stranger) = self.strangers.remove(&place.key()) else { return Ok(()) };
+        let Some(stream) = self.streams_awaiting_auth.remove(&call_key.map_key()) else { return Ok(()) };
         if let Err(error) = outcome {
-            self.cancel_call(place);
-            settle(place, Streamed::End(Refusal::from(error).into()), server);
+            self.cancel_call(call_key);
+            apply_action(call_key, StreamAction::End(RpcError::from(error).into()), server);
         }
-        for message in stranger.messages {
-            if !server.is_live(place.call) {
+        for message in stream.messages {
+            if !server.is_live(call_key.call) {
                 return Ok(());
             }
-            let taken = self.take_message(now, place, stranger.method, &message, backend)?;
-            settle(place, taken, server);
+            let action = self.handle_stream_message(now, call_key, stream.method, &message, store)?;
+            apply_action(call_key, action, server);
         }
-        if stranger.half_closed {
-            settle(place, self.half_close(place), server);
+        if stream.half_closed {
+            apply_action(call_key, self.half_close(call_key), server);
         }
         Ok(())
     }
 
     /// Releases the stream and forwarding state of a call that ended before its response was complete.
-    pub(super) fn cancel_call(&mut self, place: Place) {
-        self.strangers.remove(&place.key());
-        if let Some(relay) = &mut self.relay {
-            relay.cancel(place);
+    pub(super) fn cancel_call(&mut self, call_key: CallKey) {
+        self.streams_awaiting_auth.remove(&call_key.map_key());
+        if let Some(forwarder) = &mut self.forwarder {
+            forwarder.cancel(call_key);
         }
-        self.forget_keep_alive(place);
-        self.forget_health_watch(place);
-        self.close_watch(place);
+        self.forget_keep_alive(call_key);
+        self.forget_health_watch(call_key);
+        self.close_watch(call_key);
     }
 
     /// Releases the stream and forwarding state of every call of a closed connection.
     pub(super) fn cancel_calls_of(&mut self, conn: ConnId) {
-        drop_of(&mut self.strangers, conn, |_| false);
-        if let Some(relay) = &mut self.relay {
-            relay.cancel_of(conn, |_| false);
+        retain_calls_of(&mut self.streams_awaiting_auth, conn, |_| false);
+        if let Some(forwarder) = &mut self.forwarder {
+            forwarder.cancel_calls_of(conn, |_| false);
         }
         self.forget_keep_alives_of(conn);
         self.forget_health_watches_of(conn);

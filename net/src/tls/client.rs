@@ -10,7 +10,7 @@ use rustls::{CertificateError, ClientConfig, ClientConnection, DigitallySignedSt
 use rustls::{RootCertStore, SignatureScheme};
 
 use super::protocol::Protocol;
-use super::verifier::Allowed;
+use super::verifier::AllowedNames;
 
 /// A TLS client configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
@@ -20,12 +20,12 @@ pub struct Client(Arc<ClientConfig>);
 #[derive(Clone, Debug)]
 pub enum Trust {
     /// Accepts a certificate that chains to one of these CAs and is valid for the host being connected to.
-    Authorities(Arc<RootCertStore>),
+    Roots(Arc<RootCertStore>),
     /// Accepts a certificate from any issuer. Members with self-signed certificates have no common CA to
     /// verify against.
-    Anyone,
+    Any,
     /// Rejects every certificate, because no CA is configured and the system has none.
-    Nobody,
+    NoRoots,
 }
 
 /// An error from starting a TLS session.
@@ -50,25 +50,25 @@ impl Client {
         protocol: &Protocol,
         identity: Option<Arc<CertifiedKey>>,
         trust: Trust,
-        allowed: Allowed,
+        allowed: AllowedNames,
     ) -> Result<Client, String> {
         let provider = &protocol.provider;
         let chain = match trust {
-            Trust::Authorities(authorities) => Chain::Checked(
-                WebPkiServerVerifier::builder_with_provider(authorities, Arc::clone(provider))
+            Trust::Roots(roots) => ChainPolicy::Verify(
+                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider))
                     .build()
                     .map_err(|error| error.to_string())?,
             ),
-            Trust::Anyone => Chain::Ignored,
-            Trust::Nobody => Chain::Refused,
+            Trust::Any => ChainPolicy::Skip,
+            Trust::NoRoots => ChainPolicy::Reject,
         };
-        let verifier = Verifier { chain, allowed, protocol: protocol.clone() };
+        let verifier = ServerVerifier { chain, allowed, protocol: protocol.clone() };
         let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&protocol.versions)
             .map_err(|error| error.to_string())?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_cert_resolver(Arc::new(Shown(identity)));
+            .with_client_cert_resolver(Arc::new(ClientCert(identity)));
         config.resumption = Resumption::disabled();
         Ok(Client(Arc::new(config)))
     }
@@ -79,7 +79,7 @@ impl Client {
     ///
     /// Returns [`ConnectError`] if `host` is invalid or rustls cannot create the session.
     pub fn connect(&self, host: &str) -> Result<ClientConnection, ConnectError> {
-        self.connect_for(host, Vec::new())
+        self.connect_with_alpn(host, Vec::new())
     }
 
     /// Starts a TLS session with `host` and offers HTTP/2 through ALPN, as gRPC requires.
@@ -88,7 +88,7 @@ impl Client {
     ///
     /// Returns [`ConnectError`] if `host` is invalid or rustls cannot create the session.
     pub fn connect_http2(&self, host: &str) -> Result<ClientConnection, ConnectError> {
-        self.connect_for(host, vec![b"h2".to_vec()])
+        self.connect_with_alpn(host, vec![b"h2".to_vec()])
     }
 
     /// Returns the rustls configuration, for libraries that open their own connections.
@@ -96,7 +96,11 @@ impl Client {
         Arc::clone(&self.0)
     }
 
-    fn connect_for(&self, host: &str, protocols: Vec<Vec<u8>>) -> Result<ClientConnection, ConnectError> {
+    fn connect_with_alpn(
+        &self,
+        host: &str,
+        protocols: Vec<Vec<u8>>,
+    ) -> Result<ClientConnection, ConnectError> {
         let name =
             ServerName::try_from(host.to_owned()).map_err(|_| ConnectError::InvalidHost(host.to_owned()))?;
         Ok(ClientConnection::new_with_alpn(Arc::clone(&self.0), name, protocols)?)
@@ -105,9 +109,9 @@ impl Client {
 
 /// Presents the configured client certificate, if there is one, to any server that requests it.
 #[derive(Debug)]
-struct Shown(Option<Arc<CertifiedKey>>);
+struct ClientCert(Option<Arc<CertifiedKey>>);
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for ClientCert {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.0.clone()
     }
@@ -119,20 +123,20 @@ impl ResolvesClientCert for Shown {
 
 /// Determines how the server's certificate chain is verified.
 #[derive(Debug)]
-enum Chain {
-    Checked(Arc<WebPkiServerVerifier>),
-    Ignored,
-    Refused,
+enum ChainPolicy {
+    Verify(Arc<WebPkiServerVerifier>),
+    Skip,
+    Reject,
 }
 
 #[derive(Debug)]
-struct Verifier {
-    chain: Chain,
-    allowed: Allowed,
+struct ServerVerifier {
+    chain: ChainPolicy,
+    allowed: AllowedNames,
     protocol: Protocol,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -142,11 +146,11 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match &self.chain {
-            Chain::Checked(verifier) => {
+            ChainPolicy::Verify(verifier) => {
                 verifier.verify_server_cert(certificate, chain, host, ocsp, now)?;
             }
-            Chain::Ignored => {}
-            Chain::Refused => return Err(CertificateError::UnknownIssuer.into()),
+            ChainPolicy::Skip => {}
+            ChainPolicy::Reject => return Err(CertificateError::UnknownIssuer.into()),
         }
         self.allowed.check(certificate)?;
         Ok(ServerCertVerified::assertion())
@@ -182,19 +186,19 @@ impl ServerCertVerifier for Verifier {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Authority, protocol};
+    use super::super::testing::{TestCa, protocol};
     use super::*;
 
     #[test]
     fn client_without_cas_rejects_every_certificate() {
-        let server = Authority::new("ca").issue("server", &["a"]).der();
-        let check = |chain: Chain| {
-            let verifier = Verifier { chain, allowed: Allowed::Anyone, protocol: protocol() };
+        let server = TestCa::new("ca").issue("server", &["a"]).der();
+        let check = |chain: ChainPolicy| {
+            let verifier = ServerVerifier { chain, allowed: AllowedNames::Any, protocol: protocol() };
             let host = ServerName::try_from("a").unwrap();
             verifier.verify_server_cert(&server, &[], &host, &[], UnixTime::now()).map(|_| ())
         };
-        assert_eq!(check(Chain::Ignored), Ok(()));
-        assert_eq!(check(Chain::Refused), Err(CertificateError::UnknownIssuer.into()));
-        assert!(Client::new(&protocol(), None, Trust::Nobody, Allowed::Anyone).is_ok());
+        assert_eq!(check(ChainPolicy::Skip), Ok(()));
+        assert_eq!(check(ChainPolicy::Reject), Err(CertificateError::UnknownIssuer.into()));
+        assert!(Client::new(&protocol(), None, Trust::NoRoots, AllowedNames::Any).is_ok());
     }
 }

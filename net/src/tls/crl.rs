@@ -14,7 +14,7 @@ use x509_cert::der::Decode;
 
 /// The serial numbers of revoked certificates, without leading zero bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Revoked(BTreeSet<Vec<u8>>);
+pub struct Crl(BTreeSet<Vec<u8>>);
 
 /// An error from parsing a CRL or checking a certificate against it. The texts follow Go and etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,14 +30,14 @@ pub enum CrlError {
     SerialRevoked(String),
 }
 
-impl Revoked {
+impl Crl {
     /// Parses a CRL file. It may contain one list in DER, as etcd requires, or several lists in PEM, which is
     /// useful during a CA rotation.
     ///
     /// # Errors
     ///
     /// Returns [`CrlError::MalformedList`] if any list in the file cannot be parsed.
-    pub fn read(file: &[u8]) -> Result<Revoked, CrlError> {
+    pub fn read(file: &[u8]) -> Result<Crl, CrlError> {
         let malformed = |error: &dyn Display| CrlError::MalformedList(error.to_string());
         let sections = CertificateRevocationListDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>();
         let sections = sections.map_err(|error| malformed(&error))?;
@@ -47,9 +47,9 @@ impl Revoked {
         for list in lists {
             let list: CertificateList = CertificateList::from_der(list).map_err(|error| malformed(&error))?;
             let revoked = list.tbs_cert_list.revoked_certificates.unwrap_or_default();
-            serials.extend(revoked.iter().map(|entry| without_zeros(entry.serial_number.as_bytes())));
+            serials.extend(revoked.iter().map(|entry| strip_leading_zeros(entry.serial_number.as_bytes())));
         }
-        Ok(Revoked(serials))
+        Ok(Crl(serials))
     }
 
     /// Fails with etcd's error text if any certificate in `chain` is revoked. A certificate that cannot be
@@ -61,7 +61,7 @@ impl Revoked {
         for certificate in chain {
             let certificate = Certificate::from_der(certificate)
                 .map_err(|error| CrlError::MalformedCertificate(error.to_string()))?;
-            let serial = without_zeros(certificate.tbs_certificate().serial_number().as_bytes());
+            let serial = strip_leading_zeros(certificate.tbs_certificate().serial_number().as_bytes());
             if self.0.contains(&serial) {
                 return Err(CrlError::SerialRevoked(hex(&serial)));
             }
@@ -70,7 +70,7 @@ impl Revoked {
     }
 }
 
-fn without_zeros(serial: &[u8]) -> Vec<u8> {
+fn strip_leading_zeros(serial: &[u8]) -> Vec<u8> {
     serial.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
@@ -83,39 +83,39 @@ fn hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::Authority;
+    use super::super::testing::TestCa;
     use super::*;
 
     #[test]
     fn revoked_serial_numbers_are_rejected() {
-        let authority = Authority::new("ca");
+        let authority = TestCa::new("ca");
         let (good, bad) = (authority.issue("good", &["a"]), authority.issue("bad", &["a"]));
         let list = authority.revoke(&[&bad]);
-        let serial = hex(&without_zeros(&bad.serial));
+        let serial = hex(&strip_leading_zeros(&bad.serial));
         for list in [list.der().to_vec(), list.pem().unwrap().into_bytes()] {
-            let revoked = Revoked::read(&list).unwrap();
+            let revoked = Crl::read(&list).unwrap();
             let [good, bad] = [good.der(), bad.der()];
             assert_eq!(revoked.check([&good]), Ok(()));
-            let refused = Err(format!("transport: certificate serial {serial} revoked"));
-            assert_eq!(revoked.check([&bad]).map_err(|error| error.to_string()), refused);
+            let rejected = Err(format!("transport: certificate serial {serial} revoked"));
+            assert_eq!(revoked.check([&bad]).map_err(|error| error.to_string()), rejected);
             assert_eq!(
                 revoked.check([&good, &bad]).map_err(|error| error.to_string()),
-                refused,
+                rejected,
                 "every certificate in the chain must be checked"
             );
             assert!(revoked.check([&CertificateDer::from(vec![1, 2])]).is_err());
         }
-        assert!(Revoked::read(b"nonsense").unwrap_err().to_string().starts_with("x509: malformed crl: "));
+        assert!(Crl::read(b"nonsense").unwrap_err().to_string().starts_with("x509: malformed crl: "));
     }
 
     #[test]
     fn every_list_in_a_pem_file_is_applied() {
-        let authorities = [Authority::new("old"), Authority::new("new")];
+        let authorities = [TestCa::new("old"), TestCa::new("new")];
         let bad = authorities.each_ref().map(|authority| authority.issue("bad", &["a"]));
         let lists =
             authorities.iter().zip(&bad).map(|(authority, bad)| authority.revoke(&[bad]).pem().unwrap());
-        let revoked = Revoked::read(lists.collect::<String>().as_bytes()).unwrap();
+        let revoked = Crl::read(lists.collect::<String>().as_bytes()).unwrap();
         assert!(bad.iter().all(|bad| revoked.check([&bad.der()]).is_err()));
-        assert!(Revoked::read(b"-----BEGIN X509 CRL-----\n!\n-----END X509 CRL-----\n").is_err());
+        assert!(Crl::read(b"-----BEGIN X509 CRL-----\n!\n-----END X509 CRL-----\n").is_err());
     }
 }

@@ -18,12 +18,12 @@ use super::protocol::Protocol;
 /// does not match the certificate. Where Go's `tls.X509KeyPair` has a text for the same problem, that text is
 /// used.
 pub fn read(certificates: &[u8], key: &[u8], protocol: &Protocol) -> Result<Arc<CertifiedKey>, String> {
-    let chain =
-        all(certificates).map_err(|error| format!("tls: the certificate is not valid PEM: {error}"))?;
+    let chain = parse_certificates(certificates)
+        .map_err(|error| format!("tls: the certificate is not valid PEM: {error}"))?;
     let Some(first) = chain.first() else {
         return Err("tls: failed to find any PEM data in certificate input".to_owned());
     };
-    let certified = x509_cert::Certificate::from_der(first)
+    let certificate_public_key = x509_cert::Certificate::from_der(first)
         .and_then(|certificate| certificate.tbs_certificate().subject_public_key_info().to_der())
         .map_err(|error| format!("x509: malformed certificate: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
@@ -32,7 +32,7 @@ pub fn read(certificates: &[u8], key: &[u8], protocol: &Protocol) -> Result<Arc<
     })?;
     let key = protocol.provider.key_provider.load_private_key(key).map_err(|_| UNSUPPORTED_KEY.to_owned())?;
     match key.public_key() {
-        Some(public) if public.as_ref() != certified => {
+        Some(public) if public.as_ref() != certificate_public_key => {
             Err("tls: private key does not match public key".to_owned())
         }
         _ => Ok(Arc::new(CertifiedKey::new(chain, key))),
@@ -58,9 +58,9 @@ pub enum CaBundleError {
 /// # Errors
 ///
 /// Returns [`CaBundleError`] if the bundle is malformed or contains no certificate.
-pub fn authorities(certificates: &[u8]) -> Result<Arc<RootCertStore>, CaBundleError> {
+pub fn read_ca_bundle(certificates: &[u8]) -> Result<Arc<RootCertStore>, CaBundleError> {
     let mut store = RootCertStore::empty();
-    for certificate in all(certificates).map_err(CaBundleError::Pem)? {
+    for certificate in parse_certificates(certificates).map_err(CaBundleError::Pem)? {
         store.add(certificate).map_err(CaBundleError::Certificate)?;
     }
     match store.is_empty() {
@@ -69,7 +69,7 @@ pub fn authorities(certificates: &[u8]) -> Result<Arc<RootCertStore>, CaBundleEr
     }
 }
 
-fn all(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+fn parse_certificates(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
     CertificateDer::pem_slice_iter(certificates).collect()
 }
 
@@ -78,12 +78,12 @@ const UNSUPPORTED_KEY: &str =
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Authority, protocol};
+    use super::super::testing::{TestCa, protocol};
     use super::*;
 
     #[test]
     fn key_must_be_present_and_match_the_certificate() {
-        let authority = Authority::new("ca");
+        let authority = TestCa::new("ca");
         let (one, other) = (authority.issue("one", &["a"]), authority.issue("other", &["a"]));
         let check = |certificate: &str, key: &str, expected: Result<usize, &str>| {
             let read = read(certificate.as_bytes(), key.as_bytes(), &protocol());
@@ -109,10 +109,10 @@ mod tests {
 
     #[test]
     fn ca_bundle_must_contain_valid_certificates() {
-        let (one, other) = (Authority::new("one"), Authority::new("other"));
+        let (one, other) = (TestCa::new("one"), TestCa::new("other"));
         let both = [one.pem(), other.pem()].concat();
-        assert_eq!(authorities(both.as_bytes()).unwrap().len(), 2);
-        assert!(matches!(authorities(b"nothing"), Err(CaBundleError::Empty)));
-        assert!(authorities(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").is_err());
+        assert_eq!(read_ca_bundle(both.as_bytes()).unwrap().len(), 2);
+        assert!(matches!(read_ca_bundle(b"nothing"), Err(CaBundleError::Empty)));
+        assert!(read_ca_bundle(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").is_err());
     }
 }

@@ -11,23 +11,23 @@ use x509_cert::name::Name;
 
 /// The names that identify the subject of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Names {
+pub struct CertNames {
     /// The subject's common name, which etcd uses as the user name. It is the last one if there are several,
     /// and empty if there is none.
-    pub common: String,
+    pub common_name: String,
     /// The DNS subject alternative names, which may include wildcards.
     pub dns: Vec<String>,
     /// The IP subject alternative names.
     pub addresses: Vec<IpAddr>,
 }
 
-impl Names {
+impl CertNames {
     /// Extracts the names from a DER-encoded certificate without verifying it. Names that cannot be parsed
     /// are omitted.
-    pub fn of(certificate: &[u8]) -> Names {
-        let Ok(certificate) = Certificate::from_der(certificate) else { return Names::default() };
+    pub fn of(certificate: &[u8]) -> CertNames {
+        let Ok(certificate) = Certificate::from_der(certificate) else { return CertNames::default() };
         let certificate = certificate.tbs_certificate();
-        let mut names = Names { common: common_name(certificate.subject()), ..Names::default() };
+        let mut names = CertNames { common_name: common_name(certificate.subject()), ..CertNames::default() };
         let alternatives = certificate.get_extension::<SubjectAltName>().ok().flatten();
         for name in alternatives.map(|(_, names)| names.0).unwrap_or_default() {
             match name {
@@ -59,17 +59,20 @@ fn address(octets: &[u8]) -> Option<IpAddr> {
 mod tests {
     use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 
-    use super::super::testing::Authority;
+    use super::super::testing::TestCa;
     use super::*;
 
     #[test]
     fn common_name_and_alternative_names_are_extracted() {
-        let issued = Authority::new("ca").issue("kube", &["a.b", "*.c", "127.0.0.1", "::1"]);
-        let names = Names::of(&issued.der());
-        assert_eq!((names.common.as_str(), names.dns), ("kube", vec!["a.b".to_owned(), "*.c".to_owned()]));
+        let issued = TestCa::new("ca").issue("kube", &["a.b", "*.c", "127.0.0.1", "::1"]);
+        let names = CertNames::of(&issued.der());
+        assert_eq!(
+            (names.common_name.as_str(), names.dns),
+            ("kube", vec!["a.b".to_owned(), "*.c".to_owned()])
+        );
         let addresses: [IpAddr; 2] = ["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()];
         assert_eq!(names.addresses, addresses);
-        assert_eq!(Names::of(b"nonsense"), Names::default());
+        assert_eq!(CertNames::of(b"nonsense"), CertNames::default());
     }
 
     #[test]
@@ -79,6 +82,6 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, "first");
         params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "last");
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        assert_eq!(Names::of(certificate.der()).common, "last");
+        assert_eq!(CertNames::of(certificate.der()).common_name, "last");
     }
 }

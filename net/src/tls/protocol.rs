@@ -16,13 +16,13 @@ pub struct Protocol {
 
 /// The unparsed values of the TLS protocol flags. An empty value selects the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wishes {
+pub struct TlsOptions {
     /// The value of `--cipher-suites`.
     pub suites: Vec<String>,
     /// The value of `--tls-min-version`: `TLS1.2` or `TLS1.3`.
-    pub min: String,
+    pub min_version: String,
     /// The value of `--tls-max-version`: `TLS1.2` or `TLS1.3`.
-    pub max: String,
+    pub max_version: String,
 }
 
 impl Protocol {
@@ -35,46 +35,48 @@ impl Protocol {
     ///
     /// Returns etcd's error text for an unknown suite name. Also fails if no enabled version has a supported
     /// suite.
-    pub fn new(wishes: &Wishes) -> Result<(Protocol, Vec<String>), String> {
+    pub fn new(options: &TlsOptions) -> Result<(Protocol, Vec<String>), String> {
         #[expect(deprecated, reason = "the replacement takes minutes to build; see the `tls` module")]
         let mut provider = ring::default_provider();
-        let mut lacking = Vec::new();
-        let mut wanted = Vec::new();
-        for name in &wishes.suites {
+        let mut unsupported = Vec::new();
+        let mut selected = Vec::new();
+        for name in &options.suites {
             let full = full_name(name);
             let is_full = |suite: &rustls::SupportedCipherSuite| suite.suite().as_str() == Some(full);
             if provider.cipher_suites.iter().any(|suite| suite.tls13().is_none() && is_full(suite)) {
-                wanted.push(full);
-            } else if GO_13.contains(&full) || GO_ALONE.contains(&full) {
-                lacking.extend(GO_ALONE.contains(&full).then(|| name.clone()));
+                selected.push(full);
+            } else if TLS13_SUITES.contains(&full) || GO_ONLY_SUITES.contains(&full) {
+                unsupported.extend(GO_ONLY_SUITES.contains(&full).then(|| name.clone()));
             } else {
                 return Err(format!("unexpected TLS cipher suite {name:?}"));
             }
         }
-        let versions = versions(wishes);
+        let versions = versions(options);
         provider.cipher_suites.retain(|suite| match suite.version().version {
-            ProtocolVersion::TLSv1_2 if !wishes.suites.is_empty() => {
-                suite.suite().as_str().is_some_and(|name| wanted.contains(&name))
+            ProtocolVersion::TLSv1_2 if !options.suites.is_empty() => {
+                suite.suite().as_str().is_some_and(|name| selected.contains(&name))
             }
             _ => true,
         });
-        let speaks = |version: &&SupportedProtocolVersion| {
+        let has_suite = |version: &&SupportedProtocolVersion| {
             provider.cipher_suites.iter().any(|suite| suite.version().version == version.version)
         };
-        let versions: Vec<_> = versions.into_iter().filter(speaks).collect();
+        let versions: Vec<_> = versions.into_iter().filter(has_suite).collect();
         match versions.is_empty() {
-            true => Err(format!("none of the configured cipher suites is supported: {}", lacking.join(","))),
-            false => Ok((Protocol { provider: Arc::new(provider), versions }, lacking)),
+            true => {
+                Err(format!("none of the configured cipher suites is supported: {}", unsupported.join(",")))
+            }
+            false => Ok((Protocol { provider: Arc::new(provider), versions }, unsupported)),
         }
     }
 }
 
-fn versions(wishes: &Wishes) -> Vec<&'static SupportedProtocolVersion> {
+fn versions(options: &TlsOptions) -> Vec<&'static SupportedProtocolVersion> {
     let mut versions = Vec::new();
-    if wishes.max != "TLS1.2" {
+    if options.max_version != "TLS1.2" {
         versions.push(&TLS13);
     }
-    if wishes.min != "TLS1.3" {
+    if options.min_version != "TLS1.3" {
         versions.push(&TLS12);
     }
     versions
@@ -90,10 +92,11 @@ fn full_name(name: &str) -> &str {
 }
 
 /// The TLS 1.3 suites. They may be listed, but they are always enabled.
-const GO_13: [&str; 3] = ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
+const TLS13_SUITES: [&str; 3] =
+    ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
 /// Suites that Go 1.26 supports and rustls omits, because they lack forward secrecy or use a weak cipher.
-const GO_ALONE: [&str; 16] = [
+const GO_ONLY_SUITES: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
@@ -120,11 +123,12 @@ mod tests {
     /// unsupported suites.
     fn check(suites: &str, min: &str, max: &str, expected: Result<(usize, usize, usize), &str>) {
         let suites = suites.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
-        let made = Protocol::new(&Wishes { suites, min: min.to_owned(), max: max.to_owned() });
-        let counts = made.map(|(protocol, lacking)| {
+        let result =
+            Protocol::new(&TlsOptions { suites, min_version: min.to_owned(), max_version: max.to_owned() });
+        let counts = result.map(|(protocol, unsupported)| {
             let is_12 = |suite: &&rustls::SupportedCipherSuite| suite.tls13().is_none();
             let suites = protocol.provider.cipher_suites.iter().filter(is_12).count();
-            (suites, protocol.versions.len(), lacking.len())
+            (suites, protocol.versions.len(), unsupported.len())
         });
         assert_eq!(counts, expected.map_err(str::to_owned), "{min} {max}");
     }

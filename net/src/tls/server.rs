@@ -8,7 +8,7 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, We
 use rustls::sign::CertifiedKey;
 
 use super::protocol::Protocol;
-use super::verifier::Admission;
+use super::verifier::ClientVerifier;
 
 /// A TLS server configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub struct Server {
     /// Negotiates HTTP/2 through ALPN, and rejects a client that offers only other protocols.
     http2: Arc<ServerConfig>,
     /// Negotiates no protocol, so the client uses HTTP/1.1.
-    silent: Arc<ServerConfig>,
+    no_alpn: Arc<ServerConfig>,
 }
 
 impl Server {
@@ -29,37 +29,37 @@ impl Server {
     pub fn new(
         protocol: &Protocol,
         identity: Arc<CertifiedKey>,
-        admission: Option<Admission>,
+        client_verifier: Option<ClientVerifier>,
     ) -> Result<Server, String> {
-        let verifier: Arc<dyn ClientCertVerifier> = match admission {
-            Some(admission) => Arc::new(admission),
+        let verifier: Arc<dyn ClientCertVerifier> = match client_verifier {
+            Some(client_verifier) => Arc::new(client_verifier),
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let mut silent = ServerConfig::builder_with_provider(Arc::clone(&protocol.provider))
+        let mut no_alpn = ServerConfig::builder_with_provider(Arc::clone(&protocol.provider))
             .with_protocol_versions(&protocol.versions)
             .map_err(|error| error.to_string())?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(Always(identity)));
-        silent.session_storage = Arc::new(NoServerSessionStorage {});
-        silent.send_tls13_tickets = 0;
-        let mut http2 = silent.clone();
+            .with_cert_resolver(Arc::new(SingleCertResolver(identity)));
+        no_alpn.session_storage = Arc::new(NoServerSessionStorage {});
+        no_alpn.send_tls13_tickets = 0;
+        let mut http2 = no_alpn.clone();
         http2.alpn_protocols = vec![HTTP2.to_vec()];
-        Ok(Server { http2: Arc::new(http2), silent: Arc::new(silent) })
+        Ok(Server { http2: Arc::new(http2), no_alpn: Arc::new(no_alpn) })
     }
 
     /// Selects the configuration for a client from its ClientHello.
     ///
     /// Like Go's server, it negotiates no application protocol if the client offers none, or offers HTTP/1.1
     /// but not HTTP/2.
-    pub fn greet(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+    pub fn config_for(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let mut offered = hello.alpn().into_iter().flatten().peekable();
-        let nothing = offered.peek().is_none();
+        let offers_none = offered.peek().is_none();
         let (mut http2, mut http1) = (false, false);
         offered.for_each(|name| {
             http2 |= name == HTTP2;
             http1 |= name == b"http/1.1";
         });
-        Arc::clone(if nothing || http1 && !http2 { &self.silent } else { &self.http2 })
+        Arc::clone(if offers_none || http1 && !http2 { &self.no_alpn } else { &self.http2 })
     }
 }
 
@@ -67,9 +67,9 @@ const HTTP2: &[u8] = b"h2";
 
 /// Presents the same certificate for every server name that a client requests, as Go does.
 #[derive(Debug)]
-struct Always(Arc<CertifiedKey>);
+struct SingleCertResolver(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for Always {
+impl ResolvesServerCert for SingleCertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }

@@ -8,68 +8,68 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::protocol::{Protocol, Wishes};
+use super::protocol::{Protocol, TlsOptions};
 
 /// Returns the default TLS versions and cipher suites.
 pub(crate) fn protocol() -> Protocol {
-    Protocol::new(&Wishes::default()).unwrap().0
+    Protocol::new(&TlsOptions::default()).unwrap().0
 }
 
 /// A self-signed certificate authority.
-pub(crate) struct Authority {
+pub(crate) struct TestCa {
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
 }
 
 /// An issued certificate and its private key, both in PEM, with the certificate's serial number.
-pub(crate) struct Issued {
+pub(crate) struct IssuedCert {
     pub(crate) certificate: String,
     pub(crate) key: String,
     pub(crate) serial: Vec<u8>,
 }
 
-impl Issued {
+impl IssuedCert {
     pub(crate) fn der(&self) -> CertificateDer<'static> {
         CertificateDer::from_pem_slice(self.certificate.as_bytes()).unwrap()
     }
 }
 
-impl Authority {
-    pub(crate) fn new(name: &str) -> Authority {
+impl TestCa {
+    pub(crate) fn new(name: &str) -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
-        Authority { certificate, issuer: Issuer::new(params, key) }
+        TestCa { certificate, issuer: Issuer::new(params, key) }
     }
 
     pub(crate) fn pem(&self) -> String {
         self.certificate.pem()
     }
 
-    pub(crate) fn issue(&self, common: &str, names: &[&str]) -> Issued {
-        self.issue_until(common, names, 4096)
+    pub(crate) fn issue(&self, common_name: &str, names: &[&str]) -> IssuedCert {
+        self.issue_until(common_name, names, 4096)
     }
 
-    pub(crate) fn issue_expired(&self, common: &str) -> Issued {
-        self.issue_until(common, &["a"], 2000)
+    pub(crate) fn issue_expired(&self, common_name: &str) -> IssuedCert {
+        self.issue_until(common_name, &["a"], 2000)
     }
 
-    fn issue_until(&self, common: &str, names: &[&str], year: i32) -> Issued {
+    fn issue_until(&self, common_name: &str, names: &[&str], year: i32) -> IssuedCert {
         let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
         let mut params = CertificateParams::new(names).unwrap();
-        params.distinguished_name.push(DnType::CommonName, common);
+        params.distinguished_name.push(DnType::CommonName, common_name);
         params.not_after = date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().unwrap();
         let serial = key.public_key_raw()[1..17].to_vec();
         params.serial_number = Some(SerialNumber::from_slice(&serial));
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        Issued { certificate: certificate.pem(), key: key.serialize_pem(), serial }
+        IssuedCert { certificate: certificate.pem(), key: key.serialize_pem(), serial }
     }
 
-    pub(crate) fn revoke(&self, revoked: &[&Issued]) -> CertificateRevocationList {
+    pub(crate) fn revoke(&self, revoked: &[&IssuedCert]) -> CertificateRevocationList {
         let revoked_certs = revoked.iter().map(|issued| RevokedCertParams {
             serial_number: SerialNumber::from_slice(&issued.serial),
             revocation_time: date_time_ymd(2020, 1, 1),

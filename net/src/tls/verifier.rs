@@ -14,16 +14,16 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError};
 use rustls::{RootCertStore, SignatureScheme};
 
-use super::crl::Revoked;
-use super::names::Names;
+use super::crl::Crl;
+use super::names::CertNames;
 use super::protocol::Protocol;
 
 /// Restricts the names that a certificate may have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowedNames {
     /// Any name is allowed.
     #[default]
-    Anyone,
+    Any,
     /// The certificate's common name must be one of these.
     CommonNames(Vec<String>),
     /// The certificate must be valid for one of these host names or IP addresses. Wildcards in the
@@ -31,60 +31,60 @@ pub enum Allowed {
     Hosts(Vec<String>),
 }
 
-impl Allowed {
-    pub(super) fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Refusal> {
+impl AllowedNames {
+    pub(super) fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), CertError> {
         let allowed = match self {
-            Allowed::Anyone => true,
-            Allowed::CommonNames(names) => names.contains(&Names::of(certificate).common),
-            Allowed::Hosts(hosts) => {
+            AllowedNames::Any => true,
+            AllowedNames::CommonNames(names) => names.contains(&CertNames::of(certificate).common_name),
+            AllowedNames::Hosts(hosts) => {
                 let parsed = ParsedCertificate::try_from(certificate);
-                parsed.is_ok_and(|parsed| hosts.iter().any(|host| fits(&parsed, host)))
+                parsed.is_ok_and(|parsed| hosts.iter().any(|host| is_valid_for(&parsed, host)))
             }
         };
         match allowed {
             true => Ok(()),
-            false => Err(Refusal::new("client certificate authentication failed", certificate)),
+            false => Err(CertError::new("client certificate authentication failed", certificate)),
         }
     }
 }
 
-fn fits(certificate: &ParsedCertificate<'_>, host: &str) -> bool {
+fn is_valid_for(certificate: &ParsedCertificate<'_>, host: &str) -> bool {
     ServerName::try_from(host).is_ok_and(|name| verify_server_name(certificate, &name).is_ok())
 }
 
 /// The error for a certificate that is rejected although its chain is acceptable, for example because of its
 /// name or because it is revoked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", self.why)]
-pub struct Refusal {
+#[error("{}", self.reason)]
+pub struct CertError {
     /// The error text, as etcd logs it.
-    pub why: String,
+    pub reason: String,
     /// The names in the rejected certificate.
-    pub names: Names,
+    pub names: CertNames,
 }
 
-impl Refusal {
+impl CertError {
     /// Creates the error for the DER-encoded `certificate`.
-    pub fn new(why: impl Into<String>, certificate: &[u8]) -> Refusal {
-        Refusal { why: why.into(), names: Names::of(certificate) }
+    pub fn new(reason: impl Into<String>, certificate: &[u8]) -> CertError {
+        CertError { reason: reason.into(), names: CertNames::of(certificate) }
     }
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Error {
-        Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(refusal))))
+impl From<CertError> for Error {
+    fn from(rejection: CertError) -> Error {
+        Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(rejection))))
     }
 }
 
 /// The certificate verifier of a listener that requires client certificates.
 #[derive(Debug)]
-pub struct Admission {
+pub struct ClientVerifier {
     chain: Arc<dyn ClientCertVerifier>,
-    allowed: Allowed,
-    revoked: Revoked,
+    allowed: AllowedNames,
+    revoked: Crl,
 }
 
-impl Admission {
+impl ClientVerifier {
     /// Creates a verifier that accepts a certificate if it chains to one of `roots`, satisfies `allowed`, and
     /// is not in `revoked`.
     ///
@@ -93,19 +93,19 @@ impl Admission {
     /// Returns the text of the rustls error if `roots` is empty.
     pub fn new(
         protocol: &Protocol,
-        authorities: Arc<RootCertStore>,
-        allowed: Allowed,
-        revoked: Revoked,
-    ) -> Result<Admission, String> {
+        roots: Arc<RootCertStore>,
+        allowed: AllowedNames,
+        revoked: Crl,
+    ) -> Result<ClientVerifier, String> {
         let provider = Arc::clone(&protocol.provider);
-        let chain = WebPkiClientVerifier::builder_with_provider(authorities, provider)
+        let chain = WebPkiClientVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|error| error.to_string())?;
-        Ok(Admission { chain, allowed, revoked })
+        Ok(ClientVerifier { chain, allowed, revoked })
     }
 }
 
-impl ClientCertVerifier for Admission {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.chain.root_hint_subjects()
     }
@@ -119,7 +119,7 @@ impl ClientCertVerifier for Admission {
         let verified = self.chain.verify_client_cert(certificate, chain, now)?;
         self.allowed.check(certificate)?;
         let all = std::iter::once(certificate).chain(chain);
-        self.revoked.check(all).map_err(|error| Refusal::new(error.to_string(), certificate))?;
+        self.revoked.check(all).map_err(|error| CertError::new(error.to_string(), certificate))?;
         Ok(verified)
     }
 
@@ -148,42 +148,47 @@ impl ClientCertVerifier for Admission {
 
 #[cfg(test)]
 mod tests {
-    use super::super::identity::authorities;
-    use super::super::testing::{Authority, protocol};
+    use super::super::identity::read_ca_bundle;
+    use super::super::testing::{TestCa, protocol};
     use super::*;
     use crate::gocompat::tls_errors;
 
     #[test]
     fn certificate_must_be_trusted_allowed_and_not_revoked() {
-        let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+        let (ours, theirs) = (TestCa::new("ours"), TestCa::new("theirs"));
         let client = ours.issue("kube", &["*.kube.cluster", "127.0.0.1"]);
         let bad = ours.issue("kube", &["a.cluster"]);
         let old = ours.issue_expired("kube");
-        let revoked = Revoked::read(ours.revoke(&[&bad]).der()).unwrap();
-        let check = |allowed: &Allowed, certificate: &CertificateDer<'_>, refusal: Option<&str>| {
-            let authorities = authorities(ours.pem().as_bytes()).unwrap();
-            let admission =
-                Admission::new(&protocol(), authorities, allowed.clone(), revoked.clone()).unwrap();
-            let verdict = admission.verify_client_cert(certificate, &[], UnixTime::now());
-            let said = verdict.err().map(|error| tls_errors::say(&error));
-            match (said, refusal) {
+        let revoked = Crl::read(ours.revoke(&[&bad]).der()).unwrap();
+        let check = |allowed: &AllowedNames, certificate: &CertificateDer<'_>, rejection: Option<&str>| {
+            let roots = read_ca_bundle(ours.pem().as_bytes()).unwrap();
+            let verifier = ClientVerifier::new(&protocol(), roots, allowed.clone(), revoked.clone()).unwrap();
+            let result = verifier.verify_client_cert(certificate, &[], UnixTime::now());
+            let error_text = result.err().map(|error| tls_errors::describe(&error));
+            match (error_text, rejection) {
                 (None, None) => {}
-                (Some(said), Some(refusal)) => assert!(said.contains(refusal), "{said}"),
-                (said, refusal) => panic!("got {said:?}, expected {refusal:?}"),
+                (Some(error_text), Some(rejection)) => {
+                    assert!(error_text.contains(rejection), "{error_text}")
+                }
+                (error_text, rejection) => panic!("got {error_text:?}, expected {rejection:?}"),
             }
         };
         let names = |names: &[&str]| names.iter().map(|name| name.to_string()).collect::<Vec<_>>();
-        let anyone = Allowed::Anyone;
-        check(&anyone, &client.der(), None);
-        check(&anyone, &theirs.issue("kube", &["a"]).der(), Some("signed by unknown authority"));
-        check(&anyone, &old.der(), Some("x509: certificate has expired or is not yet valid: current time "));
-        check(&anyone, &bad.der(), Some("transport: certificate serial "));
+        let any_name = AllowedNames::Any;
+        check(&any_name, &client.der(), None);
+        check(&any_name, &theirs.issue("kube", &["a"]).der(), Some("signed by unknown authority"));
+        check(
+            &any_name,
+            &old.der(),
+            Some("x509: certificate has expired or is not yet valid: current time "),
+        );
+        check(&any_name, &bad.der(), Some("transport: certificate serial "));
         const FAILED: &str = "client certificate authentication failed";
-        check(&Allowed::CommonNames(names(&["a", "kube"])), &client.der(), None);
-        check(&Allowed::CommonNames(names(&["a", "Kube"])), &client.der(), Some(FAILED));
-        check(&Allowed::CommonNames(names(&["kube"])), &bad.der(), Some("revoked"));
-        check(&Allowed::Hosts(names(&["x", "b.kube.cluster"])), &client.der(), None);
-        check(&Allowed::Hosts(names(&["127.0.0.1"])), &client.der(), None);
-        check(&Allowed::Hosts(names(&["kube", "cluster", "127.0.0.2"])), &client.der(), Some(FAILED));
+        check(&AllowedNames::CommonNames(names(&["a", "kube"])), &client.der(), None);
+        check(&AllowedNames::CommonNames(names(&["a", "Kube"])), &client.der(), Some(FAILED));
+        check(&AllowedNames::CommonNames(names(&["kube"])), &bad.der(), Some("revoked"));
+        check(&AllowedNames::Hosts(names(&["x", "b.kube.cluster"])), &client.der(), None);
+        check(&AllowedNames::Hosts(names(&["127.0.0.1"])), &client.der(), None);
+        check(&AllowedNames::Hosts(names(&["kube", "cluster", "127.0.0.2"])), &client.der(), Some(FAILED));
     }
 }

@@ -68,15 +68,18 @@ impl Client {
 
     /// Creates a client that has completed the handshake and has an empty transcript.
     pub fn new() -> Client {
-        Client::greeted(config())
+        Client::after_handshake(config())
     }
 
     /// Creates a client that has completed the handshake with a server that also serves plain HTTP.
-    pub fn of_web() -> Client {
-        Client::greeted(Config { http: h2::Config { is_web: true, ..h2::Config::default() }, ..config() })
+    pub fn serving_http() -> Client {
+        Client::after_handshake(Config {
+            http: h2::Config { serves_http: true, ..h2::Config::default() },
+            ..config()
+        })
     }
 
-    fn greeted(config: Config) -> Client {
+    fn after_handshake(config: Config) -> Client {
         let mut client = Client::with(config);
         client.feed(&hello());
         client.lines.clear();
@@ -147,7 +150,7 @@ impl Client {
 
     /// Polls and handles events without consuming the output.
     pub fn poll(&mut self, input: &mut &[u8]) {
-        let mut answers: Vec<(CallId, Answer)> = Vec::new();
+        let mut responses: Vec<(CallId, Response)> = Vec::new();
         loop {
             match self.server.poll_event(self.now, input) {
                 Ok(None) => break,
@@ -155,21 +158,21 @@ impl Client {
                     self.fail(error);
                     break;
                 }
-                Ok(Some(event)) => on_event(event, &mut self.lines, &mut self.calls, &mut answers),
+                Ok(Some(event)) => on_event(event, &mut self.lines, &mut self.calls, &mut responses),
             }
-            for (call, answer) in answers.drain(..) {
-                match answer {
-                    Answer::Unary(body) => {
+            for (call, response) in responses.drain(..) {
+                match response {
+                    Response::Unary(body) => {
                         self.server.reply_unary(call, |out| out.extend_from_slice(&body));
                     }
-                    Answer::Message(body) => {
+                    Response::Message(body) => {
                         self.server.send_message(call, |out| out.extend_from_slice(&body));
                     }
-                    Answer::Big(len) => {
+                    Response::Big(len) => {
                         self.server.begin_message(call, len);
                         self.big.push((call, len));
                     }
-                    Answer::End => {
+                    Response::End => {
                         self.server.finish(call, &Status::OK);
                     }
                 }
@@ -225,7 +228,7 @@ impl Client {
     }
 }
 
-enum Answer {
+enum Response {
     Unary(Vec<u8>),
     Message(Vec<u8>),
     Big(u64),
@@ -236,7 +239,7 @@ fn on_event(
     event: Event<'_>,
     lines: &mut Vec<String>,
     calls: &mut Vec<CallId>,
-    answers: &mut Vec<(CallId, Answer)>,
+    responses: &mut Vec<(CallId, Response)>,
 ) {
     let number = |call: CallId| call.to_u64() & 0xffff_ffff;
     match event {
@@ -244,10 +247,10 @@ fn on_event(
             lines.push(format!("! request {} {}", number(call), brief(message)));
             calls.push(call);
             match method {
-                MethodId(0) => answers.push((call, Answer::Unary(message.to_vec()))),
+                MethodId(0) => responses.push((call, Response::Unary(message.to_vec()))),
                 MethodId(2) => {
                     let len = message.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes) % (1 << 24));
-                    answers.push((call, Answer::Big(u64::from(len))));
+                    responses.push((call, Response::Big(u64::from(len))));
                 }
                 _ => {}
             }
@@ -258,11 +261,11 @@ fn on_event(
         }
         Event::Message { call, message, .. } => {
             lines.push(format!("! message {} {}", number(call), brief(message)));
-            answers.push((call, Answer::Message(message.to_vec())));
+            responses.push((call, Response::Message(message.to_vec())));
         }
         Event::HalfClosed { call } => {
             lines.push(format!("! half-closed {}", number(call)));
-            answers.push((call, Answer::End));
+            responses.push((call, Response::End));
         }
         Event::Cancelled { call } => lines.push(format!("! cancelled {}", number(call))),
     }
@@ -272,7 +275,7 @@ fn on_event(
 fn describe(frame: Frame<'_>, decoder: &mut Decoder, body: &mut Vec<u8>) -> String {
     let end = if frame.kind <= kind::HEADERS && frame.has(flag::END_STREAM) { " end" } else { "" };
     let Frame { stream, payload, .. } = frame;
-    let code = |at: usize| frame::number(&payload[at..]).unwrap();
+    let code = |at: usize| frame::read_u31(&payload[at..]).unwrap();
     match frame.kind {
         kind::DATA => {
             body.extend_from_slice(payload);

@@ -79,7 +79,7 @@ impl InitialCluster {
         let members: Vec<Member> = self.members(token).into_iter().map(|(member, _)| member).collect();
         let local = members.iter().find(|member| member.name == name).expect("the caller checked the name");
         let cluster_id = id::of_cluster(members.iter().map(|member| member.id));
-        Identity { cluster_id, member_id: local.id, founders: members }
+        Identity { cluster_id, member_id: local.id, initial_members: members }
     }
 }
 
@@ -103,9 +103,9 @@ mod tests {
         let text = "c=http://127.0.0.1:3,a=http://127.0.0.1:1,b=http://127.0.0.1:4,b=http://127.0.0.1:2";
         let cluster = InitialCluster::parse(text).unwrap();
         let (a, b) = (cluster.identity_of("a", "t"), cluster.identity_of("b", "t"));
-        assert_eq!((a.cluster_id, &a.founders), (b.cluster_id, &b.founders));
-        assert!(a.founders.is_sorted_by_key(|member| member.id));
-        let local = b.founders.iter().find(|member| member.id == b.member_id).unwrap();
+        assert_eq!((a.cluster_id, &a.initial_members), (b.cluster_id, &b.initial_members));
+        assert!(a.initial_members.is_sorted_by_key(|member| member.id));
+        let local = b.initial_members.iter().find(|member| member.id == b.member_id).unwrap();
         assert_eq!(
             (local.name.as_str(), local.peer_urls.join(" ")),
             ("b", "http://127.0.0.1:2 http://127.0.0.1:4".into())

@@ -24,11 +24,11 @@ use client::Endpoint;
 use engine::types::Member;
 use net::gocompat::url::{self, Url};
 
-use crate::config::flags::{DeferredLog, Failure};
+use crate::config::flags::{DeferredLog, StartupError};
 use crate::config::{ClusterState, Config, Discovery};
 use crate::datadir::Identity;
 use crate::telemetry::logging::{self, Level, Logger};
-use crate::tls::{Ends, TlsError};
+use crate::tls::{TlsConfigs, TlsError};
 pub use addresses::default_address;
 use addresses::{RESOLVE_TIMEOUT, Resolve, resolve_with_system, same_addresses};
 use discovery::srv::{SrvLookup, SrvSearch, look_up_with_system};
@@ -64,9 +64,9 @@ struct BootstrapIo<'a> {
 /// member has already been bootstrapped, or if no member of the cluster to join responds.
 pub fn bootstrap(
     config: &Config,
-    peer_tls: Option<&Ends>,
+    peer_tls: Option<&TlsConfigs>,
     log: &Logger,
-) -> Result<(Identity, Vec<Member>), Failure> {
+) -> Result<(Identity, Vec<Member>), StartupError> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let resolve = |host: &str| resolve_with_system(host, deadline);
     let http_get = |url: &Url, path: &str, timeout| {
@@ -87,10 +87,11 @@ pub fn bootstrap(
 /// # Errors
 ///
 /// Fails if `--name`, `--initial-cluster` and `--initial-advertise-peer-urls` contradict each other.
-pub fn identity_for_restore(config: &Config) -> Result<Identity, Failure> {
+pub fn identity_for_restore(config: &Config) -> Result<Identity, StartupError> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let no_outputs = logging::Options { outputs: Vec::new(), ..logging::Options::default() };
-    let log = Logger::open(&no_outputs).map_err(|error| Failure::start(Vec::new(), error.to_string()))?;
+    let log =
+        Logger::open(&no_outputs).map_err(|error| StartupError::start(Vec::new(), error.to_string()))?;
     let io = BootstrapIo {
         resolve: &|host| resolve_with_system(host, deadline),
         http_get: &|_, _, _| Err(client::Error::Connect(io::ErrorKind::ConnectionRefused.into()).into()),
@@ -101,8 +102,8 @@ pub fn identity_for_restore(config: &Config) -> Result<Identity, Failure> {
 }
 
 /// Implements [`bootstrap`] on top of `io`, and converts an error to the log messages that report it.
-fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), Failure> {
-    create_or_join(config, io).map_err(|error| Failure::start(hints(config, &error), error.to_string()))
+fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), StartupError> {
+    create_or_join(config, io).map_err(|error| StartupError::start(hints(config, &error), error.to_string()))
 }
 
 fn create_or_join(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), BootstrapError> {
@@ -205,7 +206,7 @@ fn join_cluster(
     if i64::try_from(learners).is_ok_and(|learners| learners > config.max_learners) {
         return Err(BootstrapError::TooManyLearners);
     }
-    Ok((Identity { cluster_id: remote.id, member_id, founders: Vec::new() }, others))
+    Ok((Identity { cluster_id: remote.id, member_id, initial_members: Vec::new() }, others))
 }
 
 /// Fails if `remote` is an etcd cluster. etcd serves the same HTTP resources, but its peer protocol differs.

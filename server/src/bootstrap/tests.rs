@@ -13,7 +13,7 @@ type Headers<'a> = &'a [(&'a str, &'a str)];
 /// The responses of other members, as `(URL with path, headers, body)`.
 type Responses<'a> = &'a [(&'a str, Headers<'a>, &'a str)];
 
-fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Vec<Member>), Failure> {
+fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Vec<Member>), StartupError> {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let read_file = |_: &str| Ok(Vec::new());
     let invocation = Invocation { program: "kontiki", args: &args, env: &[], read_file: &read_file };
@@ -38,7 +38,7 @@ fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Ve
     plan(&config, BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up, log: &log })
 }
 
-fn plan_alone(line: &str) -> Result<Identity, Failure> {
+fn plan_alone(line: &str) -> Result<Identity, StartupError> {
     plan_with_peers(&[], line).map(|(identity, _)| identity)
 }
 
@@ -87,7 +87,7 @@ fn initial_cluster_errors_match_etcd() {
     ];
     for (line, error) in cases {
         let failure = plan_alone(line).unwrap_err();
-        assert_eq!((failure.error(), failure.last.level), (*error, Level::Fatal), "{line}");
+        assert_eq!((failure.error(), failure.error_log.level), (*error, Level::Fatal), "{line}");
     }
 }
 
@@ -108,7 +108,7 @@ fn host_names_other_than_localhost_are_resolved() {
 #[test]
 fn url_mismatch_hints_at_the_missing_flag() {
     let failure = plan_alone("--initial-advertise-peer-urls=http://127.0.0.1:31002").unwrap_err();
-    assert_eq!(failure.notes[0].msg, "forgot to set --initial-cluster?");
+    assert_eq!(failure.deferred_logs[0].msg, "forgot to set --initial-cluster?");
 }
 
 const KONTIKI_HEADERS: Headers<'_> = &[("server", "Kontiki"), ("x-etcd-cluster-id", "c1")];
@@ -153,7 +153,7 @@ fn joining_member_gets_its_id_from_the_running_cluster() {
         r#"{"id":17,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#
     );
     let (identity, others) = join(members, VERSION).unwrap();
-    assert_eq!(identity, Identity { cluster_id: 0xc1, member_id: 18, founders: Vec::new() });
+    assert_eq!(identity, Identity { cluster_id: 0xc1, member_id: 18, initial_members: Vec::new() });
     // The new member needs this list to respond to its peers before the leader has sent it the membership.
     let others: Vec<_> = others.iter().map(|other| (other.id, other.peer_urls.join(" "))).collect();
     assert_eq!(others, [(17, "http://10.0.0.1:1".to_owned())]);
@@ -193,9 +193,9 @@ fn members_discovered_through_dns_have_no_names() {
     };
     let (a, b) =
         (discovered("a", "http://a.example:1").unwrap(), discovered("b", "http://10.0.0.8:1").unwrap());
-    assert_eq!((a.cluster_id, &a.founders), (b.cluster_id, &b.founders));
+    assert_eq!((a.cluster_id, &a.initial_members), (b.cluster_id, &b.initial_members));
     assert_ne!(a.member_id, b.member_id);
-    assert!(a.founders.iter().all(|member| member.name.is_empty() && member.peer_urls.len() == 1));
+    assert!(a.initial_members.iter().all(|member| member.name.is_empty() && member.peer_urls.len() == 1));
     let failure = discovered("c", "http://10.0.0.9:1").unwrap_err();
     assert_eq!(
         failure.error(),

@@ -3,7 +3,7 @@
 //! The field names are etcd's, because scripts search for individual fields. Fields for features that Kontiki
 //! does not have are omitted.
 
-use super::settings::{Allowed, AutoCompaction, ClusterState, Config};
+use super::settings::{AllowList, AutoCompaction, ClusterState, Config};
 use crate::telemetry::logging::{Logger, Value};
 use crate::version;
 
@@ -32,8 +32,8 @@ impl Config {
             ("name", &self.name),
             ("data-dir", &self.data_dir),
             ("wal-dir", &wal_dir),
-            ("heartbeat-interval", &self.heartbeat),
-            ("election-timeout", &self.election),
+            ("heartbeat-interval", &self.heartbeat_interval),
+            ("election-timeout", &self.election_timeout),
             ("snapshot-count", &self.snapshot_count),
             ("snapshot-catchup-entries", &self.snapshot_catchup_entries),
             ("initial-advertise-peer-urls", &self.initial_advertise_peer_urls),
@@ -62,12 +62,12 @@ impl Config {
     }
 }
 
-impl Allowed {
+impl AllowList {
     /// Returns the list in the form in which it is given on the command line.
     fn names(&self) -> Vec<String> {
         match self {
-            Allowed::Any => vec!["*".to_owned()],
-            Allowed::Only(names) => names.clone(),
+            AllowList::Any => vec!["*".to_owned()],
+            AllowList::Only(names) => names.clone(),
         }
     }
 }

@@ -12,7 +12,7 @@ use net::gocompat::url::{self, Url};
 
 use super::error::ConfigError;
 use super::flags::{DeferredLog, FlagValues, gate_enabled};
-use super::security::Security;
+use super::security::TlsInfo;
 use super::settings::{AutoCompaction, Discovery, HostInfo, SrvDiscovery, V3Discovery};
 use super::support;
 use crate::telemetry::logging::{self, Format, Level, Output};
@@ -75,8 +75,8 @@ fn outputs(names: &[String]) -> Vec<Output> {
 }
 
 /// Checks the values against each other, like etcd's `Validate`. Warnings are appended to `deferred_logs`.
-pub(super) fn verify(values: &FlagValues, notes: &mut Vec<DeferredLog>) -> Result<(), ConfigError> {
-    check_urls(values, notes)?;
+pub(super) fn verify(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) -> Result<(), ConfigError> {
+    check_urls(values, deferred_logs)?;
     check_discovery(values)?;
     check_timing(values)?;
     if advertise_client_is_missing(values) {
@@ -87,11 +87,11 @@ pub(super) fn verify(values: &FlagValues, notes: &mut Vec<DeferredLog>) -> Resul
         "" => return Err(ConfigError::UndefinedCompactionMode),
         other => return Err(ConfigError::UnknownCompactionMode(other.to_owned())),
     }
-    check_features(values, notes)?;
+    check_features(values, deferred_logs)?;
     if values.text("name") == DEFAULT_NAME {
         let msg = "it isn't recommended to use default name, please set a value for --name. Note that etcd \
                    might run into issue when multiple members have the same default name";
-        notes.push(DeferredLog::new(Level::Warn, msg).with("name", DEFAULT_NAME));
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg).with("name", DEFAULT_NAME));
     }
     check_tls_versions(values)?;
     let both = ["experimental-warning-unary-request-duration", "warning-unary-request-duration"];
@@ -101,13 +101,13 @@ pub(super) fn verify(values: &FlagValues, notes: &mut Vec<DeferredLog>) -> Resul
     Ok(())
 }
 
-fn check_urls(values: &FlagValues, notes: &mut Vec<DeferredLog>) -> Result<(), ConfigError> {
+fn check_urls(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) -> Result<(), ConfigError> {
     for name in ["listen-peer-urls", "listen-client-urls", "listen-client-http-urls"] {
         values.urls(name).iter().try_for_each(check_listen_url)?;
     }
     if values.urls("listen-client-http-urls").is_empty() {
         let msg = "Running http and grpc server on single port. This is not recommended for production.";
-        notes.push(DeferredLog::new(Level::Warn, msg));
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg));
     }
     let grpc_urls = values.urls_or_default("listen-client-urls");
     let shared = |url: &&Url| grpc_urls.iter().any(|other| other.address() == url.address());
@@ -183,7 +183,7 @@ fn check_timing(values: &FlagValues) -> Result<(), ConfigError> {
     }
 }
 
-fn check_features(values: &FlagValues, notes: &mut Vec<DeferredLog>) -> Result<(), ConfigError> {
+fn check_features(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) -> Result<(), ConfigError> {
     if values.bool(support::effective_name(values, "enable-distributed-tracing")) {
         match values.int(support::effective_name(values, "distributed-tracing-sampling-rate")) {
             ..0 => return Err(ConfigError::NegativeSamplingRate),
@@ -197,7 +197,7 @@ fn check_features(values: &FlagValues, notes: &mut Vec<DeferredLog>) -> Result<(
     if checkpoint && !persist {
         let msg = "Detected that checkpointing is enabled without persistence. Consider enabling feature \
                    gate LeaseCheckpointPersist";
-        notes.push(DeferredLog::new(Level::Warn, msg));
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg));
     }
     if persist && !checkpoint {
         return Err(ConfigError::PersistWithoutCheckpoint);
@@ -249,7 +249,7 @@ fn advertise_client_urls(values: &FlagValues) -> Vec<Url> {
 pub(super) fn advertised(
     values: &FlagValues,
     host: &HostInfo,
-    notes: &mut Vec<DeferredLog>,
+    deferred_logs: &mut Vec<DeferredLog>,
 ) -> (Vec<Url>, Vec<Url>) {
     let mut peer = values.urls_or_default("initial-advertise-peer-urls");
     let mut client = advertise_client_urls(values);
@@ -269,7 +269,7 @@ pub(super) fn advertised(
     }
     if is_used {
         let entry = DeferredLog::new(Level::Info, "detected default host for advertise");
-        notes.push(entry.with("host", address.to_string()));
+        deferred_logs.push(entry.with("host", address.to_string()));
     }
     (peer, client)
 }
@@ -312,33 +312,33 @@ pub(super) fn discovery(values: &FlagValues) -> Option<Discovery> {
             (password, _) => Credentials { user, password: password.unwrap_or_default() },
         }
     });
-    let security = Security {
+    let tls_info = TlsInfo {
         client_cert_file: text("discovery-cert").unwrap_or_default(),
         client_key_file: text("discovery-key").unwrap_or_default(),
         trusted_ca_file: text("discovery-cacert").unwrap_or_default(),
         skip_server_verification: values.bool("discovery-insecure-skip-tls-verify"),
-        ..Security::default()
+        ..TlsInfo::default()
     };
     // As in etcd's client, an endpoint without a scheme uses TLS if any of the TLS flags is set.
-    let wants_tls = security != Security::default() || !values.bool("discovery-insecure-transport");
+    let wants_tls = tls_info != TlsInfo::default() || !values.bool("discovery-insecure-transport");
     let endpoint = |text: &String| Endpoint::parse(text, wants_tls);
     Some(Discovery::V3(V3Discovery {
         token,
         endpoints: values.sorted_list("discovery-endpoints").iter().map(endpoint).collect(),
-        security: Box::new(security),
+        tls_info: Box::new(tls_info),
         timeout: values.duration("discovery-request-timeout").to_std(),
         credentials,
     }))
 }
 
 /// Returns `--bcrypt-cost`. A value outside 4 to 31 is replaced by the default, with a warning.
-pub(super) fn bcrypt_cost(values: &FlagValues, notes: &mut Vec<DeferredLog>) -> u32 {
+pub(super) fn bcrypt_cost(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) -> u32 {
     const DEFAULT: u32 = 10;
     match values.uint("bcrypt-cost") {
         cost @ 4..=31 => cost as u32,
         cost => {
             let msg = "use default bcrypt cost instead of the invalid given cost";
-            notes.push(DeferredLog::new(Level::Warn, msg).with("given-cost", cost.to_string()));
+            deferred_logs.push(DeferredLog::new(Level::Warn, msg).with("given-cost", cost.to_string()));
             DEFAULT
         }
     }

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use engine::replica::maintenance::corruption_check::Schedule;
-use tuning::profile::Driver;
+use engine::replica::maintenance::corruption_check::CheckSchedule;
+use tuning::profile::IoBackendKind;
 
 use super::error::ConfigError;
-use super::flags::{self, DeferredLog, EarlyExit, Failure, FlagValues, Invocation, Outcome};
+use super::flags::{self, DeferredLog, EarlyExit, FlagValues, Invocation, Outcome, StartupError};
 use super::settings::{
-    Allowed, ClusterState, Config, HostInfo, Keepalive, LogMode, MetricsDetail, RUNNING, SocketOptions,
+    AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions, WalSyncMode,
 };
 use super::{check, security, support};
 use crate::telemetry::logging::{self, Level};
@@ -42,7 +42,7 @@ pub enum Loaded {
     /// Print the given text and exit.
     EarlyExit(EarlyExit),
     /// Open a logger with these options, log the error, and exit with status 1.
-    Failed(Failure, logging::Options),
+    Failed(StartupError, logging::Options),
 }
 
 /// Reads the flags, environment variables and configuration file of `invocation`, and validates them.
@@ -62,8 +62,8 @@ pub fn load(invocation: &Invocation<'_>, host: &HostInfo) -> Loaded {
         Err(error @ ConfigError::UnknownLogLevel(_)) => return Loaded::EarlyExit(unknown_level(&error)),
         Err(error) => {
             // If a configuration file is invalid, etcd does not log the messages about loading it.
-            let notes = if values.config_file.is_some() { Vec::new() } else { values.notes };
-            let failure = with_running(Failure::verify(notes, error.to_string()), running);
+            let deferred_logs = if values.config_file.is_some() { Vec::new() } else { values.deferred_logs };
+            let failure = with_running(StartupError::verify(deferred_logs, error.to_string()), running);
             return Loaded::Failed(failure, Default::default());
         }
     };
@@ -78,11 +78,11 @@ fn unknown_level(error: &ConfigError) -> EarlyExit {
     EarlyExit { stdout: String::new(), stderr: format!("invalid value for --log-level: {error}\n"), code: 2 }
 }
 
-fn with_running(mut failure: Failure, running: DeferredLog) -> Failure {
+fn with_running(mut failure: StartupError, running: DeferredLog) -> StartupError {
     // In etcd, a conflict between a flag and its environment variable stops startup before the arguments are
     // logged.
-    if failure.last.level != Level::Fatal {
-        failure.notes.push(running);
+    if failure.error_log.level != Level::Fatal {
+        failure.deferred_logs.push(running);
     }
     failure
 }
@@ -96,32 +96,32 @@ fn validate_and_build(
     log: &logging::Options,
     host: &HostInfo,
     running: DeferredLog,
-) -> Result<Config, Failure> {
+) -> Result<Config, StartupError> {
     let from_file = values.config_file.is_some();
-    let mut source_logs = std::mem::take(&mut values.notes);
-    let mut notes = if from_file { Vec::new() } else { std::mem::take(&mut source_logs) };
-    let verified = check::verify(&values, &mut notes);
+    let mut source_logs = std::mem::take(&mut values.deferred_logs);
+    let mut deferred_logs = if from_file { Vec::new() } else { std::mem::take(&mut source_logs) };
+    let verified = check::verify(&values, &mut deferred_logs);
     // If a configuration file is invalid, etcd does not log the messages about loading it.
     if !from_file || verified.is_ok() {
-        notes.append(&mut source_logs);
-        support::log_deprecated(&values, &mut notes);
+        deferred_logs.append(&mut source_logs);
+        support::log_deprecated(&values, &mut deferred_logs);
     }
-    notes.push(running);
+    deferred_logs.push(running);
     if let Err(error) = verified.and_then(|()| support::reject_unsupported(&values)) {
-        let mut failure = Failure::verify(notes, error.to_string());
+        let mut failure = StartupError::verify(deferred_logs, error.to_string());
         // etcd logs this one error twice, under two different messages.
         if error == ConfigError::AdvertiseClientUrlsMissing {
             let error = failure.error().to_owned();
-            failure.notes.push(failure.last);
-            failure.last =
+            failure.deferred_logs.push(failure.error_log);
+            failure.error_log =
                 DeferredLog::new(Level::Warn, "advertise client URLs are not set").with("error", error);
         }
         return Err(failure);
     }
-    support::log_ineffective(&values, &mut notes);
-    match build(&values, log, host, &mut notes) {
-        Ok(config) => Ok(Config { notes, ..config }),
-        Err(error) => Err(Failure::start(notes, error.to_string())),
+    support::log_ineffective(&values, &mut deferred_logs);
+    match build(&values, log, host, &mut deferred_logs) {
+        Ok(config) => Ok(Config { deferred_logs, ..config }),
+        Err(error) => Err(StartupError::start(deferred_logs, error.to_string())),
     }
 }
 
@@ -132,7 +132,7 @@ fn build(
     values: &FlagValues,
     log: &logging::Options,
     host: &HostInfo,
-    notes: &mut Vec<DeferredLog>,
+    deferred_logs: &mut Vec<DeferredLog>,
 ) -> Result<Config, ConfigError> {
     let effective_name = |name: &'static str| support::effective_name(values, name);
     let duration = |name: &'static str| values.duration(effective_name(name)).to_std();
@@ -142,19 +142,19 @@ fn build(
         "" => {
             let dir = format!("{name}.etcd");
             let entry = DeferredLog::new(Level::Warn, "'data-dir' was empty; using default");
-            notes.push(entry.with("data-dir", dir.as_str()));
+            deferred_logs.push(entry.with("data-dir", dir.as_str()));
             dir
         }
         dir => dir.to_owned(),
     };
-    let (advertise_peer, advertise_client_urls) = check::advertised(values, host, notes);
+    let (advertise_peer, advertise_client_urls) = check::advertised(values, host, deferred_logs);
     let gates = support::gates(values);
-    let (tls, peer_security, client_security) = security::tls_settings(values, &data_dir, notes)?;
+    let (tls, peer_tls, client_tls) = security::tls_settings(values, &data_dir, deferred_logs)?;
     Ok(Config {
         tls,
         cipher_suites: values.list("cipher-suites"),
-        peer_security,
-        client_security,
+        peer_tls,
+        client_tls,
         data_dir: data_dir.into(),
         wal_dir: Some(values.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from),
         listen_client_urls: values.urls_or_default("listen-client-urls"),
@@ -174,8 +174,8 @@ fn build(
         strict_reconfig_check: values.bool("strict-reconfig-check"),
         pre_vote: values.bool("pre-vote"),
         listen_peer_urls: values.urls_or_default("listen-peer-urls"),
-        heartbeat: Duration::from_millis(values.uint("heartbeat-interval")),
-        election: Duration::from_millis(values.uint("election-timeout")),
+        heartbeat_interval: Duration::from_millis(values.uint("heartbeat-interval")),
+        election_timeout: Duration::from_millis(values.uint("election-timeout")),
         snapshot_count: values.uint("snapshot-count"),
         snapshot_catchup_entries: values.uint(effective_name("snapshot-catchup-entries")),
         quota_backend_bytes: match values.int("quota-backend-bytes") {
@@ -197,8 +197,8 @@ fn build(
             reuse_port: values.bool("socket-reuse-port"),
             reuse_address: values.bool("socket-reuse-address"),
         },
-        cors: Allowed::from_names(values.sorted_list("cors")),
-        host_whitelist: Allowed::from_names(values.sorted_list("host-whitelist")),
+        cors: AllowList::from_names(values.sorted_list("cors")),
+        host_whitelist: AllowList::from_names(values.sorted_list("host-whitelist")),
         enable_grpc_gateway: values.bool("enable-grpc-gateway"),
         enable_pprof: values.bool("enable-pprof"),
         metrics: match values.text("metrics") {
@@ -215,15 +215,15 @@ fn build(
         warning_apply_duration: duration("warning-apply-duration"),
         warning_unary_request_duration: optional(duration("warning-unary-request-duration"))
             .unwrap_or(WARNING_UNARY_DEFAULT),
-        comparisons: Schedule {
-            current_every: optional(duration("corrupt-check-time")),
-            compactions_every: flags::gate_enabled(&gates, "CompactHashCheck")
+        corruption_checks: CheckSchedule {
+            revision_interval: optional(duration("corrupt-check-time")),
+            compaction_interval: flags::gate_enabled(&gates, "CompactHashCheck")
                 .then(|| duration("compact-hash-check-time")),
         },
         initial_corrupt_check: flags::gate_enabled(&gates, "InitialCorruptCheck"),
         max_learners: values.int("max-learners"),
         auth_token: values.text("auth-token").to_owned(),
-        bcrypt_cost: check::bcrypt_cost(values, notes),
+        bcrypt_cost: check::bcrypt_cost(values, deferred_logs),
         auth_token_ttl: optional(Duration::from_secs(values.uint("auth-token-ttl")))
             .unwrap_or(TOKEN_TTL_DEFAULT),
         feature_gates: flags::GATES
@@ -231,16 +231,16 @@ fn build(
             .map(|gate| (*gate, flags::gate_enabled(&gates, gate.name)))
             .collect(),
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),
-        driver: match values.text("kontiki-driver") {
-            "io_uring" => Some(Driver::Ring),
-            "epoll" | "portable" => Some(Driver::Portable),
+        io_backend: match values.text("kontiki-driver") {
+            "io_uring" => Some(IoBackendKind::IoUring),
+            "epoll" | "portable" => Some(IoBackendKind::Portable),
             _ => None,
         },
         executors: Some(values.uint("kontiki-executors") as usize).filter(|count| *count > 0),
-        log_mode: match values.text("kontiki-log-mode") {
-            "dsync" => LogMode::Dsync,
-            "fdatasync" => LogMode::Fdatasync,
-            _ => LogMode::Auto,
+        wal_sync_mode: match values.text("kontiki-log-mode") {
+            "dsync" => WalSyncMode::Dsync,
+            "fdatasync" => WalSyncMode::Fdatasync,
+            _ => WalSyncMode::Auto,
         },
         checkpoint_entries: values.uint("kontiki-checkpoint-entries"),
         record_disk: Some(values.text("kontiki-record-disk"))
@@ -248,7 +248,7 @@ fn build(
             .map(PathBuf::from),
         stall_reads: duration("kontiki-stall-reads"),
         log: log.clone(),
-        notes: Vec::new(),
+        deferred_logs: Vec::new(),
         name,
     })
 }

@@ -21,10 +21,10 @@ mod settings;
 mod support;
 
 pub use loader::{Loaded, load};
-pub use security::{Security, SelfSignedCert};
+pub use security::{SelfSignedCert, TlsInfo};
 pub use settings::{
-    Allowed, AutoCompaction, ClusterState, Config, Discovery, HostInfo, Keepalive, LogMode, MetricsDetail,
-    SocketOptions, SrvDiscovery, V3Discovery,
+    AllowList, AutoCompaction, ClusterState, Config, Discovery, HostInfo, Keepalive, MetricsDetail,
+    SocketOptions, SrvDiscovery, V3Discovery, WalSyncMode,
 };
 
 #[cfg(test)]

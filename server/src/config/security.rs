@@ -8,8 +8,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use net::gocompat::url::{Scheme, Url};
-use net::tls::protocol::{Protocol, Wishes};
-use net::tls::verifier::Allowed;
+use net::tls::protocol::{Protocol, TlsOptions};
+use net::tls::verifier::AllowedNames;
 
 use super::error::ConfigError;
 use super::flags::{DeferredLog, FlagValues};
@@ -18,7 +18,7 @@ use crate::telemetry::logging::Level;
 
 /// The TLS settings for one kind of connection, like etcd's `TLSInfo`. An empty path means no file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Security {
+pub struct TlsInfo {
     /// The certificate that listeners present.
     pub cert_file: String,
     /// The private key for `cert_file`.
@@ -35,7 +35,7 @@ pub struct Security {
     /// Whether listeners require a client certificate even if `trusted_ca_file` is not set.
     pub client_cert_auth: bool,
     /// The common names or host names of which the other side's certificate must have one.
-    pub allowed: Allowed,
+    pub allowed: AllowedNames,
     /// Whether listeners accept a connection whose source address does not match the subject alternative
     /// names (SANs) of its certificate. This is always true for client listeners.
     pub skip_client_san_verification: bool,
@@ -56,7 +56,7 @@ pub struct SelfSignedCert {
     pub years: u64,
 }
 
-impl Security {
+impl TlsInfo {
     /// Returns true if listeners have no certificate to present.
     pub fn is_empty(&self) -> bool {
         self.cert_file.is_empty() && self.key_file.is_empty() && self.self_signed.is_none()
@@ -69,9 +69,9 @@ impl Security {
 }
 
 /// Formats the settings as etcd does in the log field `tls-info`.
-impl fmt::Display for Security {
+impl fmt::Display for TlsInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Security { cert_file, key_file, client_cert_file, client_key_file, .. } = self;
+        let TlsInfo { cert_file, key_file, client_cert_file, client_key_file, .. } = self;
         write!(
             f,
             "cert = {cert_file}, key = {key_file}, client-cert={client_cert_file}, \
@@ -86,30 +86,30 @@ impl fmt::Display for Security {
 pub(super) fn tls_settings(
     values: &FlagValues,
     data_dir: &str,
-    notes: &mut Vec<DeferredLog>,
-) -> Result<(Protocol, Security, Security), ConfigError> {
+    deferred_logs: &mut Vec<DeferredLog>,
+) -> Result<(Protocol, TlsInfo, TlsInfo), ConfigError> {
     let suites = values.list("cipher-suites");
     let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| values.text(name).to_owned());
-    let (protocol, unsupported) = Protocol::new(&Wishes { suites, min, max })
+    let (protocol, unsupported) = Protocol::new(&TlsOptions { suites, min_version: min, max_version: max })
         .map_err(|error| ConfigError::InvalidCipherSuites(error.to_string()))?;
     if !unsupported.is_empty() {
         let msg = "some of the configured cipher suites are not supported and will not be offered, because \
                    they lack forward secrecy or use a weak cipher";
-        notes.push(DeferredLog::new(Level::Warn, msg).with("cipher-suites", unsupported));
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg).with("cipher-suites", unsupported));
     }
-    let peers = peer_settings(values, data_dir, notes)?;
-    let clients = client_settings(values, data_dir, notes)?;
+    let peers = peer_settings(values, data_dir, deferred_logs)?;
+    let clients = client_settings(values, data_dir, deferred_logs)?;
     Ok((protocol, peers, clients))
 }
 
 fn peer_settings(
     values: &FlagValues,
     data_dir: &str,
-    notes: &mut Vec<DeferredLog>,
-) -> Result<Security, ConfigError> {
+    deferred_logs: &mut Vec<DeferredLog>,
+) -> Result<TlsInfo, ConfigError> {
     let text = |name| values.text(name).to_owned();
     let urls = values.urls_or_default("listen-peer-urls");
-    let mut security = Security {
+    let mut tls_info = TlsInfo {
         cert_file: text("peer-cert-file"),
         key_file: text("peer-key-file"),
         client_cert_file: text("peer-client-cert-file"),
@@ -120,18 +120,18 @@ fn peer_settings(
         allowed: allowed_names(values, "peer-cert-allowed-cn", "peer-cert-allowed-hostname")?,
         skip_client_san_verification: values
             .bool(support::effective_name(values, "peer-skip-client-san-verification")),
-        ..Security::default()
+        ..TlsInfo::default()
     };
     if values.bool("peer-auto-tls") {
-        enable_auto_tls(&mut security, values, "peer", data_dir, &urls, notes)?;
+        enable_auto_tls(&mut tls_info, values, "peer", data_dir, &urls, deferred_logs)?;
     }
     for url in urls.iter().filter(|url| url.scheme() == Scheme::Http) {
         let mut warn =
-            |msg: &str| notes.push(DeferredLog::new(Level::Warn, msg).with("peer-url", url.as_str()));
-        if !security.is_empty() {
+            |msg: &str| deferred_logs.push(DeferredLog::new(Level::Warn, msg).with("peer-url", url.as_str()));
+        if !tls_info.is_empty() {
             warn("scheme is HTTP while key and cert files are present; ignoring key and cert files");
         }
-        if security.client_cert_auth {
+        if tls_info.client_cert_auth {
             warn(
                 "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for \
                  this URL",
@@ -139,20 +139,20 @@ fn peer_settings(
         }
     }
     match first_secure_url(&urls) {
-        Some(url) if security.is_empty() => Err(ConfigError::PeerCertMissing(url.address().to_owned())),
-        _ => check_key_pairs(security),
+        Some(url) if tls_info.is_empty() => Err(ConfigError::PeerCertMissing(url.address().to_owned())),
+        _ => check_key_pairs(tls_info),
     }
 }
 
 fn client_settings(
     values: &FlagValues,
     data_dir: &str,
-    notes: &mut Vec<DeferredLog>,
-) -> Result<Security, ConfigError> {
+    deferred_logs: &mut Vec<DeferredLog>,
+) -> Result<TlsInfo, ConfigError> {
     let text = |name| values.text(name).to_owned();
     let mut urls = values.urls_or_default("listen-client-urls");
     urls.extend(values.urls("listen-client-http-urls"));
-    let mut security = Security {
+    let mut tls_info = TlsInfo {
         cert_file: text("cert-file"),
         key_file: text("key-file"),
         client_cert_file: text("client-cert-file"),
@@ -162,39 +162,40 @@ fn client_settings(
         client_cert_auth: values.bool("client-cert-auth"),
         allowed: allowed_names(values, "kontiki-client-cert-allowed-cn", "client-cert-allowed-hostname")?,
         skip_client_san_verification: true,
-        ..Security::default()
+        ..TlsInfo::default()
     };
     if values.bool("auto-tls") {
-        enable_auto_tls(&mut security, values, "client", data_dir, &urls, notes)?;
+        enable_auto_tls(&mut tls_info, values, "client", data_dir, &urls, deferred_logs)?;
     }
     for url in &urls {
         if !url.scheme().is_secure() {
-            let mut warn =
-                |msg: &str| notes.push(DeferredLog::new(Level::Warn, msg).with("client-url", url.as_str()));
-            if !security.is_empty() {
+            let mut warn = |msg: &str| {
+                deferred_logs.push(DeferredLog::new(Level::Warn, msg).with("client-url", url.as_str()))
+            };
+            if !tls_info.is_empty() {
                 warn(
                     "scheme is http or unix while key and cert files are present; ignoring key and cert \
                      files",
                 );
             }
-            if security.client_cert_auth {
+            if tls_info.client_cert_auth {
                 warn(
                     "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth \
                      for this URL",
                 );
             }
-        } else if security.is_empty() {
+        } else if tls_info.is_empty() {
             return Err(ConfigError::ClientCertMissing(url.clone()));
         }
     }
     let metrics = values.urls("listen-metrics-urls");
-    if first_secure_url(&metrics).is_some() && security.is_empty() {
+    if first_secure_url(&metrics).is_some() && tls_info.is_empty() {
         return Err(ConfigError::MetricsCertMissing);
     }
     match first_secure_url(&urls).or(first_secure_url(&metrics)) {
-        Some(_) => check_key_pairs(security),
+        Some(_) => check_key_pairs(tls_info),
         // No listener uses TLS, so the settings are ignored without being validated, as in etcd.
-        None => Ok(Security::default()),
+        None => Ok(TlsInfo::default()),
     }
 }
 
@@ -204,12 +205,12 @@ fn first_secure_url(urls: &[Url]) -> Option<&Url> {
 
 /// Reads the allowed common names and the allowed host names from the two given flags. At most one of the
 /// flags may be set.
-fn allowed_names(values: &FlagValues, names: &str, hosts: &str) -> Result<Allowed, ConfigError> {
+fn allowed_names(values: &FlagValues, names: &str, hosts: &str) -> Result<AllowedNames, ConfigError> {
     let [names, hosts] = [names, hosts].map(|name| values.list(name));
     match (names.is_empty(), hosts.is_empty()) {
-        (true, true) => Ok(Allowed::Anyone),
-        (false, true) => Ok(Allowed::CommonNames(names)),
-        (true, false) => Ok(Allowed::Hosts(hosts)),
+        (true, true) => Ok(AllowedNames::Any),
+        (false, true) => Ok(AllowedNames::CommonNames(names)),
+        (true, false) => Ok(AllowedNames::Hosts(hosts)),
         (false, false) => {
             let quoted =
                 |list: &[String]| list.iter().map(|text| format!("{text:?}")).collect::<Vec<_>>().join(" ");
@@ -220,15 +221,16 @@ fn allowed_names(values: &FlagValues, names: &str, hosts: &str) -> Result<Allowe
 
 /// Applies `--auto-tls` or `--peer-auto-tls`. `role` is `client` or `peer`.
 fn enable_auto_tls(
-    security: &mut Security,
+    tls_info: &mut TlsInfo,
     values: &FlagValues,
     role: &str,
     data_dir: &str,
     urls: &[Url],
-    notes: &mut Vec<DeferredLog>,
+    deferred_logs: &mut Vec<DeferredLog>,
 ) -> Result<(), ConfigError> {
-    if !security.is_empty() {
-        notes.push(DeferredLog::new(Level::Warn, format!("ignoring {role} auto TLS since certs given")));
+    if !tls_info.is_empty() {
+        deferred_logs
+            .push(DeferredLog::new(Level::Warn, format!("ignoring {role} auto TLS since certs given")));
         return Ok(());
     }
     let years = values.uint("self-signed-cert-validity");
@@ -238,17 +240,17 @@ fn enable_auto_tls(
     let dir = PathBuf::from(data_dir).join("fixtures").join(role);
     let hosts = urls.iter().map(|url| url.host().to_owned()).collect();
     // As in etcd, automatic TLS discards the other TLS settings.
-    *security = Security {
+    *tls_info = TlsInfo {
         self_signed: Some(SelfSignedCert { dir, hosts, years }),
-        skip_client_san_verification: security.skip_client_san_verification,
-        ..Security::default()
+        skip_client_san_verification: tls_info.skip_client_san_verification,
+        ..TlsInfo::default()
     };
     Ok(())
 }
 
 /// Checks that each certificate is configured together with its key.
-fn check_key_pairs(security: Security) -> Result<Security, ConfigError> {
-    let Security { cert_file, key_file, client_cert_file, client_key_file, .. } = &security;
+fn check_key_pairs(tls_info: TlsInfo) -> Result<TlsInfo, ConfigError> {
+    let TlsInfo { cert_file, key_file, client_cert_file, client_key_file, .. } = &tls_info;
     if cert_file.is_empty() != key_file.is_empty() {
         return Err(ConfigError::UnpairedCert { key: key_file.clone(), cert: cert_file.clone() });
     }
@@ -258,5 +260,5 @@ fn check_key_pairs(security: Security) -> Result<Security, ConfigError> {
             cert: client_cert_file.clone(),
         });
     }
-    Ok(security)
+    Ok(tls_info)
 }

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use client::{Credentials, Endpoint};
-use engine::replica::maintenance::corruption_check::Schedule;
+use engine::replica::maintenance::corruption_check::CheckSchedule;
 use net::gocompat::url::Url;
 use net::tls::protocol::Protocol;
-use tuning::profile::Driver;
+use tuning::profile::IoBackendKind;
 
-use super::flags::{DeferredLog, Failure, Gate};
-use super::security::Security;
+use super::flags::{DeferredLog, Gate, StartupError};
+use super::security::TlsInfo;
 use crate::telemetry::logging::{self, Logger};
 
 /// The text of etcd's log message that lists the command-line arguments.
@@ -40,9 +40,9 @@ pub struct Config {
     /// The cipher suites named by `--cipher-suites`. The list is empty if the flag is not set.
     pub cipher_suites: Vec<String>,
     /// The TLS settings for peer connections.
-    pub peer_security: Security,
+    pub peer_tls: TlsInfo,
     /// The TLS settings for client connections. They are empty if no client or metrics listener uses TLS.
-    pub client_security: Security,
+    pub client_tls: TlsInfo,
     /// The URLs on which the server listens for clients. The list is never empty.
     pub listen_client_urls: Vec<Url>,
     /// The URLs on which the server listens for HTTP clients only. If the list is empty, HTTP is served on
@@ -74,9 +74,9 @@ pub struct Config {
     /// Whether Raft runs a pre-vote round before it starts an election.
     pub pre_vote: bool,
     /// The Raft heartbeat interval, at least 1 ms.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// The Raft election timeout, between 5 heartbeat intervals and 50 s.
-    pub election: Duration,
+    pub election_timeout: Duration,
     /// The value of `--snapshot-count`, which in etcd is the number of entries between snapshots. Kontiki
     /// only reports it.
     pub snapshot_count: u64,
@@ -95,9 +95,9 @@ pub struct Config {
     /// The options of listening sockets.
     pub socket: SocketOptions,
     /// The origins from which browsers may send cross-origin requests.
-    pub cors: Allowed,
+    pub cors: AllowList,
     /// The values of the `Host` header that are accepted in HTTP requests without TLS.
-    pub host_whitelist: Allowed,
+    pub host_whitelist: AllowList,
     /// Whether the JSON gateway is served under `/v3`.
     pub enable_grpc_gateway: bool,
     /// The value of `--enable-pprof`. Profiling endpoints are not implemented.
@@ -115,7 +115,7 @@ pub struct Config {
     /// A warning is logged for unary requests that take longer than this.
     pub warning_unary_request_duration: Duration,
     /// How often the leader compares the members' data hashes to detect corruption.
-    pub comparisons: Schedule,
+    pub corruption_checks: CheckSchedule,
     /// Whether a member compares its data hash with the other members before it serves clients.
     pub initial_corrupt_check: bool,
     /// The maximum number of learners in the cluster.
@@ -131,12 +131,12 @@ pub struct Config {
     /// Whether to skip syncing to disk, so that a crash can lose acknowledged writes.
     pub unsafe_no_fsync: bool,
     /// The I/O backend that must be used, or `None` to choose one that works on the host.
-    pub driver: Option<Driver>,
+    pub io_backend: Option<IoBackendKind>,
     /// The number of threads that serve clients, including the replica thread, or `None` to choose according
     /// to the host.
     pub executors: Option<usize>,
     /// How WAL writes are made durable.
-    pub log_mode: LogMode,
+    pub wal_sync_mode: WalSyncMode,
     /// The number of applied entries after which a checkpoint is due.
     pub checkpoint_entries: u64,
     /// For tests: the file in which all disk operations are recorded.
@@ -146,7 +146,7 @@ pub struct Config {
     /// The level, format and outputs of the server's log.
     pub log: logging::Options,
     /// Messages produced while loading the configuration, to be logged in order once the logger is open.
-    pub notes: Vec<DeferredLog>,
+    pub deferred_logs: Vec<DeferredLog>,
 }
 
 /// The value of `--initial-cluster-state`.
@@ -184,7 +184,7 @@ pub struct V3Discovery {
     /// The endpoints of the discovery service.
     pub endpoints: Vec<Endpoint>,
     /// The TLS settings for secure endpoints.
-    pub security: Box<Security>,
+    pub tls_info: Box<TlsInfo>,
     /// The timeout of one request to one endpoint.
     pub timeout: Duration,
     /// The user to authenticate as, if any.
@@ -213,26 +213,26 @@ pub struct SocketOptions {
 
 /// A list of accepted origins or host names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowList {
     /// Every name is accepted. This is the result of `*` or an empty list.
     Any,
     /// Only the listed names are accepted. The list is sorted.
     Only(Vec<String>),
 }
 
-impl Allowed {
-    pub(super) fn from_names(names: Vec<String>) -> Allowed {
+impl AllowList {
+    pub(super) fn from_names(names: Vec<String>) -> AllowList {
         match names.is_empty() || names.iter().any(|name| name == "*") {
-            true => Allowed::Any,
-            false => Allowed::Only(names),
+            true => AllowList::Any,
+            false => AllowList::Only(names),
         }
     }
 
     /// Returns true if `name` is accepted.
     pub fn allows(&self, name: &str) -> bool {
         match self {
-            Allowed::Any => true,
-            Allowed::Only(names) => names.iter().any(|allowed| allowed == name),
+            AllowList::Any => true,
+            AllowList::Only(names) => names.iter().any(|allowed| allowed == name),
         }
     }
 }
@@ -259,7 +259,7 @@ pub enum AutoCompaction {
 
 /// The way in which WAL writes are made durable (`--kontiki-log-mode`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogMode {
+pub enum WalSyncMode {
     /// The mode is chosen by measuring the disk at startup.
     Auto,
     /// The WAL is written with `O_DSYNC`, and several writes may be in flight.
@@ -275,10 +275,10 @@ impl Config {
     ///
     /// Fails if a log output cannot be opened. The caller should report the error by other means and exit
     /// with status 1.
-    pub fn open_log(&self) -> Result<Logger, Failure> {
+    pub fn open_log(&self) -> Result<Logger, StartupError> {
         Logger::open(&self.log).map_err(|error| {
-            let running = self.notes.iter().filter(|entry| entry.msg == RUNNING).cloned().collect();
-            Failure::verify(running, error.to_string())
+            let running = self.deferred_logs.iter().filter(|entry| entry.msg == RUNNING).cloned().collect();
+            StartupError::verify(running, error.to_string())
         })
     }
 
@@ -287,7 +287,7 @@ impl Config {
     /// # Panics
     ///
     /// Panics if `name` is not in [`GATES`](super::flags::GATES).
-    pub fn has_gate(&self, name: &str) -> bool {
+    pub fn is_gate_enabled(&self, name: &str) -> bool {
         let (_, on) = self
             .feature_gates
             .iter()
@@ -298,12 +298,12 @@ impl Config {
 
     /// Returns how long a request may wait for the cluster. This is etcd's `ReqTimeout`.
     pub fn request_timeout(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.election
+        Duration::from_secs(5) + 2 * self.election_timeout
     }
 
     /// Returns the election timeout as a number of heartbeat intervals, which is at least 5.
     pub fn election_ticks(&self) -> u32 {
-        u32::try_from(self.election.as_millis() / self.heartbeat.as_millis())
+        u32::try_from(self.election_timeout.as_millis() / self.heartbeat_interval.as_millis())
             .expect("the election timeout is at most 50000 ms")
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn check_conflicts(values: &FlagValues) -> Result<(), ConfigError> {
 
 /// Adds a warning for each deprecated flag that is set. The wording varies from flag to flag because it is
 /// copied from etcd.
-pub(super) fn log_deprecated(values: &FlagValues, notes: &mut Vec<DeferredLog>) {
+pub(super) fn log_deprecated(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) {
     for flag in all_flags().filter(|flag| values.is_set(flag.name)) {
         let old = flag.name;
         let msg = match (old, flag.support) {
@@ -104,7 +104,7 @@ pub(super) fn log_deprecated(values: &FlagValues, notes: &mut Vec<DeferredLog>) 
             ),
             _ => continue,
         };
-        notes.push(DeferredLog::new(Level::Warn, msg));
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg));
     }
 }
 
@@ -127,35 +127,36 @@ pub(super) fn reject_unsupported(values: &FlagValues) -> Result<(), ConfigError>
 
 /// Adds a log message for each flag or feature gate that is set but has no effect, and a warning for each
 /// test-only flag.
-pub(super) fn log_ineffective(values: &FlagValues, notes: &mut Vec<DeferredLog>) {
+pub(super) fn log_ineffective(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) {
     for flag in all_flags().filter(|flag| values.is_set(flag.name)) {
         let name = flag.name;
         match replacement(flag).support {
             Support::NoEffect(reason) if values.is_changed(flag) => {
-                notes.push(DeferredLog::new(Level::Info, format!("--{name} has no effect: {reason}")));
+                deferred_logs
+                    .push(DeferredLog::new(Level::Info, format!("--{name} has no effect: {reason}")));
             }
             Support::NotImplemented(consequence) if values.is_changed(flag) => {
-                notes.push(DeferredLog::new(
+                deferred_logs.push(DeferredLog::new(
                     Level::Warn,
                     format!("--{name} is not implemented yet: {consequence}"),
                 ));
             }
             Support::TestOnly if values.is_changed(flag) => {
-                notes.push(DeferredLog::new(
+                deferred_logs.push(DeferredLog::new(
                     Level::Warn,
                     format!("--{name} is only for tests; do not use it in production"),
                 ));
             }
             Support::Obsolete => {
                 let entry = DeferredLog::new(Level::Info, "flag is no longer supported - ignoring");
-                notes.push(entry.with("flag-name", name));
+                deferred_logs.push(entry.with("flag-name", name));
             }
             _ => {}
         }
     }
     for (gate, on) in gates(values).into_iter().filter(|(gate, _)| !IMPLEMENTED_GATES.contains(gate)) {
         let msg = format!("feature gate {gate}={on} has no effect in Kontiki");
-        notes.push(DeferredLog::new(Level::Info, msg));
+        deferred_logs.push(DeferredLog::new(Level::Info, msg));
     }
 }
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use client::Credentials;
-use engine::replica::maintenance::corruption_check::Schedule;
-use tuning::profile::Driver;
+use engine::replica::maintenance::corruption_check::CheckSchedule;
+use tuning::profile::IoBackendKind;
 
-use super::flags::{DeferredLog, Failure, Invocation};
+use super::flags::{DeferredLog, Invocation, StartupError};
 use super::*;
 use crate::telemetry::logging::{self, Format, Level, Output};
 
@@ -34,15 +34,15 @@ fn file_config(yaml: &str) -> Config {
     }
 }
 
-fn failure(line: &str) -> Failure {
+fn failure(line: &str) -> StartupError {
     match loaded(line, "", &[], &HostInfo::default()) {
         Loaded::Failed(failure, _) => failure,
         other => panic!("{line}: {other:?}"),
     }
 }
 
-fn messages(notes: &[DeferredLog]) -> Vec<&str> {
-    notes.iter().map(|entry| entry.msg.as_str()).collect()
+fn messages(deferred_logs: &[DeferredLog]) -> Vec<&str> {
+    deferred_logs.iter().map(|entry| entry.msg.as_str()).collect()
 }
 
 /// etcd 3.6.16 logs each of these errors as `failed to verify flags` and exits with status 1.
@@ -137,8 +137,8 @@ fn validation_errors_match_etcd() {
     for (line, error) in cases {
         let failure = failure(line);
         assert_eq!(failure.error(), *error, "{line}");
-        assert_eq!(failure.last.level, Level::Warn, "{line}");
-        assert!(messages(&failure.notes).contains(&"Running: "), "{line}");
+        assert_eq!(failure.error_log.level, Level::Warn, "{line}");
+        assert!(messages(&failure.deferred_logs).contains(&"Running: "), "{line}");
     }
 }
 
@@ -174,8 +174,8 @@ fn startup_errors_match_etcd() {
     ];
     for (line, error) in cases {
         let failure = failure(line);
-        assert_eq!((failure.error(), failure.last.level), (*error, Level::Fatal), "{line}");
-        assert_eq!(failure.last.msg, "discovery failed");
+        assert_eq!((failure.error(), failure.error_log.level), (*error, Level::Fatal), "{line}");
+        assert_eq!(failure.error_log.msg, "discovery failed");
     }
 }
 
@@ -243,8 +243,11 @@ fn corruption_checks_are_enabled_by_flags_and_gates() {
         ("--compact-hash-check-time=60s", never, never, false),
     ] {
         let config = config(line);
-        let expected = (Schedule { current_every, compactions_every }, at_start);
-        assert_eq!((config.comparisons, config.initial_corrupt_check), expected, "{line}");
+        let expected = (
+            CheckSchedule { revision_interval: current_every, compaction_interval: compactions_every },
+            at_start,
+        );
+        assert_eq!((config.corruption_checks, config.initial_corrupt_check), expected, "{line}");
     }
 }
 
@@ -263,7 +266,7 @@ fn every_flag_is_accepted_at_its_default() {
             panic!("--{} was rejected at its default value", flag.name);
         };
         let logged: Vec<_> =
-            messages(&config.notes).into_iter().filter(|msg| msg.starts_with("--")).collect();
+            messages(&config.deferred_logs).into_iter().filter(|msg| msg.starts_with("--")).collect();
         let is_deprecated = flag.name.starts_with("experimental-") || flag.name == "max-snapshots";
         assert_eq!(logged.len(), usize::from(is_deprecated), "{}: {logged:?}", flag.name);
     }
@@ -301,16 +304,22 @@ fn ineffective_and_deprecated_flags_are_logged() {
             in v3.6 and will be decommissioned in v3.7. Use '--compaction-batch-limit' instead.",
         ),
     ] {
-        let notes = config(line).notes;
-        assert!(notes.iter().any(|n| n.level == level && n.msg.starts_with(entry)), "{line}: {notes:#?}");
+        let deferred_logs = config(line).deferred_logs;
+        assert!(
+            deferred_logs.iter().any(|n| n.level == level && n.msg.starts_with(entry)),
+            "{line}: {deferred_logs:#?}"
+        );
     }
 }
 
 #[test]
 fn supported_flags_are_not_logged_as_ineffective() {
     for line in ["--feature-gates=LeaseCheckpoint=true", "--snapshot-catchup-entries=7"] {
-        let notes = config(line).notes;
-        assert!(!notes.iter().any(|entry| entry.msg.contains("no effect")), "{line}: {notes:#?}");
+        let deferred_logs = config(line).deferred_logs;
+        assert!(
+            !deferred_logs.iter().any(|entry| entry.msg.contains("no effect")),
+            "{line}: {deferred_logs:#?}"
+        );
     }
 }
 
@@ -318,7 +327,7 @@ fn supported_flags_are_not_logged_as_ineffective() {
 fn log_messages_are_in_the_same_order_as_in_etcd() {
     let failure = failure("--max-snapshots=3 --listen-client-urls=http://127.0.0.1:1");
     assert_eq!(
-        messages(&failure.notes),
+        messages(&failure.deferred_logs),
         [
             "Running http and grpc server on single port. This is not recommended for production.",
             "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
@@ -326,7 +335,7 @@ fn log_messages_are_in_the_same_order_as_in_etcd() {
             "failed to verify flags",
         ]
     );
-    assert_eq!(failure.last.msg, "advertise client URLs are not set");
+    assert_eq!(failure.error_log.msg, "advertise client URLs are not set");
 }
 
 #[test]
@@ -334,7 +343,10 @@ fn unknown_log_level_exits_with_status_2() {
     for level in ["nope", "warning"] {
         match loaded(&format!("--log-level={level}"), "", &[], &HostInfo::default()) {
             Loaded::EarlyExit(exit) => {
-                assert_eq!(exit.stderr, format!("invalid value for --log-level: unrecognized level: \"{level}\"\n"));
+                assert_eq!(
+                    exit.stderr,
+                    format!("invalid value for --log-level: unrecognized level: \"{level}\"\n")
+                );
                 assert_eq!(exit.code, 2);
             }
             other => panic!("{other:?}"),
@@ -349,17 +361,17 @@ fn defaults_match_etcd() {
     assert_eq!(config.initial_cluster, "default=http://localhost:2380");
     assert_eq!(net::gocompat::url::join(&config.listen_client_urls), "http://localhost:2379");
     assert_eq!(net::gocompat::url::join(&config.advertise_client_urls), "http://localhost:2379");
-    assert_eq!((config.heartbeat.as_millis(), config.election.as_millis()), (100, 1000));
+    assert_eq!((config.heartbeat_interval.as_millis(), config.election_timeout.as_millis()), (100, 1000));
     assert_eq!(config.quota_backend_bytes, Some(2 << 30));
     assert_eq!(config.max_concurrent_streams, None);
     assert_eq!(config.keepalive.interval, Some(Duration::from_secs(7200)));
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
     assert_eq!(config.compaction_batch_limit, 1000);
     assert_eq!(config.auto_compaction, AutoCompaction::Off);
-    assert_eq!((config.cors, config.host_whitelist), (Allowed::Any, Allowed::Any));
+    assert_eq!((config.cors, config.host_whitelist), (AllowList::Any, AllowList::Any));
     assert_eq!(config.log, logging::Options::default());
-    assert_eq!(config.log_mode, LogMode::Auto);
-    assert_eq!(config.driver, None);
+    assert_eq!(config.wal_sync_mode, WalSyncMode::Auto);
+    assert_eq!(config.io_backend, None);
 }
 
 #[test]
@@ -380,18 +392,18 @@ fn flag_values_are_converted_to_settings() {
         c.auto_compaction == AutoCompaction::Revision(7)
     });
     check("--auto-compaction-retention=", |c| c.auto_compaction == AutoCompaction::Off);
-    check("--host-whitelist=b,a,b", |c| c.host_whitelist == Allowed::Only(vec!["a".into(), "b".into()]));
-    check("--host-whitelist=a,*", |c| c.host_whitelist == Allowed::Any);
+    check("--host-whitelist=b,a,b", |c| c.host_whitelist == AllowList::Only(vec!["a".into(), "b".into()]));
+    check("--host-whitelist=a,*", |c| c.host_whitelist == AllowList::Any);
     check("--cors=http://a:1", |c| c.cors.allows("http://a:1") && !c.cors.allows("http://b:1"));
     check("--listen-peer-urls=", |c| {
         net::gocompat::url::join(&c.listen_peer_urls) == "http://localhost:2380"
     });
     check("--warning-unary-request-duration=0s", |c| c.warning_unary_request_duration.as_millis() == 300);
     check("--wal-dir=/w", |c| c.wal_dir.as_deref() == Some("/w".as_ref()));
-    check("--kontiki-log-mode=dsync", |c| c.log_mode == LogMode::Dsync);
-    check("--kontiki-driver=epoll", |c| c.driver == Some(Driver::Portable));
-    check("--kontiki-driver=portable", |c| c.driver == Some(Driver::Portable));
-    check("--kontiki-driver=io_uring", |c| c.driver == Some(Driver::Ring));
+    check("--kontiki-log-mode=dsync", |c| c.wal_sync_mode == WalSyncMode::Dsync);
+    check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Portable));
+    check("--kontiki-driver=portable", |c| c.io_backend == Some(IoBackendKind::Portable));
+    check("--kontiki-driver=io_uring", |c| c.io_backend == Some(IoBackendKind::IoUring));
     check("--experimental-snapshot-catchup-entries=9", |c| c.snapshot_catchup_entries == 9);
     check("--heartbeat-interval=10 --election-timeout=105", |c| c.election_ticks() == 10);
     check("--log-outputs=stdout,/a/b,stderr --log-format=console --log-level=DEBUG", |c| {
@@ -412,7 +424,7 @@ fn log_file_that_cannot_be_opened_stops_startup() {
         failure.error(),
         "open sink \"/nonexistent/a.log\": open /nonexistent/a.log: no such file or directory"
     );
-    assert_eq!(messages(&failure.notes), ["Running: "]);
+    assert_eq!(messages(&failure.deferred_logs), ["Running: "]);
 }
 
 #[test]
@@ -459,7 +471,7 @@ fn wildcard_listener_advertises_the_default_address_of_the_host() {
         Loaded::Serve(config) => {
             assert_eq!(config.initial_cluster, "a=http://10.0.0.7:3380");
             assert_eq!(net::gocompat::url::join(&config.initial_advertise_peer_urls), "http://10.0.0.7:3380");
-            assert!(messages(&config.notes).contains(&"detected default host for advertise"));
+            assert!(messages(&config.deferred_logs).contains(&"detected default host for advertise"));
         }
         other => panic!("{other:?}"),
     }
@@ -470,15 +482,15 @@ fn config_file_may_omit_the_advertised_client_urls() {
     let config = file_config("name: a\nlisten-client-urls: http://127.0.0.1:5\nlog-outputs: [stdout]\n");
     assert_eq!(net::gocompat::url::join(&config.advertise_client_urls), "http://localhost:2379");
     assert_eq!(config.log.outputs, [Output::Stdout]);
-    assert!(config.notes[1].msg.starts_with("loaded server configuration"));
+    assert!(config.deferred_logs[1].msg.starts_with("loaded server configuration"));
 }
 
 #[test]
 fn flag_and_variable_conflict_is_reported_before_the_arguments_are_logged() {
     match loaded("--name=bar", "", &[("ETCD_NAME", "foo")], &HostInfo::default()) {
         Loaded::Failed(failure, _) => {
-            assert_eq!(failure.last.level, Level::Fatal);
-            assert!(!messages(&failure.notes).contains(&"Running: "));
+            assert_eq!(failure.error_log.level, Level::Fatal);
+            assert!(!messages(&failure.deferred_logs).contains(&"Running: "));
         }
         other => panic!("{other:?}"),
     }

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use net::http::endpoints::{Port, Traffic};
 use net::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
-use net::service::Wanted;
+use net::service::ConnKind;
 
 use super::handler::{ConnectionHandler, SniffedConn};
 use super::http2;
 use crate::runtime::{Listener, Stream};
 use crate::telemetry::rate_limit::{TOO_MANY_CONNECTIONS, UNKNOWN_PROTOCOL};
-use crate::tls::Door;
+use crate::tls::TlsAcceptor;
 
 /// Delay after a failed `accept`. Without it, a persistent error would keep the thread busy.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -23,7 +23,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) async fn accept<H: ConnectionHandler>(
     handler: Rc<H>,
     listener: Listener,
-    acceptor: Door,
+    acceptor: TlsAcceptor,
     port: Rc<Port>,
 ) {
     let connections = handler.connections();
@@ -73,7 +73,7 @@ pub(crate) async fn serve_stream<H: ConnectionHandler>(
     let mut head = Vec::new();
     let protocol = match deadline.timeout(read_head(&mut stream, &mut head)).await.transpose()? {
         // The deadline passed, or the client disconnected before the protocol was clear.
-        None | Some(Protocol::Open) => return Ok(()),
+        None | Some(Protocol::Undecided) => return Ok(()),
         Some(protocol) => protocol,
     };
     let reject = || {
@@ -86,22 +86,22 @@ pub(crate) async fn serve_stream<H: ConnectionHandler>(
             drop(deadline);
             http2::serve(handler, stream, remote, port, kind, head).await
         }
-        (Protocol::Member, _) if *port != Port::Peer => reject(),
-        (Protocol::Http1, _) if matches!(*port, Port::Client(_, Traffic::Calls)) => reject(),
-        (Protocol::Http1 | Protocol::Member, _) => {
+        (Protocol::Peer, _) if *port != Port::Peer => reject(),
+        (Protocol::Http1, _) if matches!(*port, Port::Client(_, Traffic::Grpc)) => reject(),
+        (Protocol::Http1 | Protocol::Peer, _) => {
             handler.serve_sniffed(SniffedConn { stream, remote, port, head, protocol, deadline }).await
         }
-        (Protocol::Unknown | Protocol::Http2 | Protocol::Open, _) => reject(),
+        (Protocol::Unknown | Protocol::Http2 | Protocol::Undecided, _) => reject(),
     }
 }
 
 /// Returns what an HTTP/2 connection on `port` may carry, or `None` if HTTP/2 is not allowed. Plain HTTP
 /// requests over HTTP/2 are served only with TLS.
-fn http2_kind(port: &Port, is_tls: bool) -> Option<Wanted> {
+fn http2_kind(port: &Port, is_tls: bool) -> Option<ConnKind> {
     match port {
-        Port::Client(_, Traffic::Both) if is_tls => Some(Wanted::Both),
-        Port::Client(_, Traffic::Both | Traffic::Calls) => Some(Wanted::Calls),
-        Port::Client(_, Traffic::Pages) | Port::Metrics | Port::Peer => is_tls.then_some(Wanted::Pages),
+        Port::Client(_, Traffic::Both) if is_tls => Some(ConnKind::GrpcAndHttp),
+        Port::Client(_, Traffic::Both | Traffic::Grpc) => Some(ConnKind::Grpc),
+        Port::Client(_, Traffic::Http) | Port::Metrics | Port::Peer => is_tls.then_some(ConnKind::Http),
     }
 }
 
@@ -113,7 +113,7 @@ async fn read_head(stream: &mut Stream, head: &mut Vec<u8>) -> io::Result<Protoc
         let len = stream.receive(&mut chunk).await?;
         head.extend_from_slice(&chunk[..len]);
         let protocol = sniff(head);
-        if protocol != Protocol::Open || len == 0 {
+        if protocol != Protocol::Undecided || len == 0 {
             return Ok(protocol);
         }
     }

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
-use engine::replica::view::Host;
+use engine::replica::view::StoreHandle;
 use net::http::timeouts;
-use net::service::Wanted;
+use net::service::ConnKind;
 
 use super::flush::Flusher;
 use super::http1::Http1Timeouts;
@@ -29,7 +29,7 @@ pub(crate) struct Connections<S> {
     table: RefCell<ConnTable>,
 }
 
-impl<S: Host> Connections<S> {
+impl<S: StoreHandle> Connections<S> {
     /// Creates an empty set that admits at most `clients_max` client connections.
     pub fn new(context: Rc<ThreadContext<S>>, clients_max: u64) -> Connections<S> {
         Connections {
@@ -43,11 +43,11 @@ impl<S: Host> Connections<S> {
     }
 
     /// Registers a new HTTP/2 connection with the dispatcher.
-    pub(super) fn open(&self, stream: Stream, remote: Option<SocketAddr>, kind: Wanted) -> Rc<Http2Socket> {
+    pub(super) fn open(&self, stream: Stream, remote: Option<SocketAddr>, kind: ConnKind) -> Rc<Http2Socket> {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
         let id = dispatcher.accept(Instant::now(), kind);
         if let Some(certificate) = stream.peer_certificate() {
-            dispatcher.introduce(id, certificate);
+            dispatcher.set_client_cert(id, certificate);
         }
         let socket = Rc::new(Http2Socket::new(id, stream, remote));
         self.table.borrow_mut().insert(Rc::clone(&socket));

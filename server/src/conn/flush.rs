@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
-use engine::replica::view::Host;
+use engine::replica::view::StoreHandle;
 use net::h2::abuse;
 
 use super::socket::{Http2Socket, SendOutcome};
@@ -52,7 +52,7 @@ pub(super) struct Flusher<S> {
     send_time: Cell<Duration>,
 }
 
-impl<S: Host> Flusher<S> {
+impl<S: StoreHandle> Flusher<S> {
     pub fn new(context: Rc<ThreadContext<S>>) -> Flusher<S> {
         Flusher {
             context,
@@ -88,7 +88,7 @@ impl<S: Host> Flusher<S> {
         table: &mut ConnTable,
         share: BulkShare,
     ) -> Result<(), Fatal> {
-        while let Some(conn) = state.dispatcher.poll_ended() {
+        while let Some(conn) = state.dispatcher.poll_evicted() {
             if let Some(socket) = table.get(conn) {
                 self.context.rejections.record(abuse::MEMORY_FULL_ALL, socket.remote);
                 socket.close_after_flush();

@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use engine::replica::view::Host;
-use net::grpc::Page;
+use engine::replica::view::StoreHandle;
+use net::grpc::HttpRequest;
 use net::http::endpoints::Port;
 use net::http::sniff::Protocol;
 use net::service::ConnId;
@@ -18,7 +18,7 @@ use crate::runtime::Stream;
 /// most of it to the replica thread.
 pub(crate) trait ConnectionHandler: 'static {
     /// The thread's access to the data.
-    type Store: Host;
+    type Store: StoreHandle;
 
     /// Returns the connections of this thread.
     fn connections(&self) -> &Connections<Self::Store>;
@@ -30,7 +30,7 @@ pub(crate) trait ConnectionHandler: 'static {
     async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()>;
 
     /// Responds to a plain HTTP request that arrived on the HTTP/2 connection `conn`.
-    async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: Page);
+    async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest);
 }
 
 /// An HTTP/1 or peer connection whose protocol has just been detected.

@@ -17,8 +17,8 @@ use futures_io::{AsyncRead, AsyncWrite};
 use futures_lite::future;
 use net::http::endpoints::Port;
 use net::http::io as http_io;
-use net::http::serve::{self, Step};
-use net::http::timeouts::Pace;
+use net::http::serve::{self, RequestPhase};
+use net::http::timeouts::Http1Timer;
 
 use crate::runtime::{LocalNotify, Stream};
 
@@ -36,18 +36,18 @@ pub(crate) async fn serve(
     head: Vec<u8>,
     deadline: Rc<Http1Deadline>,
     port: &Port,
-    endpoints: &impl serve::Node,
+    endpoints: &impl serve::HttpBackend,
 ) -> io::Result<()> {
-    deadline.update(Pace::on_recognised);
+    deadline.update(Http1Timer::on_http1_detected);
     let stream = TimedStream { stream, deadline: Rc::clone(&deadline) };
     let io = http_io::Rewind::new(Bytes::from(head), http_io::Stream(stream));
     let on_progress = |progress| {
         let now = Instant::now();
         deadline.update(|timer| match progress {
-            Step::Request => timer.on_request(now),
-            Step::Body => timer.on_body(now),
-            Step::Call => timer.on_call(now),
-            Step::Lines => timer.on_lines(now),
+            RequestPhase::Headers => timer.on_request(now),
+            RequestPhase::Body => timer.on_body(now),
+            RequestPhase::Call => timer.on_call(now),
+            RequestPhase::Streaming => timer.on_streaming(now),
         });
     };
     let served = serve::serve(io, port, endpoints, on_progress);
@@ -67,7 +67,7 @@ impl Http1Timeouts {
     pub fn register(&self, now: Instant, remote: Option<SocketAddr>) -> Rc<Http1Deadline> {
         let deadline = Rc::new(Http1Deadline {
             remote,
-            timer: Cell::new(Pace::new(now)),
+            timer: Cell::new(Http1Timer::new(now)),
             parked_reader: RefCell::default(),
             expired: LocalNotify::default(),
         });
@@ -84,7 +84,7 @@ impl Http1Timeouts {
         self.next_scan.set(Some(now + SCAN_INTERVAL));
         self.deadlines.borrow_mut().retain(|deadline| {
             let Some(deadline) = deadline.upgrade() else { return false };
-            let Some(reason) = deadline.timer.get().overdue(now) else { return true };
+            let Some(reason) = deadline.timer.get().expired(now) else { return true };
             on_expired(reason, deadline.remote);
             deadline.expired.notify();
             false
@@ -101,7 +101,7 @@ impl Http1Timeouts {
 #[derive(Debug)]
 pub(crate) struct Http1Deadline {
     remote: Option<SocketAddr>,
-    timer: Cell<Pace>,
+    timer: Cell<Http1Timer>,
     /// The reader from which the end of the stream is being hidden. It is woken after the next write.
     parked_reader: RefCell<Option<Waker>>,
     expired: LocalNotify,
@@ -109,11 +109,11 @@ pub(crate) struct Http1Deadline {
 
 impl Http1Deadline {
     /// Reports progress to the timer. A half-closed connection expires if its new state does not allow that.
-    pub fn update(&self, change: impl FnOnce(&mut Pace)) {
+    pub fn update(&self, change: impl FnOnce(&mut Http1Timer)) {
         let mut timer = self.timer.get();
         change(&mut timer);
         self.timer.set(timer);
-        if !timer.may_hang_up() && self.parked_reader.take().is_some() {
+        if !timer.allows_half_close() && self.parked_reader.take().is_some() {
             self.expired.notify();
         }
     }
@@ -121,7 +121,7 @@ impl Http1Deadline {
     /// Handles the end of the client's stream. Returns `true`, and parks the reader, if a response is
     /// pending.
     fn park_reader_at_eof(&self, context: &mut Context<'_>) -> bool {
-        let is_response_pending = self.timer.get().may_hang_up();
+        let is_response_pending = self.timer.get().allows_half_close();
         *self.parked_reader.borrow_mut() = is_response_pending.then(|| context.waker().clone());
         is_response_pending
     }

@@ -12,10 +12,10 @@ use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::time::Instant;
 
-use engine::replica::view::Host;
-use net::dial::Dialled;
+use engine::replica::view::StoreHandle;
+use net::dial::OutboundSocket;
 use net::http::endpoints::{Port, Traffic};
-use net::service::Wanted;
+use net::service::ConnKind;
 
 use super::handler::ConnectionHandler;
 use super::slow_start;
@@ -40,7 +40,7 @@ pub(super) async fn serve<H: ConnectionHandler>(
     stream: Stream,
     remote: Option<SocketAddr>,
     port: Rc<Port>,
-    kind: Wanted,
+    kind: ConnKind,
     head: Vec<u8>,
 ) -> io::Result<()> {
     let socket = handler.connections().open(stream, remote, kind);
@@ -58,10 +58,10 @@ pub(super) async fn serve<H: ConnectionHandler>(
 pub(crate) async fn serve_internal<H: ConnectionHandler>(
     handler: Rc<H>,
     server_end: UnixStream,
-    kind: Wanted,
+    kind: ConnKind,
 ) -> io::Result<()> {
-    let stream = handler.connections().context.runtime.dial(Dialled::from_unix(server_end)?)?;
-    let port = Rc::new(Port::Client(Default::default(), Traffic::Calls));
+    let stream = handler.connections().context.runtime.dial(OutboundSocket::from_unix(server_end)?)?;
+    let port = Rc::new(Port::Client(Default::default(), Traffic::Grpc));
     serve(handler, stream, None, port, kind, Vec::new()).await
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn serve_internal<H: ConnectionHandler>(
 /// # Errors
 ///
 /// Fails if the connection limit has been reached or the socket pair cannot be created.
-pub(crate) fn connect_internal<H: ConnectionHandler>(handler: &Rc<H>, kind: Wanted) -> io::Result<Stream> {
+pub(crate) fn connect_internal<H: ConnectionHandler>(handler: &Rc<H>, kind: ConnKind) -> io::Result<Stream> {
     let connections = handler.connections();
     let permits =
         connections.limit.try_acquire_pair().ok_or_else(|| io::Error::other(TOO_MANY_CONNECTIONS))?;
@@ -83,7 +83,7 @@ pub(crate) fn connect_internal<H: ConnectionHandler>(handler: &Rc<H>, kind: Want
         let _ = served.await;
         drop(permits);
     });
-    runtime.dial(Dialled::from_unix(client_end)?)
+    runtime.dial(OutboundSocket::from_unix(client_end)?)
 }
 
 /// The state of a connection's reading task.
@@ -166,14 +166,14 @@ impl<H: ConnectionHandler> Reader<H> {
         let LoopState { store, dispatcher } = &mut *state;
         let buffer = context.read_buffer.borrow();
         let mut input = if len > 0 { &buffer[..self.unconsumed.len() + len] } else { &self.unconsumed[..] };
-        let handled = dispatcher.handle_input(now, socket.id, &mut input, &mut store.visit());
+        let handled = dispatcher.handle_input(now, socket.id, &mut input, &mut store.pin());
         // Usually all input was consumed, and this does not allocate.
         self.unconsumed = input.to_vec();
         let wants_input = dispatcher.wants_input(socket.id);
         if let Some(limit) = dispatcher.take_limit(socket.id) {
             context.rejections.record(limit, socket.remote);
         }
-        while let Some(request) = dispatcher.poll_page(socket.id) {
+        while let Some(request) = dispatcher.poll_http_request(socket.id) {
             let served =
                 Rc::clone(&self.handler).serve_http_request(socket.id, Rc::clone(&self.port), request);
             context.runtime.spawn_local(served);

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use engine::replica::Fatal;
-use engine::replica::view::Host;
+use engine::replica::view::StoreHandle;
 use futures_io::{AsyncRead, AsyncWrite};
 use net::service::ConnId;
 
@@ -92,7 +92,7 @@ impl Http2Socket {
     /// # Errors
     ///
     /// Returns a storage error that occurred while a streamed response was being produced.
-    pub fn send<S: Host>(
+    pub fn send<S: StoreHandle>(
         &self,
         context: &mut Context<'_>,
         state: &mut LoopState<S>,
@@ -103,7 +103,7 @@ impl Http2Socket {
         let (unused, granted_in) = self.quantum_left.get();
         let mut quantum = quantum + if granted_in == iteration { unused } else { 0 };
         loop {
-            let output = dispatcher.output(self.id, &mut store.visit(), &mut quantum)?;
+            let output = dispatcher.output(self.id, &mut store.pin(), &mut quantum)?;
             self.quantum_left.set((quantum, iteration));
             self.has_more_output.set(quantum == 0);
             if output.is_empty() {

@@ -49,7 +49,7 @@ pub struct Identity {
     pub member_id: u64,
     /// The initial members of the cluster, including this member. The list is empty if this member joined an
     /// existing cluster.
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
 }
 
 /// The reason why the contents of an identity file are invalid.
@@ -76,7 +76,7 @@ impl Identity {
     /// Clears the names of the initial members. With DNS discovery, a member's name is unknown to the others
     /// until it has started.
     pub fn without_names(mut self) -> Identity {
-        self.founders.iter_mut().for_each(|member| member.name.clear());
+        self.initial_members.iter_mut().for_each(|member| member.name.clear());
         self
     }
 
@@ -87,7 +87,7 @@ impl Identity {
         bytes.put_u32_le(0);
         bytes.put_u64_le(self.cluster_id);
         bytes.put_u64_le(self.member_id);
-        for member in &self.founders {
+        for member in &self.initial_members {
             let row = Row::Member(member.clone()).encode();
             bytes.put_u64_le(member.id);
             bytes.put_u32_le(row.len() as u32);
@@ -122,11 +122,11 @@ impl Identity {
         }
         let mut ids = &bytes[CLUSTER_AT..INITIAL_MEMBERS_AT];
         let (cluster_id, member_id) = (ids.get_u64_le(), ids.get_u64_le());
-        let founders = match format {
+        let initial_members = match format {
             FORMAT_SINGLE_MEMBER => vec![Member { id: member_id, ..Member::default() }],
             _ => decode_members(&bytes[INITIAL_MEMBERS_AT..crc_at]).ok_or(IdentityError::InitialMembers)?,
         };
-        Ok(Identity { cluster_id, member_id, founders })
+        Ok(Identity { cluster_id, member_id, initial_members })
     }
 }
 
@@ -160,13 +160,13 @@ mod tests {
             peer_urls: vec![format!("http://{name}:2380")],
             ..Member::default()
         };
-        let founders = vec![member(1, "a"), member(0xbe2d219f31d83897, "b")];
-        Identity { cluster_id: 0xbe8a890b9c0f3327, member_id: 0xbe2d219f31d83897, founders }
+        let initial_members = vec![member(1, "a"), member(0xbe2d219f31d83897, "b")];
+        Identity { cluster_id: 0xbe8a890b9c0f3327, member_id: 0xbe2d219f31d83897, initial_members }
     }
 
     #[test]
     fn identity_round_trips() {
-        let joined = Identity { founders: Vec::new(), ..identity() };
+        let joined = Identity { initial_members: Vec::new(), ..identity() };
         for identity in [identity(), joined] {
             assert_eq!(Identity::decode(&identity.encode()), Ok(identity));
         }
@@ -177,7 +177,7 @@ mod tests {
     fn format_1_decodes_as_a_single_member_cluster() {
         let file = [&FORMAT_1[..], &crc32fast::hash(&FORMAT_1).to_le_bytes()].concat();
         let alone = Member { id: identity().member_id, ..Member::default() };
-        assert_eq!(Identity::decode(&file), Ok(Identity { founders: vec![alone], ..identity() }));
+        assert_eq!(Identity::decode(&file), Ok(Identity { initial_members: vec![alone], ..identity() }));
         assert_eq!(Identity::decode(&[&file[..], &[0]].concat()), Err(IdentityError::Length(37)));
     }
 

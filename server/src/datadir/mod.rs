@@ -81,23 +81,23 @@ To move the data to etcd, take a snapshot with `etcdctl snapshot save` and resto
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
     /// The state of the directory.
-    pub found: Found,
+    pub state: DirState,
     /// The top-level names that Kontiki does not use. As in etcd, the server logs
     /// `found invalid file under data directory` for each of them.
-    pub strangers: Vec<String>,
+    pub unknown_files: Vec<String>,
     /// The permission bits of the directory, if they grant any access to the group or to other users.
-    pub open_to_others: Option<u32>,
+    pub permissive_mode: Option<u32>,
 }
 
 /// The state of a usable data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum DirState {
     /// The directory does not exist or holds no data.
     Fresh,
     /// An earlier first start was interrupted before the member served any request.
     Unfinished,
     /// The directory holds the data of the given member.
-    Ours(Identity),
+    Initialized(Identity),
 }
 
 /// Determines the state of the data directory at `path` without modifying it.
@@ -113,7 +113,11 @@ pub fn inspect(path: &Path, wal_dir: Option<&Path>) -> Result<Inspection, DataDi
     let mut names = match list(path) {
         Ok(names) => names,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(Inspection { found: Found::Fresh, strangers: Vec::new(), open_to_others: None });
+            return Ok(Inspection {
+                state: DirState::Fresh,
+                unknown_files: Vec::new(),
+                permissive_mode: None,
+            });
         }
         Err(error) => return Err(DataDirError::Io(path.to_owned(), "read directory", error)),
     };
@@ -121,28 +125,28 @@ pub fn inspect(path: &Path, wal_dir: Option<&Path>) -> Result<Inspection, DataDi
     if path.join(MARKER).is_dir() {
         return Err(DataDirError::Etcd(path.to_owned()));
     }
-    let (known, strangers): (Vec<_>, Vec<_>) =
+    let (known, unknown_files): (Vec<_>, Vec<_>) =
         names.into_iter().partition(|name| KNOWN_NAMES.contains(&name.as_str()));
     let has = |name: &str| known.iter().any(|known| known == name);
-    let found = if has(IDENTITY) {
+    let state = if has(IDENTITY) {
         let file = path.join(IDENTITY);
         let bytes = fs::read(&file).map_err(|error| DataDirError::Io(file.clone(), "read", error))?;
-        Found::Ours(Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file, error))?)
+        DirState::Initialized(Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file, error))?)
     } else if has(RESTORING) {
         return Err(DataDirError::IncompleteRestore(path.to_owned()));
     } else if has(IDENTITY_NEW) {
-        Found::Unfinished
+        DirState::Unfinished
     } else if !known.is_empty() && known != [MARKER] {
         return Err(DataDirError::IdentityMissing(path.to_owned(), known));
     } else if has(MARKER) && !is_kontiki_marker(path) {
         return Err(DataDirError::UnknownFiles(path.to_owned(), known));
-    } else if strangers.iter().any(|name| !ALLOWED_WHEN_FRESH.contains(&name.as_str())) {
-        return Err(DataDirError::UnknownFiles(path.to_owned(), strangers));
+    } else if unknown_files.iter().any(|name| !ALLOWED_WHEN_FRESH.contains(&name.as_str())) {
+        return Err(DataDirError::UnknownFiles(path.to_owned(), unknown_files));
     } else {
-        Found::Fresh
+        DirState::Fresh
     };
     let mode = fs::metadata(path).map(|meta| meta.permissions().mode() & 0o777).unwrap_or(0o700);
-    Ok(Inspection { found, strangers, open_to_others: Some(mode).filter(|mode| mode & 0o077 != 0) })
+    Ok(Inspection { state, unknown_files, permissive_mode: Some(mode).filter(|mode| mode & 0o077 != 0) })
 }
 
 /// Returns true if Kontiki wrote the marker file. Any other file of that name must not be overwritten.
@@ -263,7 +267,7 @@ impl DataDir {
     /// # Errors
     ///
     /// Returns [`DataDirError::Io`] if the file cannot be removed or the directory cannot be synced.
-    pub fn give_reserve(&self) -> Result<bool, DataDirError> {
+    pub fn release_reserve(&self) -> Result<bool, DataDirError> {
         let file = self.path.join(RESERVE);
         match fs::remove_file(&file) {
             Ok(()) => sync_dir(&self.path).map(|()| true),
@@ -274,7 +278,7 @@ impl DataDir {
 
     /// Returns false if a received Raft snapshot is waiting to be installed and the disk has less than 1 MiB
     /// free for its index, so that an attempt is not worthwhile.
-    pub fn has_room_to_install(&self) -> bool {
+    pub fn has_space_for_snapshot(&self) -> bool {
         const FREE_BYTES_MIN: u64 = 1 << 20;
         let free = || File::open(&self.path).and_then(|dir| free_bytes(&dir));
         !self.path.join(FileName::Incoming.path()).exists() || free().is_ok_and(|free| free >= FREE_BYTES_MIN)
@@ -291,7 +295,7 @@ impl DataDir {
     }
 
     /// Returns the directory of the WAL segments.
-    pub fn log_dir(&self) -> &Path {
+    pub fn wal_dir(&self) -> &Path {
         &self.wal
     }
 
@@ -312,7 +316,7 @@ impl DataDir {
 /// without it would create an empty cluster.
 fn has_wal(dir: &Path) -> Result<bool, DataDirError> {
     let is_segment =
-        |name: &String| matches!(FileName::parse(&Path::new(WAL).join(name)), Some(FileName::Log(_)));
+        |name: &String| matches!(FileName::parse(&Path::new(WAL).join(name)), Some(FileName::Wal(_)));
     match list(dir) {
         Ok(names) => Ok(names.iter().any(is_segment)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const ID: Identity = Identity { cluster_id: 1, member_id: 2, founders: Vec::new() };
+const ID: Identity = Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
 
 fn dir() -> (tempfile::TempDir, PathBuf) {
     let parent = tempfile::tempdir().unwrap();
@@ -12,7 +12,7 @@ fn dir() -> (tempfile::TempDir, PathBuf) {
 
 fn initialize(path: &Path) {
     let mut data = DataDir::create(path, None, ID).unwrap();
-    write_wal(data.log_dir());
+    write_wal(data.wal_dir());
     data.commit(None).unwrap();
 }
 
@@ -39,10 +39,10 @@ fn inspect_with(entries: &[&str]) -> Result<Inspection, DataDirError> {
 fn missing_or_empty_directory_is_fresh() {
     for (entries, strangers) in [(&[] as &[&str], &[] as &[&str]), (&["lost+found/"], &["lost+found"])] {
         let inspection = inspect_with(entries).unwrap();
-        assert_eq!(inspection.found, Found::Fresh, "{entries:?}");
-        assert_eq!(inspection.strangers, strangers);
+        assert_eq!(inspection.state, DirState::Fresh, "{entries:?}");
+        assert_eq!(inspection.unknown_files, strangers);
     }
-    assert_eq!(inspect(Path::new("/nonexistent/data"), None).unwrap().found, Found::Fresh);
+    assert_eq!(inspect(Path::new("/nonexistent/data"), None).unwrap().state, DirState::Fresh);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn directory_with_only_the_marker_file_is_fresh() {
     let (_parent, path) = dir();
     fs::create_dir_all(&path).unwrap();
     fs::write(path.join(MARKER), MARKER_TEXT).unwrap();
-    assert_eq!(inspect(&path, None).unwrap().found, Found::Fresh);
+    assert_eq!(inspect(&path, None).unwrap().state, DirState::Fresh);
 }
 
 #[test]
@@ -74,13 +74,13 @@ fn directory_with_unexpected_contents_is_rejected() {
 fn directory_is_unfinished_until_it_is_committed() {
     let (_parent, path) = dir();
     let mut data = DataDir::create(&path, None, ID).unwrap();
-    assert_eq!(inspect(&path, None).unwrap().found, Found::Unfinished);
-    assert!(data.log_dir().is_dir() && data.history_dir().is_dir());
+    assert_eq!(inspect(&path, None).unwrap().state, DirState::Unfinished);
+    assert!(data.wal_dir().is_dir() && data.history_dir().is_dir());
     fs::write(data.index_file(), "half").unwrap();
     data.commit(None).unwrap();
     assert_eq!(
         inspect(&path, None).unwrap(),
-        Inspection { found: Found::Ours(ID), strangers: Vec::new(), open_to_others: None }
+        Inspection { state: DirState::Initialized(ID), unknown_files: Vec::new(), permissive_mode: None }
     );
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
     assert_eq!(fs::metadata(path.join(IDENTITY)).unwrap().permissions().mode() & 0o777, 0o600);
@@ -90,14 +90,14 @@ fn directory_is_unfinished_until_it_is_committed() {
 fn unfinished_directory_is_cleared_and_created_again() {
     let (_parent, path) = dir();
     let data = DataDir::create(&path, None, Identity { cluster_id: 7, member_id: 7, ..ID }).unwrap();
-    fs::write(data.log_dir().join("segment"), "half").unwrap();
+    fs::write(data.wal_dir().join("segment"), "half").unwrap();
     fs::write(data.index_file(), "half").unwrap();
     drop(data);
     let mut data = DataDir::create(&path, None, ID).unwrap();
     assert!(!data.index_file().exists());
-    assert_eq!(fs::read_dir(data.log_dir()).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(data.wal_dir()).unwrap().count(), 0);
     data.commit(None).unwrap();
-    assert_eq!(inspect(&path, None).unwrap().found, Found::Ours(ID));
+    assert_eq!(inspect(&path, None).unwrap().state, DirState::Initialized(ID));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn locked_directory_cannot_be_created_or_opened_again() {
     let (_parent, path) = dir();
     let mut first = DataDir::create(&path, None, ID).unwrap();
     assert!(matches!(DataDir::create(&path, None, ID), Err(DataDirError::Locked(..))));
-    write_wal(first.log_dir());
+    write_wal(first.wal_dir());
     first.commit(None).unwrap();
     // The lock is still held after the identity file has been renamed.
     let error = DataDir::open(&path, None, Duration::ZERO).unwrap_err();
@@ -128,7 +128,7 @@ fn wal_can_be_outside_the_data_directory() {
     let (_parent, path) = dir();
     let wal = path.with_file_name("wal");
     let data = DataDir::create(&path, Some(&wal), ID).unwrap();
-    assert_eq!(data.log_dir(), wal);
+    assert_eq!(data.wal_dir(), wal);
     assert!(wal.is_dir() && !path.join(WAL).exists());
 }
 
@@ -147,7 +147,7 @@ fn missing_wal_is_rejected_without_creating_anything() {
     fs::write(wal.join("0000000000000001.spare"), "zeroes").unwrap();
     rejected();
     write_wal(&wal);
-    assert_eq!(DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap().log_dir(), wal);
+    assert_eq!(DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap().wal_dir(), wal);
 }
 
 #[test]
@@ -173,10 +173,10 @@ fn two_members_cannot_share_a_wal_directory() {
 fn reserve_is_released_only_once() {
     let (_parent, path) = dir();
     let data = DataDir::create(&path, None, ID).unwrap();
-    assert!(!data.give_reserve().unwrap());
+    assert!(!data.release_reserve().unwrap());
     fs::write(path.join(RESERVE), "zeroes").unwrap();
-    assert!(data.give_reserve().unwrap() && !path.join(RESERVE).exists());
-    assert!(!data.give_reserve().unwrap());
+    assert!(data.release_reserve().unwrap() && !path.join(RESERVE).exists());
+    assert!(!data.release_reserve().unwrap());
 }
 
 #[test]
@@ -186,9 +186,9 @@ fn inspection_reports_unknown_files_and_permissive_mode() {
     fs::create_dir(path.join("backup")).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     let inspection = inspect(&path, None).unwrap();
-    assert_eq!(inspection.found, Found::Ours(ID));
-    assert_eq!(inspection.strangers, ["backup"]);
-    assert_eq!(inspection.open_to_others, Some(0o755));
+    assert_eq!(inspection.state, DirState::Initialized(ID));
+    assert_eq!(inspection.unknown_files, ["backup"]);
+    assert_eq!(inspection.permissive_mode, Some(0o755));
 }
 
 /// etcd calls `MkdirAll(member/snap)` at startup. The marker file exists to make that call fail.

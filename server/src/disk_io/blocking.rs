@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use engine::disk::file::FileDisk;
-use engine::disk::record::{Recorded, Recorder};
+use engine::disk::record::{Recorder, RecordingDisk};
 use engine::disk::{Disk, DiskError};
 
 /// A source of blocking [`Disk`] handles for one data directory. It can be cloned and sent to other threads.
@@ -31,7 +31,7 @@ impl BlockingIo {
         recorder: Option<Recorder>,
         read_delay: Duration,
     ) -> Result<BlockingIo, DiskError> {
-        let disk = FileDisk::with_log(&data_dir, wal_dir)?;
+        let disk = FileDisk::with_wal_dir(&data_dir, wal_dir)?;
         Ok(BlockingIo { data_dir, disk, recorder, read_delay })
     }
 
@@ -39,7 +39,7 @@ impl BlockingIo {
     pub fn disk(&self) -> Box<dyn Disk> {
         let disk = self.disk.clone();
         match &self.recorder {
-            Some(recorder) => Box::new(Recorded::new(disk, recorder.clone())),
+            Some(recorder) => Box::new(RecordingDisk::new(disk, recorder.clone())),
             None => Box::new(disk),
         }
     }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
-use engine::replica::Haste;
+use engine::replica::Urgency;
 
 /// A checkpoint works for at least this long before it pauses.
 const WORK_TIME_MIN: Duration = Duration::from_micros(250);
@@ -23,11 +23,11 @@ pub(super) struct CheckpointThrottle(Arc<AtomicU32>);
 
 impl CheckpointThrottle {
     /// Sets the ratio for the running checkpoint and for later ones.
-    pub fn set_urgency(&self, urgency: Haste) {
+    pub fn set_urgency(&self, urgency: Urgency) {
         let pause_ratio = match urgency {
-            Haste::Leisurely => 4,
-            Haste::Pressed => 1,
-            Haste::Final => 0,
+            Urgency::Low => 4,
+            Urgency::High => 1,
+            Urgency::Shutdown => 0,
         };
         self.0.store(pause_ratio, Ordering::Relaxed);
     }

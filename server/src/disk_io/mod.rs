@@ -18,9 +18,9 @@ use std::thread;
 use std::time::Instant;
 
 use bytes::Bytes;
-use engine::disk::nowait::{self, Peeked, Peeks};
+use engine::disk::nowait::{self, NowaitRead, NowaitReader};
 use engine::disk::{Durability, FileName, Op, Outcome, Output, Owner, Token};
-use engine::pager::MapError;
+use engine::pager::PagerError;
 use engine::replica::{CheckpointJob, Fatal, Replica, Work};
 use tokio::sync::Semaphore;
 
@@ -46,7 +46,7 @@ pub(crate) struct DiskIo {
     wal: WalIo,
     blocking: BlockingIo,
     /// The open history files for inline reads.
-    nowait_reader: RefCell<Peeks>,
+    nowait_reader: RefCell<NowaitReader>,
     /// History reads that exceeded the budget of the previous iteration. The history bounds how many reads it
     /// has outstanding, and therefore the length of this list.
     deferred_reads: RefCell<Vec<Work>>,
@@ -66,7 +66,7 @@ impl DiskIo {
         DiskIo {
             context,
             wal,
-            nowait_reader: RefCell::new(Peeks::new(blocking.data_dir().to_owned(), open_files_max)),
+            nowait_reader: RefCell::new(NowaitReader::new(blocking.data_dir().to_owned(), open_files_max)),
             blocking,
             deferred_reads: RefCell::default(),
             cold_reads: Semaphore::new(COLD_READS_MAX),
@@ -103,13 +103,13 @@ impl DiskIo {
                 work => self.context.runtime.spawn_local(Rc::clone(self).run_in_background(work)),
             }
         }
-        if let Some(job) = replica.spare_mut().poll_fresh() {
+        if let Some(job) = replica.buffer_pool_mut().poll_prefault() {
             let context = Rc::clone(&self.context);
             self.context.runtime.spawn_local(async move {
                 // Touch the pages of new history buffers here, so that the replica thread takes no page
                 // faults.
-                let buffers = context.runtime.spawn_blocking(|| job.touch()).await;
-                context.state.borrow_mut().store.spare_mut().on_touched(buffers);
+                let buffers = context.runtime.spawn_blocking(|| job.prefault()).await;
+                context.state.borrow_mut().store.buffer_pool_mut().on_prefaulted(buffers);
             });
         }
         Ok(inline_bytes > 0 || !self.deferred_reads.borrow().is_empty())
@@ -117,7 +117,7 @@ impl DiskIo {
 
     /// Passes the replica's current checkpoint urgency to the thread that writes the checkpoint.
     pub fn update_checkpoint_urgency(&self) {
-        self.checkpoint_throttle.set_urgency(self.context.state.borrow().store.haste());
+        self.checkpoint_throttle.set_urgency(self.context.state.borrow().store.checkpoint_urgency());
     }
 
     /// Starts a WAL write or sync before returning, so that the rest of the iteration does not delay it.
@@ -160,7 +160,8 @@ impl DiskIo {
             Work::Prefault(job) => {
                 let outcome = self.context.runtime.spawn_blocking(move || job.run()).await;
                 self.complete(|replica| {
-                    let done = outcome.map_err(|error| Fatal::Index(MapError::Memory(error.to_string())))?;
+                    let done =
+                        outcome.map_err(|error| Fatal::Index(PagerError::Memory(error.to_string())))?;
                     replica.on_prefaulted(done);
                     Ok(())
                 });
@@ -184,7 +185,7 @@ impl DiskIo {
     /// Returns the data for `op` if it is a small history read that the page cache can serve without
     /// blocking.
     fn try_read_inline(self: &Rc<Self>, token: Token, op: &Op) -> Option<Bytes> {
-        let Op::Read { file, offset, enough: len, .. } = *op else { return None };
+        let Op::Read { file, offset, min_len: len, .. } = *op else { return None };
         if token.owner != Owner::History
             || len > INLINE_READ_BYTES_MAX
             || !self.blocking.read_delay().is_zero()
@@ -192,9 +193,9 @@ impl DiskIo {
             return None;
         }
         match self.nowait_reader.borrow_mut().read(file, offset, len) {
-            Peeked::Here(data) => Some(data),
-            Peeked::Elsewhere => None,
-            Peeked::Unopened(path) => {
+            NowaitRead::Hit(data) => Some(data),
+            NowaitRead::Miss => None,
+            NowaitRead::NotOpen(path) => {
                 self.context.runtime.spawn_local(Rc::clone(self).open_for_inline_reads(file, path));
                 None
             }
@@ -238,7 +239,7 @@ impl DiskIo {
         self.context.runtime.spawn_blocking(delayed_read).await
     }
 
-    async fn run_checkpoint(&self, mut job: CheckpointJob) -> (CheckpointJob, Result<(), MapError>) {
+    async fn run_checkpoint(&self, mut job: CheckpointJob) -> (CheckpointJob, Result<(), PagerError>) {
         let (blocking, throttle) = (self.blocking.clone(), self.checkpoint_throttle.clone());
         let metrics = &self.context.metrics.shared;
         self.update_checkpoint_urgency();
@@ -259,5 +260,5 @@ impl DiskIo {
 }
 
 fn is_wal_write_or_sync(token: Token, op: &Op) -> bool {
-    token.owner == Owner::Log && matches!(op, Op::Write { .. } | Op::Sync { .. })
+    token.owner == Owner::Wal && matches!(op, Op::Write { .. } | Op::Sync { .. })
 }

@@ -2,21 +2,21 @@
 
 use std::rc::Rc;
 
-use engine::disk::dma::DmaLog;
-use engine::disk::thread::LogThread;
+use engine::disk::dma::DmaWal;
+use engine::disk::thread::WalThread;
 use engine::disk::{FileName, Op, Outcome};
 use tokio::sync::oneshot;
 
 /// The mechanism that writes WAL blocks.
 pub(crate) enum WalIo {
     /// Writes are submitted to the replica thread's io_uring.
-    Uring(Rc<DmaLog>),
+    Uring(Rc<DmaWal>),
     /// Writes are made by a dedicated thread. The epoll backend uses this.
-    Thread(LogThread),
+    Thread(WalThread),
 }
 
 enum PendingOp {
-    Uring(Rc<DmaLog>, Op),
+    Uring(Rc<DmaWal>, Op),
     Thread(oneshot::Receiver<Outcome>),
 }
 

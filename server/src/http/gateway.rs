@@ -6,10 +6,10 @@
 use std::io;
 use std::rc::Rc;
 
-use net::service::Wanted;
+use net::service::ConnKind;
 
 use crate::conn::{ConnectionHandler, connect_internal};
-use crate::runtime::{CONVERSIONS_MAX, Stream, Workers};
+use crate::runtime::{BlockingLimit, CONVERSIONS_MAX, Stream};
 
 /// The JSON gateway's settings and limits on one thread. Clones share the limits.
 #[derive(Clone)]
@@ -17,13 +17,13 @@ pub(crate) struct Gateway {
     /// Maximum size of a request body, or `None` if the gateway is disabled.
     pub(super) request_bytes_max: Option<usize>,
     /// Limits the blocking threads that convert large messages to and from JSON.
-    conversions: Workers,
+    conversions: BlockingLimit,
 }
 
 impl Gateway {
     /// Creates a gateway that accepts bodies of up to `request_bytes_max` bytes. `None` disables it.
     pub fn new(request_bytes_max: Option<usize>) -> Gateway {
-        Gateway { request_bytes_max, conversions: Workers::new(CONVERSIONS_MAX) }
+        Gateway { request_bytes_max, conversions: BlockingLimit::new(CONVERSIONS_MAX) }
     }
 }
 
@@ -43,7 +43,7 @@ impl<H: ConnectionHandler> net::http::gateway::Host for GatewayHost<H> {
     type Connection = Stream;
 
     fn connect(&self) -> io::Result<Stream> {
-        connect_internal(&self.handler, Wanted::Calls)
+        connect_internal(&self.handler, ConnKind::Grpc)
     }
 
     async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -7,9 +7,9 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
-use net::grpc::{CallId, Page};
+use net::grpc::{CallId, HttpRequest};
 use net::http::endpoints::{Port, Response};
-use net::http::gateway::{Answer, Lines};
+use net::http::gateway::{GatewayResponse, JsonStream};
 use net::http::serve;
 use net::service::ConnId;
 
@@ -32,31 +32,32 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler>(
     host: &GatewayHost<H>,
     conn: ConnId,
     port: &Port,
-    mut request: Page,
-    fallback: impl AsyncFnOnce(&Page) -> Response,
+    mut request: HttpRequest,
+    fallback: impl AsyncFnOnce(&HttpRequest) -> Response,
 ) {
     let context = &*host.handler.connections().context;
     let body = std::mem::take(&mut request.body);
-    let mut call = pin!(serve::call_by_page(&request, body, port, host.gateway.request_bytes_max, host));
+    let mut call =
+        pin!(serve::call_gateway_http2(&request, body, port, host.gateway.request_bytes_max, host));
     let gateway_response = loop {
-        if let Some(response) = context.runtime.in_time(DISCONNECT_POLL_INTERVAL, call.as_mut()).await {
+        if let Some(response) = context.runtime.timeout(DISCONNECT_POLL_INTERVAL, call.as_mut()).await {
             break response;
         }
         let dispatcher = &mut context.state.borrow_mut().dispatcher;
-        if dispatcher.push_page(conn, request.call, &[]).is_none() {
+        if dispatcher.push_http_body(conn, request.call, &[]).is_none() {
             // The client is gone. Returning cancels the call, so that it cannot acquire a lock for that
             // client.
-            return dispatcher.end_page(conn, request.call);
+            return dispatcher.end_http_response(conn, request.call);
         }
     };
     let response = match gateway_response {
-        Some(Answer::Lines(head, lines)) => {
+        Some(GatewayResponse::Streamed(head, lines)) => {
             return stream_response(context, conn, request.call, head, lines).await;
         }
-        Some(Answer::Whole(response)) => response,
+        Some(GatewayResponse::Complete(response)) => response,
         None => fallback(&request).await,
     };
-    context.state.borrow_mut().dispatcher.answer_page(conn, &request, &response, &http_date());
+    context.state.borrow_mut().dispatcher.send_http_response(conn, &request, &response, &http_date());
     context.wake();
 }
 
@@ -66,16 +67,21 @@ async fn stream_response<H: ConnectionHandler>(
     conn: ConnId,
     call: CallId,
     head: Response,
-    mut lines: Box<Lines<GatewayHost<H>>>,
+    mut lines: Box<JsonStream<GatewayHost<H>>>,
 ) {
     // Returns the number of unsent bytes, or `None` if the client is gone.
-    let append = |bytes: &[u8]| context.state.borrow_mut().dispatcher.push_page(conn, call, bytes);
+    let append = |bytes: &[u8]| context.state.borrow_mut().dispatcher.push_http_body(conn, call, bytes);
     let date = http_date();
-    context.state.borrow_mut().dispatcher.begin_page(conn, call, &head, &[("date", date.as_bytes())]);
+    context.state.borrow_mut().dispatcher.begin_http_response(
+        conn,
+        call,
+        &head,
+        &[("date", date.as_bytes())],
+    );
     loop {
         context.wake();
         let next = poll_fn(|task| lines.poll_line(task));
-        let line = match context.runtime.in_time(DISCONNECT_POLL_INTERVAL, next).await {
+        let line = match context.runtime.timeout(DISCONNECT_POLL_INTERVAL, next).await {
             Some(None) => break,
             Some(Some(line)) => line,
             None => String::new(),
@@ -90,7 +96,7 @@ async fn stream_response<H: ConnectionHandler>(
             break;
         }
     }
-    context.state.borrow_mut().dispatcher.end_page(conn, call);
+    context.state.borrow_mut().dispatcher.end_http_response(conn, call);
     context.wake();
 }
 

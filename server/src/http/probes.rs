@@ -80,7 +80,7 @@ impl<H: ConnectionHandler> Probe for HealthProbes<H> {
     }
 }
 
-impl<H: ConnectionHandler> serve::Node for HealthProbes<H> {
+impl<H: ConnectionHandler> serve::HttpBackend for HealthProbes<H> {
     type Host = GatewayHost<H>;
 
     fn gateway_len_max(&self) -> Option<usize> {
@@ -95,7 +95,7 @@ impl<H: ConnectionHandler> serve::Node for HealthProbes<H> {
         self.calls.linearizable_read().await
     }
 
-    fn on_answered(&self, path: &str, status: u16) {
+    fn on_response(&self, path: &str, status: u16) {
         let metrics = self.registry();
         match (path, status) {
             ("/health", 200) => metrics.health_success.inc(),

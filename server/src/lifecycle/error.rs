@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use engine::disk::DiskError;
 use engine::replica::open;
 
-use crate::config::flags::Failure;
+use crate::config::flags::StartupError;
 use crate::telemetry::logging::Logger;
 
 /// An error from another module whose message already names the object and the cause.
@@ -28,7 +28,7 @@ pub(super) enum RunError {
     Jwt(Cause),
     /// Bootstrap provides its own log messages, which are etcd's.
     #[error("{}", .0.error())]
-    Bootstrap(Failure),
+    Bootstrap(StartupError),
     #[error("{0}")]
     ResolveListenUrl(io::Error),
     #[error("cannot listen on {0}: the URL does not resolve to an address")]
@@ -70,7 +70,7 @@ impl RunError {
     pub fn log(self, log: &Logger) {
         match self {
             RunError::Bootstrap(failure) => failure.log(log),
-            error => Failure::start(Vec::new(), error.to_string()).log(log),
+            error => StartupError::start(Vec::new(), error.to_string()).log(log),
         }
     }
 }

@@ -5,15 +5,15 @@
 
 use std::rc::Rc;
 
-use engine::disk::dma::DmaLog;
+use engine::disk::dma::DmaWal;
 use engine::disk::record::Recorder;
-use engine::disk::thread::{self, LogThread};
+use engine::disk::thread::{self, WalThread};
 use engine::wal;
-use tuning::profile::{self, Driver, Profile};
-use tuning::shape::LogShape;
+use tuning::profile::{self, IoBackendKind, Profile};
+use tuning::shape::WalSizes;
 
 use super::error::RunError;
-use crate::config::{Config, LogMode};
+use crate::config::{Config, WalSyncMode};
 use crate::datadir::DataDir;
 use crate::disk_io::WalIo;
 use crate::runtime::Runtime;
@@ -37,20 +37,20 @@ pub(super) struct IoBackend {
     pub(super) runtime: Runtime,
     pub(super) profile: Profile,
     /// How WAL writes are made durable. `Auto` has been resolved to one of the other values.
-    log_mode: LogMode,
+    log_mode: WalSyncMode,
 }
 
 impl IoBackend {
     /// Probes the host, selects the backend, and warns if io_uring or direct I/O is not available.
     pub(super) fn select(config: &Config, dir: &DataDir, log: &Logger) -> Result<IoBackend, RunError> {
-        let host = profile::Host::probe(dir.log_dir());
-        let mut profile = profile::decide(&host, config.driver)
+        let host = profile::Host::probe(dir.wal_dir());
+        let mut profile = profile::decide(&host, config.io_backend)
             .map_err(|error| RunError::UringUnavailable(error.to_string()))?;
         if let Some(count) = config.executors {
-            profile.executors = profile::Choice::new(count.min(THREADS_MAX), "set by --kontiki-executors");
+            profile.executors = profile::Setting::new(count.min(THREADS_MAX), "set by --kontiki-executors");
         }
-        let reason = &profile.driver.reason;
-        if profile.driver.value == Driver::Portable && config.driver.is_none() {
+        let reason = &profile.io_backend.reason;
+        if profile.io_backend.value == IoBackendKind::Portable && config.io_backend.is_none() {
             log.warn(
                 "io_uring is not available; falling back to the epoll backend",
                 &[("reason", reason), ("lost", &FALLBACK_COST), ("remedy", &FALLBACK_REMEDY)],
@@ -62,21 +62,21 @@ impl IoBackend {
                 &[("reason", &profile.direct_io.reason)],
             );
         }
-        let log_mode = match (config.log_mode, profile.log_mode.value) {
-            (LogMode::Auto, profile::LogMode::Dsync) => LogMode::Dsync,
-            (LogMode::Auto, profile::LogMode::Fdatasync) => LogMode::Fdatasync,
+        let log_mode = match (config.wal_sync_mode, profile.log_mode.value) {
+            (WalSyncMode::Auto, profile::LogMode::Dsync) => WalSyncMode::Dsync,
+            (WalSyncMode::Auto, profile::LogMode::Fdatasync) => WalSyncMode::Fdatasync,
             (chosen, _) => chosen,
         };
-        let runtime = match profile.driver.value {
-            Driver::Ring => Runtime::Ring,
-            Driver::Portable => Runtime::Portable,
+        let runtime = match profile.io_backend.value {
+            IoBackendKind::IoUring => Runtime::Uring,
+            IoBackendKind::Portable => Runtime::Epoll,
         };
         log.info(
             "selected I/O settings for this host",
             &[
-                ("driver", &profile.driver.value.to_string()),
+                ("driver", &profile.io_backend.value.to_string()),
                 ("executors", &(profile.executors.value as u64)),
-                ("profile", &profile.log_shape.reason),
+                ("profile", &profile.wal_sizes.reason),
                 ("disk", &profile.log_mode.reason),
             ],
         );
@@ -86,7 +86,7 @@ impl IoBackend {
     /// Returns the WAL's sizes and sync mode for this host. The caller still has to adjust the sizes to the
     /// maximum request size.
     pub(super) fn wal_config(&self, config: &Config) -> wal::Config {
-        let LogShape { depth, block_bytes, segment_bytes } = self.profile.log_shape.value;
+        let WalSizes { depth, block_bytes, segment_bytes } = self.profile.wal_sizes.value;
         let mode = self.wal_mode(config, depth);
         wal::Config { mode, block_bytes_max: block_bytes, segment_bytes, ..wal::Config::default() }
     }
@@ -97,9 +97,9 @@ impl IoBackend {
             _ if config.unsafe_no_fsync => wal::Mode::NoFsync { depth },
             // The WAL thread reports a write only when it is durable, whether it uses `O_DSYNC` or
             // `fdatasync`.
-            (Runtime::Portable, _) => wal::Mode::Dsync { depth },
-            (Runtime::Ring, LogMode::Fdatasync) => wal::Mode::Fdatasync,
-            (Runtime::Ring, LogMode::Auto | LogMode::Dsync) => wal::Mode::Dsync { depth },
+            (Runtime::Epoll, _) => wal::Mode::Dsync { depth },
+            (Runtime::Uring, WalSyncMode::Fdatasync) => wal::Mode::Fdatasync,
+            (Runtime::Uring, WalSyncMode::Auto | WalSyncMode::Dsync) => wal::Mode::Dsync { depth },
         }
     }
 
@@ -111,13 +111,13 @@ impl IoBackend {
         dir: &DataDir,
         recorder: Option<Recorder>,
     ) -> Result<WalIo, RunError> {
-        let directory = dir.log_dir().to_owned();
-        let dsync = !config.unsafe_no_fsync && self.log_mode != LogMode::Fdatasync;
+        let directory = dir.wal_dir().to_owned();
+        let dsync = !config.unsafe_no_fsync && self.log_mode != WalSyncMode::Fdatasync;
         Ok(match self.runtime {
-            Runtime::Ring => WalIo::Uring(Rc::new(DmaLog::new(directory, dsync, recorder))),
-            Runtime::Portable => {
+            Runtime::Uring => WalIo::Uring(Rc::new(DmaWal::new(directory, dsync, recorder))),
+            Runtime::Epoll => {
                 let mode = thread::Mode { dsync, direct: self.profile.direct_io.value };
-                let started = LogThread::start(directory, mode, recorder);
+                let started = WalThread::start(directory, mode, recorder);
                 WalIo::Thread(started.map_err(RunError::WalThread)?)
             }
         })

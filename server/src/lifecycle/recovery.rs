@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use engine::disk::DiskError;
 use engine::pager::mapping;
 use engine::replica;
-use engine::replica::force_new_cluster::make_alone;
-use engine::replica::open::{self, Opened};
+use engine::replica::force_new_cluster::force_new_cluster;
+use engine::replica::open::{self, OpenedReplica};
 use engine::snapshot::transfer::install;
 
 use super::error::RunError;
@@ -47,7 +47,7 @@ pub(super) struct Recovery<'a> {
 impl Recovery<'_> {
     /// Opens the replica, retrying for as long as the disk is full. With `force_new_cluster`, all other
     /// members are removed first. A signal that arrives between two attempts terminates the process.
-    pub fn run(&self, mut force_new_cluster: bool, signals: &Signals) -> Result<Opened, RunError> {
+    pub fn run(&self, mut force_new_cluster: bool, signals: &Signals) -> Result<OpenedReplica, RunError> {
         if force_new_cluster && was_reexeced() {
             // Members have been added since the flag took effect, and one of them has just sent a snapshot.
             self.log.warn(
@@ -79,14 +79,14 @@ impl Recovery<'_> {
     }
 
     /// Makes one attempt. `force_new_cluster` is cleared as soon as that step has succeeded.
-    fn attempt(&self, force_new_cluster: &mut bool, has_waited: bool) -> Result<Opened, AttemptError> {
+    fn attempt(&self, force_new_cluster: &mut bool, has_waited: bool) -> Result<OpenedReplica, AttemptError> {
         if *force_new_cluster {
             self.remove_other_members()?;
             *force_new_cluster = false;
         }
-        if has_waited && !self.dir.has_room_to_install() {
+        if has_waited && !self.dir.has_space_for_snapshot() {
             // Do not read the whole pending snapshot again when it clearly still does not fit.
-            return Err(AttemptError::DiskFull(open::Error::Transfer(install::Error::NoRoom)));
+            return Err(AttemptError::DiskFull(open::Error::Snapshot(install::Error::DiskFull)));
         }
         self.open_replica()
     }
@@ -95,7 +95,7 @@ impl Recovery<'_> {
     fn remove_other_members(&self) -> Result<(), AttemptError> {
         let mut disk = self.blocking_io.disk();
         let nonce = u64::from_le_bytes(random());
-        let removed = match make_alone(self.settings.clone(), &mut *disk, nonce, Instant::now()) {
+        let removed = match force_new_cluster(self.settings.clone(), &mut *disk, nonce, Instant::now()) {
             Ok(removed) => removed,
             Err(replica::force_new_cluster::Error::Open(error)) if error.is_full() => {
                 return Err(AttemptError::DiskFull(error));
@@ -109,7 +109,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    fn open_replica(&self) -> Result<Opened, AttemptError> {
+    fn open_replica(&self) -> Result<OpenedReplica, AttemptError> {
         let mut disk = self.blocking_io.disk();
         let open_index = || File::open(self.dir.index_file());
         let mapping = self.use_mmap.then_some(&open_index as &dyn Fn() -> io::Result<File>);
@@ -149,7 +149,7 @@ pub(super) fn supports_mmap(dir: &DataDir, log: &Logger) -> Result<bool, RunErro
 /// Deletes the reserve file, so that the server can start on a full disk and clients can delete data. Returns
 /// `false` if the file is already gone.
 fn release_reserve(dir: &DataDir, log: &Logger) -> Result<bool, RunError> {
-    let was_present = dir.give_reserve().map_err(RunError::data_dir)?;
+    let was_present = dir.release_reserve().map_err(RunError::data_dir)?;
     if was_present {
         log.warn(
             "disk is full; deleted the reserve file so that the server can start. Free disk space or \

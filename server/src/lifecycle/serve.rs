@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use net::http::endpoints::{Port, Traffic};
 use net::jwt::Jwt;
-use tuning::probe::limits::{Descriptors, open_files};
+use tuning::probe::limits::{DescriptorBudget, open_files};
 
 use super::error::RunError;
 use super::listeners::{BoundListener, ListenAddress, SocketFile};
@@ -26,7 +26,7 @@ use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::slow_requests::SlowThresholds;
 use crate::threads::{FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready};
-use crate::tls::{self, Door, Ends, Files, Kind};
+use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
 
 /// Delay between two checks of whether a client listener may start accepting.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -42,7 +42,7 @@ pub(super) async fn serve(
     let Prepared { credentials, listeners, existing_members, dir, backend, storage, watchdog } = prepared;
     let (runtime, identity) = (backend.runtime, dir.identity());
     let thread_count = backend.profile.executors.value;
-    let descriptors = Descriptors::of(open_files());
+    let descriptors = DescriptorBudget::from_limit(open_files());
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
     let template = ThreadTemplate {
@@ -55,14 +55,15 @@ pub(super) async fn serve(
     };
 
     // Start the event loop.
-    let (client_acceptor, _) = tls::open(runtime, log, Kind::Client, credentials.client_tls.clone());
-    let (peer_acceptor, peer_connector) = tls::open(runtime, log, Kind::Peer, credentials.peer_tls);
+    let (client_acceptor, _) =
+        tls::open(runtime, log, ConnectionKind::Client, credentials.client_tls.clone());
+    let (peer_acceptor, peer_connector) = tls::open(runtime, log, ConnectionKind::Peer, credentials.peer_tls);
     let deps = ReplicaDeps {
         settings: template.settings(),
         replica: storage.opened.replica,
         wal_io: storage.wal_io,
         blocking_io: storage.blocking_io,
-        inline_read_files_max: descriptors.peeks,
+        inline_read_files_max: descriptors.history_files,
         transport: transport_config(config, identity, existing_members),
         peer_tls: peer_connector,
         bcrypt_cost: config.bcrypt_cost,
@@ -85,16 +86,16 @@ pub(super) async fn serve(
         log.info("serving peer traffic", &[("address", &peer.address)]);
     }
     if config.initial_corrupt_check
-        && !storage.opened.fresh
+        && !storage.opened.is_new
         && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
     {
         return Ok(ExitReason::Signal(signal));
     }
 
     // Serve clients and metrics.
-    let traffic = if listeners.client_http.is_empty() { Traffic::Both } else { Traffic::Calls };
+    let traffic = if listeners.client_http.is_empty() { Traffic::Both } else { Traffic::Grpc };
     let client_port = |is_tls| Port::Client(http_access(config, is_tls), traffic);
-    let http_port = |is_tls| Port::Client(http_access(config, is_tls), Traffic::Pages);
+    let http_port = |is_tls| Port::Client(http_access(config, is_tls), Traffic::Http);
     let http_addresses = ports.accept(listeners.client_http, &client_acceptor, http_port)?;
     let client_addresses = match thread_count {
         ..=1 => ports.accept(listeners.client, &client_acceptor, client_port)?,
@@ -106,7 +107,7 @@ pub(super) async fn serve(
     for metrics in ports.accept(listeners.metrics, &client_acceptor, |_| Port::Metrics)? {
         log.info("serving metrics", &[("address", &metrics.address)]);
     }
-    let addresses = [(traffic, client_addresses), (Traffic::Pages, http_addresses)];
+    let addresses = [(traffic, client_addresses), (Traffic::Http, http_addresses)];
     runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses));
 
     let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
@@ -158,7 +159,7 @@ impl Ports {
     fn accept(
         &mut self,
         listeners: Vec<BoundListener>,
-        tls_acceptor: &Door,
+        tls_acceptor: &TlsAcceptor,
         port: impl Fn(bool) -> Port,
     ) -> Result<Vec<ListenAddress>, RunError> {
         let runtime = self.replica.context().runtime;
@@ -166,7 +167,7 @@ impl Ports {
         for BoundListener { address, listener, socket_file } in listeners {
             self.socket_files.extend(socket_file);
             let listener = runtime.listen(listener).map_err(RunError::Listener)?;
-            let acceptor = if address.is_tls { tls_acceptor.clone() } else { Door::plain() };
+            let acceptor = if address.is_tls { tls_acceptor.clone() } else { TlsAcceptor::plain() };
             let (replica, port) = (Rc::clone(&self.replica), Rc::new(port(address.is_tls)));
             runtime.spawn_local(async move {
                 while matches!(*port, Port::Client(..)) && !replica.readiness.may_serve_clients() {
@@ -184,7 +185,7 @@ impl Ports {
     fn accept_on_frontends(
         &mut self,
         listeners: Vec<BoundListener>,
-        tls: &Option<(Files, Ends)>,
+        tls: &Option<(TlsFiles, TlsConfigs)>,
         port: impl Fn(bool) -> Port,
         count: usize,
         template: &ThreadTemplate<'_>,

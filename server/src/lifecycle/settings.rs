@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::lease::lessor::NOTE_INTERVAL;
+use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
 use engine::types::Member;
 use engine::{replica, wal};
 use net::gocompat::url::Url;
-use net::http::access::Access;
+use net::http::access::AccessPolicy;
 use net::jwt::Jwt;
 use net::{grpc, service};
 
-use crate::config::{Allowed, Config};
+use crate::config::{AllowList, Config};
 use crate::datadir::Identity;
 use crate::runtime::{random, wall_clock};
 use crate::transport::TransportConfig;
@@ -31,22 +31,23 @@ fn request_bytes_max(config: &Config) -> usize {
 pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Config) -> replica::Config {
     let mut settings =
         replica::Config::new(identity.cluster_id, identity.member_id, u64::from_le_bytes(random()));
-    settings.founders = identity.founders.clone();
+    settings.initial_members = identity.initial_members.clone();
     settings.name = config.name.clone();
     settings.client_urls = url_strings(&config.advertise_client_urls);
     settings.strict_reconfig = config.strict_reconfig_check;
     settings.learners_max = u16::try_from(config.max_learners.max(0)).unwrap_or(u16::MAX);
     settings.raft.pre_vote = config.pre_vote;
-    settings.comparisons = config.comparisons;
+    settings.corruption_checks = config.corruption_checks;
     settings.token_ttl = config.auth_token_ttl;
-    settings.heartbeat = config.heartbeat;
+    settings.heartbeat = config.heartbeat_interval;
     settings.request_timeout = config.request_timeout();
     settings.raft.election_ticks = config.election_ticks();
     settings.raft.kept_entries_max = config.snapshot_catchup_entries;
     settings.request_bytes_max = request_bytes_max(config);
     settings.checkpoint_entries = config.checkpoint_entries;
     settings.quota_bytes = config.quota_backend_bytes;
-    settings.lease_notes = config.has_gate("LeaseCheckpoint").then_some(NOTE_INTERVAL);
+    settings.lease_checkpoint_interval =
+        config.is_gate_enabled("LeaseCheckpoint").then_some(LEASE_CHECKPOINT_INTERVAL);
     if let Some(bytes) = tuning::probe::memory::memory_bytes() {
         let share = usize::try_from(bytes / HISTORY_CACHE_MEMORY_DIVISOR).unwrap_or(usize::MAX);
         settings.history.resident_bytes = settings.history.resident_bytes.min(share);
@@ -64,24 +65,24 @@ pub(super) fn dispatcher_config(config: &Config, jwt: Option<Arc<Jwt>>) -> servi
                 ping_interval_min: config.keepalive.min_time,
                 keepalive_interval: config.keepalive.interval.unwrap_or(never),
                 keepalive_timeout: config.keepalive.timeout.unwrap_or(never),
-                is_web: false,
-                is_own: false,
+                serves_http: false,
+                is_internal: false,
             },
             message_len_max: request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES),
             route: service::lookup,
         },
-        ops_max: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
-        chunk_len: config.max_request_bytes,
+        txn_ops_max: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
+        range_chunk_bytes: config.max_request_bytes,
         version: version::ETCD.into(),
         storage_version: version::CLUSTER.into(),
-        quota: config.quota_backend_bytes.map_or(0, |bytes| bytes as i64),
+        quota_bytes: config.quota_backend_bytes.map_or(0, |bytes| bytes as i64),
         clock: wall_clock(),
         watch: engine::watch::Config {
             progress_interval: config.watch_progress_notify_interval,
             ..engine::watch::Config::default()
         },
-        leader_grace: 3 * config.election,
-        knows_by_certificate: config.client_security.client_cert_auth,
+        no_leader_timeout: 3 * config.election_timeout,
+        client_cert_auth: config.client_tls.client_cert_auth,
         jwt,
     }
 }
@@ -104,19 +105,19 @@ pub(super) fn transport_config(
         cluster_id: identity.cluster_id,
         member_id: identity.member_id,
         peer_urls: url_strings(&config.initial_advertise_peer_urls),
-        initial_members: [identity.founders.clone(), existing_members].concat(),
-        ack_timeout: 2 * config.election,
+        initial_members: [identity.initial_members.clone(), existing_members].concat(),
+        ack_timeout: 2 * config.election_timeout,
     }
 }
 
 /// Returns the `Host` and CORS rules for HTTP requests on a client port.
-pub(super) fn http_access(config: &Config, is_tls: bool) -> Access {
+pub(super) fn http_access(config: &Config, is_tls: bool) -> AccessPolicy {
     // An empty list allows everything.
-    let names = |list: &Allowed| match list {
-        Allowed::Any => Vec::new(),
-        Allowed::Only(names) => names.clone(),
+    let names = |list: &AllowList| match list {
+        AllowList::Any => Vec::new(),
+        AllowList::Only(names) => names.clone(),
     };
-    Access { hosts: names(&config.host_whitelist), tls: is_tls, origins: names(&config.cors) }
+    AccessPolicy { hosts: names(&config.host_whitelist), tls: is_tls, origins: names(&config.cors) }
 }
 
 fn url_strings(urls: &[Url]) -> Vec<String> {

@@ -40,7 +40,7 @@ pub(super) enum ExitReason {
 /// Returns the reason to exit that comes from the cluster, if there is one.
 pub(super) fn cluster_exit_reason(thread: &ReplicaThread) -> Option<ExitReason> {
     let replica = &thread.context().state.borrow().store;
-    if replica.wants_reopening() {
+    if replica.needs_reopen() {
         Some(ExitReason::SnapshotReceived)
     } else {
         replica.is_removed().then_some(ExitReason::Removed)
@@ -103,7 +103,7 @@ async fn drain_calls(thread: &ReplicaThread, started_at: Instant) {
     while started_at.elapsed() < DRAIN_TIMEOUT && !thread.frontends.are_drained() {
         context.runtime.sleep(POLL_INTERVAL).await;
     }
-    context.state.borrow_mut().dispatcher.shutdown_own(Instant::now());
+    context.state.borrow_mut().dispatcher.shutdown_internal(Instant::now());
     context.wake();
     while started_at.elapsed() < DRAIN_TIMEOUT && !thread.handler.connections().is_drained() {
         context.runtime.sleep(POLL_INTERVAL).await;
@@ -116,7 +116,7 @@ async fn transfer_leadership(thread: &ReplicaThread) {
     let (context, started_at) = (thread.context(), Instant::now());
     let (local_id, transferee) = {
         let replica = &mut context.state.borrow_mut().store;
-        (replica.member(), replica.hand_over(started_at))
+        (replica.member(), replica.transfer_leadership(started_at))
     };
     let Some(transferee) = transferee else { return };
     context.wake();

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use engine::disk::record::Recorder;
-use engine::replica::open::Opened;
+use engine::replica::open::OpenedReplica;
 use engine::types::Member;
 use net::gocompat::duration::GoDuration;
 use net::jwt::Jwt;
@@ -19,13 +19,13 @@ use super::recovery::{Recovery, supports_mmap};
 use super::settings::replica_config;
 use super::signals::Signals;
 use crate::bootstrap::bootstrap;
-use crate::config::{Config, Security};
-use crate::datadir::{self, DataDir, Found, Identity, LOCK_WAIT};
+use crate::config::{Config, TlsInfo};
+use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
 use crate::runtime::Runtime;
 use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::telemetry::logging::Logger;
-use crate::tls::{Ends, Files};
+use crate::tls::{TlsConfigs, TlsFiles};
 
 /// The resources that startup has acquired.
 pub(super) struct Prepared {
@@ -42,8 +42,8 @@ pub(super) struct Prepared {
 
 /// The TLS files and the JWT key, each of which is `None` if it is not configured.
 pub(super) struct Credentials {
-    pub peer_tls: Option<(Files, Ends)>,
-    pub client_tls: Option<(Files, Ends)>,
+    pub peer_tls: Option<(TlsFiles, TlsConfigs)>,
+    pub client_tls: Option<(TlsFiles, TlsConfigs)>,
     pub jwt: Option<Arc<Jwt>>,
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Listeners {
 
 /// The recovered replica and the means to run its disk operations.
 pub(super) struct Storage {
-    pub opened: Opened,
+    pub opened: OpenedReplica,
     pub wal_io: WalIo,
     pub blocking_io: BlockingIo,
 }
@@ -99,17 +99,17 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
 fn inspect_data_dir(config: &Config, log: &Logger) -> Result<bool, RunError> {
     let inspection =
         datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map_err(RunError::data_dir)?;
-    for file in &inspection.strangers {
+    for file in &inspection.unknown_files {
         let (name, dir) = (file.to_string(), config.data_dir.display().to_string());
         log.warn("found invalid file under data directory", &[("filename", &name), ("data-dir", &dir)]);
     }
-    Ok(matches!(inspection.found, Found::Ours(_)))
+    Ok(matches!(inspection.state, DirState::Initialized(_)))
 }
 
 fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunError> {
     Ok(Credentials {
-        peer_tls: load_tls(config, &config.peer_security, "starting with peer TLS", log)?,
-        client_tls: load_tls(config, &config.client_security, "starting with client TLS", log)?,
+        peer_tls: load_tls(config, &config.peer_tls, "starting with peer TLS", log)?,
+        client_tls: load_tls(config, &config.client_tls, "starting with client TLS", log)?,
         jwt: load_jwt(config)?,
     })
 }
@@ -117,15 +117,15 @@ fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunErr
 /// Reads the TLS files that `security` names, if any, and logs `message`.
 fn load_tls(
     config: &Config,
-    security: &Security,
+    security: &TlsInfo,
     message: &str,
     log: &Logger,
-) -> Result<Option<(Files, Ends)>, RunError> {
+) -> Result<Option<(TlsFiles, TlsConfigs)>, RunError> {
     if security.is_empty() && security.trusted_ca_file.is_empty() {
         return Ok(None);
     }
     let (files, configs) =
-        Files::open(security, &config.tls, log).map_err(|error| RunError::Tls(error.into()))?;
+        TlsFiles::open(security, &config.tls, log).map_err(|error| RunError::Tls(error.into()))?;
     log.info(message, &[("tls-info", &files.to_string()), ("cipher-suites", &config.cipher_suites)]);
     Ok(Some((files, configs)))
 }
@@ -159,7 +159,7 @@ fn open_storage(
     signals: &Signals,
 ) -> Result<Storage, RunError> {
     let recorder = start_disk_recorder(config)?;
-    let (data_dir, wal_dir) = (dir.path().to_owned(), dir.log_dir().to_owned());
+    let (data_dir, wal_dir) = (dir.path().to_owned(), dir.wal_dir().to_owned());
     let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.stall_reads)?;
     let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
     settings.has_served = is_initialized;
@@ -185,7 +185,7 @@ fn start_disk_recorder(config: &Config) -> Result<Option<Recorder>, RunError> {
 /// Starts the watchdog thread, which only the io_uring backend needs.
 fn start_watchdog(runtime: Runtime) -> Result<WatchdogTick, RunError> {
     match runtime {
-        Runtime::Ring => watchdog::start().map_err(RunError::Watchdog),
-        Runtime::Portable => Ok(WatchdogTick::default()),
+        Runtime::Uring => watchdog::start().map_err(RunError::Watchdog),
+        Runtime::Epoll => Ok(WatchdogTick::default()),
     }
 }

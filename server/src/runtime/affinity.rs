@@ -33,7 +33,7 @@ fn parallelism() -> usize {
 ///
 /// This bounds computation that unauthenticated clients can trigger, such as TLS handshakes and password
 /// checks.
-pub(crate) fn half_of_processors() -> usize {
+pub(crate) fn half_of_cpus() -> usize {
     let count = PROCESS_CPUS.get().map_or_else(parallelism, |(_, count)| *count);
     (count / 2).max(1)
 }

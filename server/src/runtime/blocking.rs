@@ -9,12 +9,12 @@ use super::affinity::run_off_replica_cpu;
 
 /// A limit on the number of concurrent blocking jobs of one kind. Clones share the limit.
 #[derive(Clone, Debug)]
-pub struct Workers(Arc<Semaphore>);
+pub struct BlockingLimit(Arc<Semaphore>);
 
-impl Workers {
+impl BlockingLimit {
     /// Creates a limit of `count` concurrent jobs.
-    pub fn new(count: usize) -> Workers {
-        Workers(Arc::new(Semaphore::new(count)))
+    pub fn new(count: usize) -> BlockingLimit {
+        BlockingLimit(Arc::new(Semaphore::new(count)))
     }
 
     /// Waits for a free slot and runs `work` on a blocking thread, away from the replica thread's CPU.
@@ -46,9 +46,9 @@ mod tests {
     #[test]
     fn abandoned_job_keeps_its_slot_until_it_finishes() {
         const LONG: Duration = Duration::from_millis(50);
-        for runtime in [Runtime::Portable, Runtime::Ring] {
+        for runtime in [Runtime::Epoll, Runtime::Uring] {
             let ran = runtime.run_frontend(async move {
-                let (limit, running) = (Workers::new(1), Arc::new(AtomicUsize::new(0)));
+                let (limit, running) = (BlockingLimit::new(1), Arc::new(AtomicUsize::new(0)));
                 let peak = Arc::new(AtomicUsize::new(0));
                 for _ in 0..20 {
                     let (running, peak) = (Arc::clone(&running), Arc::clone(&peak));
@@ -57,13 +57,13 @@ mod tests {
                         std::thread::sleep(LONG);
                         running.fetch_sub(1, Ordering::SeqCst);
                     };
-                    runtime.in_time(LONG / 10, limit.run(runtime, work)).await;
+                    runtime.timeout(LONG / 10, limit.run(runtime, work)).await;
                 }
                 limit.run(runtime, || ()).await;
                 assert_eq!((running.load(Ordering::SeqCst), peak.load(Ordering::SeqCst)), (0, 1));
             });
             // Some hosts block io_uring.
-            assert!(ran.is_ok() || runtime == Runtime::Ring, "{ran:?}");
+            assert!(ran.is_ok() || runtime == Runtime::Uring, "{ran:?}");
         }
     }
 }

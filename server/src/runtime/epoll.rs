@@ -23,7 +23,7 @@ use super::stream::{Listener, Stream};
 const POLLS_BETWEEN_EVENTS: u32 = 8;
 
 pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
-    if let Some(cpu) = profile.state_cpu.value {
+    if let Some(cpu) = profile.replica_cpu.value {
         let mut cpus = CpuSet::new();
         cpus.set(cpu);
         sched_setaffinity(None, &cpus)?;
@@ -73,14 +73,14 @@ pub(super) async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T +
 
 pub(super) fn listen(socket: StdListener) -> io::Result<Listener> {
     match socket {
-        StdListener::Tcp(socket) => tokio::net::TcpListener::from_std(socket).map(Listener::Portable),
-        StdListener::Unix(socket) => tokio::net::UnixListener::from_std(socket).map(Listener::PortableUnix),
+        StdListener::Tcp(socket) => tokio::net::TcpListener::from_std(socket).map(Listener::Epoll),
+        StdListener::Unix(socket) => tokio::net::UnixListener::from_std(socket).map(Listener::EpollUnix),
     }
 }
 
 pub(super) fn dial(socket: StdStream) -> io::Result<Stream> {
     match socket {
-        StdStream::Tcp(socket) => tokio::net::TcpStream::from_std(socket).map(Stream::Portable),
-        StdStream::Unix(socket) => tokio::net::UnixStream::from_std(socket).map(Stream::PortableUnix),
+        StdStream::Tcp(socket) => tokio::net::TcpStream::from_std(socket).map(Stream::Epoll),
+        StdStream::Unix(socket) => tokio::net::UnixStream::from_std(socket).map(Stream::EpollUnix),
     }
 }

@@ -26,8 +26,8 @@ use std::time::Duration;
 use futures_lite::future;
 use tuning::profile::Profile;
 
-pub(crate) use affinity::{half_of_processors, reset_affinity, run_off_replica_cpu};
-pub(crate) use blocking::Workers;
+pub(crate) use affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
+pub(crate) use blocking::BlockingLimit;
 pub(crate) use blocking_threads::{
     COLD_READS_MAX, CONVERSIONS_MAX, HANDSHAKES_MAX, LOOKUPS_MAX, PASSWORDS_MAX,
 };
@@ -35,7 +35,7 @@ pub(crate) use notify::LocalNotify;
 pub use stream::{Listener, Stream};
 pub use system::random;
 pub(crate) use system::wall_clock;
-pub use tls_stream::Secured;
+pub use tls_stream::TlsStream;
 
 /// A handle to the executor of the current thread. It can be copied freely.
 ///
@@ -44,9 +44,9 @@ pub use tls_stream::Secured;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Runtime {
     /// The io_uring backend.
-    Ring,
+    Uring,
     /// The epoll backend, which `--kontiki-driver` calls `portable`.
-    Portable,
+    Epoll,
 }
 
 impl Runtime {
@@ -57,10 +57,10 @@ impl Runtime {
     ///
     /// Fails if the operating system does not provide the resources that the executor needs.
     pub fn run<T>(self, profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
-        affinity::record(profile.state_cpu.value);
+        affinity::record(profile.replica_cpu.value);
         match self {
-            Runtime::Ring => uring::run(profile, main),
-            Runtime::Portable => epoll::run(profile, main),
+            Runtime::Uring => uring::run(profile, main),
+            Runtime::Epoll => epoll::run(profile, main),
         }
     }
 
@@ -73,8 +73,8 @@ impl Runtime {
     pub fn run_frontend<T>(self, main: impl Future<Output = T>) -> io::Result<T> {
         reset_affinity();
         match self {
-            Runtime::Ring => uring::run_frontend(main),
-            Runtime::Portable => epoll::run_frontend(main),
+            Runtime::Uring => uring::run_frontend(main),
+            Runtime::Epoll => epoll::run_frontend(main),
         }
     }
 
@@ -84,8 +84,8 @@ impl Runtime {
     /// task needs.
     pub fn spawn_local(self, task: impl Future<Output = ()> + 'static) {
         match self {
-            Runtime::Ring => uring::spawn_local(task),
-            Runtime::Portable => epoll::spawn_local(task),
+            Runtime::Uring => uring::spawn_local(task),
+            Runtime::Epoll => epoll::spawn_local(task),
         }
     }
 
@@ -95,21 +95,21 @@ impl Runtime {
     /// Until its first suspension, the task must not use a `RefCell` that the caller has borrowed.
     pub fn spawn_eager(self, task: impl Future<Output = ()> + 'static) {
         match self {
-            Runtime::Ring => uring::spawn_eager(task),
-            Runtime::Portable => epoll::spawn_local(task),
+            Runtime::Uring => uring::spawn_eager(task),
+            Runtime::Epoll => epoll::spawn_local(task),
         }
     }
 
     /// Waits for `time`. The wait can be a few milliseconds longer.
     pub async fn sleep(self, time: Duration) {
         match self {
-            Runtime::Ring => uring::sleep(time).await,
-            Runtime::Portable => epoll::sleep(time).await,
+            Runtime::Uring => uring::sleep(time).await,
+            Runtime::Epoll => epoll::sleep(time).await,
         }
     }
 
     /// Runs `work` for at most `time`. If it does not finish, it is dropped and the result is `None`.
-    pub async fn in_time<T>(self, time: Duration, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn timeout<T>(self, time: Duration, work: impl Future<Output = T>) -> Option<T> {
         // Pinning here keeps the combinators below from storing further copies of a large future.
         let work = pin!(work);
         let expired = async {
@@ -125,8 +125,8 @@ impl Runtime {
     /// from noticing socket, disk and thread completions until it was done.
     pub async fn yield_to_io(self) {
         match self {
-            Runtime::Ring => uring::yield_to_io().await,
-            Runtime::Portable => epoll::yield_to_io().await,
+            Runtime::Uring => uring::yield_to_io().await,
+            Runtime::Epoll => epoll::yield_to_io().await,
         }
     }
 
@@ -137,8 +137,8 @@ impl Runtime {
     /// Panics if `work` panics.
     pub async fn spawn_blocking<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
         match self {
-            Runtime::Ring => uring::spawn_blocking(work).await,
-            Runtime::Portable => epoll::spawn_blocking(work).await,
+            Runtime::Uring => uring::spawn_blocking(work).await,
+            Runtime::Epoll => epoll::spawn_blocking(work).await,
         }
     }
 
@@ -149,8 +149,8 @@ impl Runtime {
     /// Fails if the socket cannot be registered with epoll.
     pub fn listen(self, socket: net::listen::Listener) -> io::Result<Listener> {
         match self {
-            Runtime::Ring => Ok(Listener::Ring(socket.into_glommio())),
-            Runtime::Portable => epoll::listen(socket.into_std()?),
+            Runtime::Uring => Ok(Listener::Uring(socket.into_glommio())),
+            Runtime::Epoll => epoll::listen(socket.into_std()?),
         }
     }
 
@@ -160,10 +160,10 @@ impl Runtime {
     /// # Errors
     ///
     /// Fails if the socket cannot be registered with epoll.
-    pub fn dial(self, socket: net::dial::Dialled) -> io::Result<Stream> {
+    pub fn dial(self, socket: net::dial::OutboundSocket) -> io::Result<Stream> {
         match self {
-            Runtime::Ring => Ok(Stream::Ring(socket.into_glommio())),
-            Runtime::Portable => epoll::dial(socket.into_std()?),
+            Runtime::Uring => Ok(Stream::Uring(socket.into_glommio())),
+            Runtime::Epoll => epoll::dial(socket.into_std()?),
         }
     }
 }
@@ -171,7 +171,7 @@ impl Runtime {
 #[cfg(test)]
 mod tests {
     use rustix::thread::{CpuSet, sched_getaffinity};
-    use tuning::profile::{Choice, Host, decide};
+    use tuning::profile::{Host, Setting, decide};
 
     use super::*;
 
@@ -183,10 +183,11 @@ mod tests {
     #[test]
     fn only_the_replica_thread_is_pinned_to_one_cpu() {
         let host = Host::probe(&std::env::temp_dir());
-        for runtime in [Runtime::Portable, Runtime::Ring] {
+        for runtime in [Runtime::Epoll, Runtime::Uring] {
             let all_cpus = current_affinity();
             let one = (0..CpuSet::MAX_CPU).find(|cpu| all_cpus.is_set(*cpu));
-            let profile = Profile { state_cpu: Choice::new(one, "a test"), ..decide(&host, None).unwrap() };
+            let profile =
+                Profile { replica_cpu: Setting::new(one, "a test"), ..decide(&host, None).unwrap() };
             let ran = std::thread::spawn(move || {
                 runtime.run(&profile, async move {
                     let frontend =
@@ -198,7 +199,9 @@ mod tests {
             });
             match ran.join().unwrap() {
                 Ok((count, frontend)) => assert_eq!((count, frontend), (1, all_cpus), "{runtime:?}"),
-                Err(error) => assert_eq!(runtime, Runtime::Ring, "only io_uring may be unavailable: {error}"),
+                Err(error) => {
+                    assert_eq!(runtime, Runtime::Uring, "only io_uring may be unavailable: {error}")
+                }
             }
         }
     }

@@ -12,17 +12,17 @@ use net::dial;
 use socket2::SockRef;
 use tokio::io::{AsyncWrite as _, ReadBuf};
 
-use super::tls_stream::Secured;
+use super::tls_stream::TlsStream;
 
 /// A listening socket.
 #[derive(Debug)]
 pub enum Listener {
     /// A TCP or Unix socket on the io_uring backend. glommio's TCP type is used for both address families.
-    Ring(glommio::net::TcpListener),
+    Uring(glommio::net::TcpListener),
     /// A TCP socket on the epoll backend.
-    Portable(tokio::net::TcpListener),
+    Epoll(tokio::net::TcpListener),
     /// A Unix socket on the epoll backend.
-    PortableUnix(tokio::net::UnixListener),
+    EpollUnix(tokio::net::UnixListener),
 }
 
 impl Listener {
@@ -33,9 +33,9 @@ impl Listener {
     /// Returns the error of `accept(2)`, for example when the process has no free file descriptors.
     pub async fn accept(&self) -> io::Result<Stream> {
         match self {
-            Listener::Ring(listener) => Ok(Stream::Ring(listener.accept().await?)),
-            Listener::Portable(listener) => Ok(Stream::Portable(listener.accept().await?.0)),
-            Listener::PortableUnix(listener) => Ok(Stream::PortableUnix(listener.accept().await?.0)),
+            Listener::Uring(listener) => Ok(Stream::Uring(listener.accept().await?)),
+            Listener::Epoll(listener) => Ok(Stream::Epoll(listener.accept().await?.0)),
+            Listener::EpollUnix(listener) => Ok(Stream::EpollUnix(listener.accept().await?.0)),
         }
     }
 }
@@ -47,13 +47,13 @@ impl Listener {
 #[derive(Debug)]
 pub enum Stream {
     /// A TCP or Unix socket on the io_uring backend. glommio's TCP type is used for both address families.
-    Ring(glommio::net::TcpStream),
+    Uring(glommio::net::TcpStream),
     /// A TCP socket on the epoll backend.
-    Portable(tokio::net::TcpStream),
+    Epoll(tokio::net::TcpStream),
     /// A Unix socket on the epoll backend.
-    PortableUnix(tokio::net::UnixStream),
+    EpollUnix(tokio::net::UnixStream),
     /// A TLS session on top of one of the other variants.
-    Tls(Box<Secured<Stream>>),
+    Tls(Box<TlsStream<Stream>>),
 }
 
 impl Stream {
@@ -62,30 +62,30 @@ impl Stream {
         // Errors are ignored: the option does not apply to Unix sockets, and the first read detects a
         // connection that is already closed.
         let _ = match self {
-            Stream::Ring(stream) => stream.set_nodelay(true).is_ok(),
-            Stream::Portable(stream) => stream.set_nodelay(true).is_ok(),
-            Stream::PortableUnix(_) => true,
-            Stream::Tls(secured) => return secured.socket.set_nodelay(),
+            Stream::Uring(stream) => stream.set_nodelay(true).is_ok(),
+            Stream::Epoll(stream) => stream.set_nodelay(true).is_ok(),
+            Stream::EpollUnix(_) => true,
+            Stream::Tls(tls) => return tls.socket.set_nodelay(),
         };
     }
 
     /// Returns the remote address, or `None` for a Unix socket.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         match self {
-            Stream::Ring(stream) => stream.peer_addr().ok(),
-            Stream::Portable(stream) => stream.peer_addr().ok(),
-            Stream::PortableUnix(_) => None,
-            Stream::Tls(secured) => secured.socket.peer_addr(),
+            Stream::Uring(stream) => stream.peer_addr().ok(),
+            Stream::Epoll(stream) => stream.peer_addr().ok(),
+            Stream::EpollUnix(_) => None,
+            Stream::Tls(tls) => tls.socket.peer_addr(),
         }
     }
 
     /// Returns the kernel's estimate of the round-trip time, or `None` if there is none.
     pub fn round_trip(&self) -> Option<Duration> {
         match self {
-            Stream::Ring(stream) => dial::round_trip(stream),
-            Stream::Portable(stream) => dial::round_trip(stream),
-            Stream::PortableUnix(_) => None,
-            Stream::Tls(secured) => secured.socket.round_trip(),
+            Stream::Uring(stream) => dial::round_trip(stream),
+            Stream::Epoll(stream) => dial::round_trip(stream),
+            Stream::EpollUnix(_) => None,
+            Stream::Tls(tls) => tls.socket.round_trip(),
         }
     }
 
@@ -93,7 +93,7 @@ impl Stream {
     /// peer presented no certificate.
     pub fn peer_certificate(&self) -> Option<&[u8]> {
         match self {
-            Stream::Tls(secured) => secured.peer_certificate(),
+            Stream::Tls(tls) => tls.peer_certificate(),
             _ => None,
         }
     }
@@ -102,15 +102,15 @@ impl Stream {
     pub fn shutdown(&mut self) {
         // An error only means that the peer has already closed the connection.
         let _ = match self {
-            Stream::Ring(stream) => {
+            Stream::Uring(stream) => {
                 // glommio's `shutdown` always completes on its first poll.
                 pin!(stream.shutdown(Shutdown::Both)).poll(&mut Context::from_waker(Waker::noop())).is_ready()
             }
-            Stream::Portable(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
-            Stream::PortableUnix(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
-            Stream::Tls(secured) => {
-                secured.send_close_notify();
-                return secured.socket.shutdown();
+            Stream::Epoll(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
+            Stream::EpollUnix(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
+            Stream::Tls(tls) => {
+                tls.send_close_notify();
+                return tls.socket.shutdown();
             }
         };
     }
@@ -147,10 +147,10 @@ impl AsyncRead for Stream {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Ring(stream) => Pin::new(stream).poll_read(context, buffer),
-            Stream::Portable(stream) => poll_read(stream, context, buffer),
-            Stream::PortableUnix(stream) => poll_read(stream, context, buffer),
-            Stream::Tls(secured) => secured.poll_read(context, buffer),
+            Stream::Uring(stream) => Pin::new(stream).poll_read(context, buffer),
+            Stream::Epoll(stream) => poll_read(stream, context, buffer),
+            Stream::EpollUnix(stream) => poll_read(stream, context, buffer),
+            Stream::Tls(tls) => tls.poll_read(context, buffer),
         }
     }
 }
@@ -169,28 +169,28 @@ fn poll_read<S: tokio::io::AsyncRead + Unpin>(
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Ring(stream) => Pin::new(stream).poll_write(context, bytes),
-            Stream::Portable(stream) => Pin::new(stream).poll_write(context, bytes),
-            Stream::PortableUnix(stream) => Pin::new(stream).poll_write(context, bytes),
-            Stream::Tls(secured) => secured.poll_write(context, bytes),
+            Stream::Uring(stream) => Pin::new(stream).poll_write(context, bytes),
+            Stream::Epoll(stream) => Pin::new(stream).poll_write(context, bytes),
+            Stream::EpollUnix(stream) => Pin::new(stream).poll_write(context, bytes),
+            Stream::Tls(tls) => tls.poll_write(context, bytes),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Ring(stream) => Pin::new(stream).poll_flush(context),
-            Stream::Portable(stream) => Pin::new(stream).poll_flush(context),
-            Stream::PortableUnix(stream) => Pin::new(stream).poll_flush(context),
-            Stream::Tls(secured) => secured.poll_flush(context),
+            Stream::Uring(stream) => Pin::new(stream).poll_flush(context),
+            Stream::Epoll(stream) => Pin::new(stream).poll_flush(context),
+            Stream::EpollUnix(stream) => Pin::new(stream).poll_flush(context),
+            Stream::Tls(tls) => tls.poll_flush(context),
         }
     }
 
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Ring(stream) => Pin::new(stream).poll_close(context),
-            Stream::Portable(stream) => Pin::new(stream).poll_shutdown(context),
-            Stream::PortableUnix(stream) => Pin::new(stream).poll_shutdown(context),
-            Stream::Tls(secured) => secured.poll_close(context),
+            Stream::Uring(stream) => Pin::new(stream).poll_close(context),
+            Stream::Epoll(stream) => Pin::new(stream).poll_shutdown(context),
+            Stream::EpollUnix(stream) => Pin::new(stream).poll_shutdown(context),
+            Stream::Tls(tls) => tls.poll_close(context),
         }
     }
 }

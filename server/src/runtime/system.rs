@@ -2,13 +2,13 @@
 
 use std::time::{Instant, SystemTime};
 
-use net::service::Clock;
+use net::service::WallClock;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 /// Returns the current Unix time paired with the monotonic time. A time before 1970 is reported as 0.
-pub(crate) fn wall_clock() -> Clock {
+pub(crate) fn wall_clock() -> WallClock {
     let unix_seconds = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
-    Clock { at: Instant::now(), unix_seconds }
+    WallClock { at: Instant::now(), unix_seconds }
 }
 
 /// Returns `LEN` cryptographically secure random bytes. `LEN` should be at most 256.

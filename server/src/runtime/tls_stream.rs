@@ -24,18 +24,18 @@ const LARGE_BUFFER_BYTES_MIN: usize = 2 * RECORD_BYTES_MAX;
 
 /// A socket together with a TLS session whose handshake is complete.
 #[derive(Debug)]
-pub struct Secured<S> {
+pub struct TlsStream<S> {
     pub(super) socket: S,
     session: Connection,
     /// Whether a writer is waiting for the socket to become writable.
     blocked: bool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Secured<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
     /// Wraps `socket` in `session`, which must have completed its handshake on that socket.
-    pub fn new(socket: S, mut session: Connection) -> Secured<S> {
+    pub fn new(socket: S, mut session: Connection) -> TlsStream<S> {
         session.set_buffer_limit(Some(WRITE_BUFFER_BYTES_MAX));
-        Secured { socket, session, blocked: false }
+        TlsStream { socket, session, blocked: false }
     }
 
     /// Returns the peer's certificate in DER form, or `None` if it presented none.
@@ -75,8 +75,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Secured<S> {
     /// Reads ciphertext into the session's own buffer. Always reports 0 bytes of plaintext: the caller
     /// fetches the plaintext from the session afterwards.
     fn receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let mut socket = Waiting { socket: &mut self.socket, context };
-        ready!(or_wait(self.session.read_tls(&mut socket)))?;
+        let mut socket = SyncAdapter { socket: &mut self.socket, context };
+        ready!(would_block_to_pending(self.session.read_tls(&mut socket)))?;
         self.process()?;
         Poll::Ready(Ok(0))
     }
@@ -165,8 +165,8 @@ pub(crate) fn send(
     context: &mut Context<'_>,
 ) -> Poll<io::Result<()>> {
     while session.wants_write() {
-        let mut socket = Waiting { socket, context };
-        if ready!(or_wait(session.write_tls(&mut socket)))? == 0 {
+        let mut socket = SyncAdapter { socket, context };
+        if ready!(would_block_to_pending(session.write_tls(&mut socket)))? == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
     }
@@ -175,13 +175,13 @@ pub(crate) fn send(
 
 /// Adapts an asynchronous socket to the `Read` and `Write` traits that rustls uses. An operation that would
 /// have to wait fails with `WouldBlock`.
-pub(crate) struct Waiting<'a, 'c, S> {
+pub(crate) struct SyncAdapter<'a, 'c, S> {
     pub socket: &'a mut S,
     pub context: &'a mut Context<'c>,
 }
 
 /// Converts a `WouldBlock` error from a [`SyncAdapter`] back to `Poll::Pending`.
-pub(crate) fn or_wait<T>(outcome: io::Result<T>) -> Poll<io::Result<T>> {
+pub(crate) fn would_block_to_pending<T>(outcome: io::Result<T>) -> Poll<io::Result<T>> {
     match outcome {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
         outcome => Poll::Ready(outcome),
@@ -195,13 +195,13 @@ fn pending_to_would_block<T>(outcome: Poll<io::Result<T>>) -> io::Result<T> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Read for Waiting<'_, '_, S> {
+impl<S: AsyncRead + Unpin> Read for SyncAdapter<'_, '_, S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         pending_to_would_block(Pin::new(&mut *self.socket).poll_read(self.context, buffer))
     }
 }
 
-impl<S: AsyncWrite + Unpin> Write for Waiting<'_, '_, S> {
+impl<S: AsyncWrite + Unpin> Write for SyncAdapter<'_, '_, S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         pending_to_would_block(Pin::new(&mut *self.socket).poll_write(self.context, bytes))
     }

@@ -24,7 +24,7 @@ const PREEMPT_INTERVAL: Duration = Duration::from_secs(1);
 const YIELD_DELAY: Duration = Duration::from_micros(2);
 
 pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
-    let placement = profile.state_cpu.value.map_or(Placement::Unbound, Placement::Fixed);
+    let placement = profile.replica_cpu.value.map_or(Placement::Unbound, Placement::Fixed);
     let executor = LocalExecutorBuilder::new(placement)
         .name("state")
         .io_memory(profile.io_memory_bytes.value)

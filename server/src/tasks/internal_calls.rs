@@ -11,7 +11,7 @@ use std::time::Instant;
 use engine::error::ApiError;
 use engine::replica::Replica;
 use engine::types::Revision;
-use net::service::Front;
+use net::service::Dispatcher;
 
 use crate::context::{LoopState, ThreadContext};
 use crate::runtime::LocalNotify;
@@ -41,7 +41,7 @@ impl InternalCalls {
     ///
     /// Returns the error that a client's read would get, such as a timeout when there is no quorum.
     pub async fn linearizable_read(&self) -> Result<(), ApiError> {
-        self.call(|dispatcher, id, replica| dispatcher.read_outside(Instant::now(), id, replica)).await
+        self.call(|dispatcher, id, replica| dispatcher.internal_read(Instant::now(), id, replica)).await
     }
 
     /// Compares a hash of this member's data with the hashes of the other members.
@@ -50,7 +50,7 @@ impl InternalCalls {
     ///
     /// Fails if the data differs.
     pub async fn check_for_corruption(&self) -> Result<(), ApiError> {
-        self.call(|dispatcher, id, replica| dispatcher.compare_outside(id, replica)).await
+        self.call(|dispatcher, id, replica| dispatcher.internal_corruption_check(id, replica)).await
     }
 
     /// Proposes a compaction to `revision` and waits for its result.
@@ -59,14 +59,16 @@ impl InternalCalls {
     ///
     /// Returns the error that a client's `Compact` call would get.
     pub async fn compact(&self, revision: Revision) -> Result<(), ApiError> {
-        self.call(|dispatcher, id, replica| dispatcher.compact_outside(Instant::now(), id, revision, replica))
-            .await
+        self.call(|dispatcher, id, replica| {
+            dispatcher.internal_compact(Instant::now(), id, revision, replica)
+        })
+        .await
     }
 
     /// Wakes the tasks whose requests `dispatcher` has completed. The event loop calls this in every
     /// iteration.
-    pub fn deliver_results(&self, dispatcher: &mut Front) {
-        while let Some((id, result)) = dispatcher.poll_outside() {
+    pub fn deliver_results(&self, dispatcher: &mut Dispatcher) {
+        while let Some((id, result)) = dispatcher.poll_internal() {
             if let Some(waiter) = self.waiters.borrow_mut().remove(&id) {
                 waiter.result.set(Some(result));
                 waiter.completed.notify();
@@ -74,7 +76,7 @@ impl InternalCalls {
         }
     }
 
-    async fn call(&self, submit: impl FnOnce(&mut Front, u64, &mut Replica)) -> Result<(), ApiError> {
+    async fn call(&self, submit: impl FnOnce(&mut Dispatcher, u64, &mut Replica)) -> Result<(), ApiError> {
         let id = self.next_id.replace(self.next_id.get() + 1);
         let waiter = Rc::new(Waiter::default());
         self.waiters.borrow_mut().insert(id, Rc::clone(&waiter));

@@ -9,12 +9,12 @@ use std::time::Instant;
 
 use engine::replica::Replica;
 use net::concurrency;
-use net::service::{Front, PasswordWork, Recipe, Wanted};
+use net::service::{ConcurrencyCall, ConnKind, Dispatcher, PasswordJob};
 use tokio::sync::Semaphore;
 
 use crate::conn::{ConnectionHandler, connect_internal};
 use crate::context::{LoopState, ThreadContext};
-use crate::runtime::{PASSWORDS_MAX, half_of_processors, random, run_off_replica_cpu};
+use crate::runtime::{PASSWORDS_MAX, half_of_cpus, random, run_off_replica_cpu};
 
 /// Spawns a task for each job that the replica thread's dispatcher emits.
 pub(crate) struct ServiceJobs<H> {
@@ -28,7 +28,7 @@ pub(crate) struct ServiceJobs<H> {
 
 impl<H: ConnectionHandler<Store = Replica>> ServiceJobs<H> {
     pub fn new(handler: Rc<H>, bcrypt_cost: u32) -> ServiceJobs<H> {
-        let password_slots = Semaphore::new(half_of_processors().min(PASSWORDS_MAX));
+        let password_slots = Semaphore::new(half_of_cpus().min(PASSWORDS_MAX));
         ServiceJobs { handler, password_slots, bcrypt_cost }
     }
 
@@ -37,20 +37,20 @@ impl<H: ConnectionHandler<Store = Replica>> ServiceJobs<H> {
     }
 
     /// Starts all jobs that `dispatcher` has pending. The event loop calls this in every iteration.
-    pub fn start_pending(self: &Rc<Self>, dispatcher: &mut Front) {
+    pub fn start_pending(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
         while let Some(job) = dispatcher.poll_password() {
             self.context().runtime.spawn_local(Rc::clone(self).run_password_job(job));
         }
-        while let Some(call) = dispatcher.poll_recipe() {
+        while let Some(call) = dispatcher.poll_concurrency_call() {
             self.context().runtime.spawn_local(Rc::clone(self).run_concurrency_call(call));
         }
     }
 
-    async fn run_password_job(self: Rc<Self>, job: PasswordWork) {
+    async fn run_password_job(self: Rc<Self>, job: PasswordJob) {
         let context = self.context();
         let _permit = self.password_slots.acquire().await.expect("the semaphore is never closed");
         // The call may have been cancelled while the job was waiting for a slot.
-        if !context.state.borrow_mut().dispatcher.wants_password(&job) {
+        if !context.state.borrow_mut().dispatcher.is_password_job_needed(&job) {
             return;
         }
         let (cost, random_bytes) = (self.bcrypt_cost, random());
@@ -67,17 +67,23 @@ impl<H: ConnectionHandler<Store = Replica>> ServiceJobs<H> {
     }
 
     /// Serves one call of the Lock or Election service.
-    async fn run_concurrency_call(self: Rc<Self>, call: Recipe) {
+    async fn run_concurrency_call(self: Rc<Self>, call: ConcurrencyCall) {
         let context = self.context();
         let send = |message: Vec<u8>| {
-            context.state.borrow_mut().dispatcher.tell_recipe(&call, &message);
+            context.state.borrow_mut().dispatcher.send_concurrency_response(&call, &message);
             context.wake();
         };
-        let connect = || connect_internal(&self.handler, Wanted::Own);
-        let outcome =
-            concurrency::serve(call.method, &call.message, connect, call.token.as_deref(), &call.gone, send)
-                .await;
-        context.state.borrow_mut().dispatcher.end_recipe(&call, outcome);
+        let connect = || connect_internal(&self.handler, ConnKind::Internal);
+        let outcome = concurrency::serve(
+            call.method,
+            &call.message,
+            connect,
+            call.token.as_deref(),
+            &call.cancel,
+            send,
+        )
+        .await;
+        context.state.borrow_mut().dispatcher.end_concurrency_call(&call, outcome);
         context.wake();
     }
 }

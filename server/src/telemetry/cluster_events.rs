@@ -8,7 +8,7 @@
 use std::mem;
 use std::time::{Duration, Instant};
 
-use engine::membership::Roster;
+use engine::membership::ClusterMembers;
 use engine::replica::Replica;
 use engine::request::AlarmKind;
 
@@ -27,7 +27,7 @@ pub(crate) struct ClusterEventLog {
     cluster: u64,
     leader: Option<u64>,
     alarms: Vec<(u64, AlarmKind)>,
-    members: Roster,
+    members: ClusterMembers,
     membership_changes: u64,
     full_disk: Option<FullDisk>,
 }
@@ -46,10 +46,10 @@ impl ClusterEventLog {
     /// Starts observing `replica`. Its current members are not logged as added, but alarms that are already
     /// active are logged by the first call of [`ClusterEventLog::observe`].
     pub fn new(log: Logger, replica: &Replica) -> ClusterEventLog {
-        ClusterEventLog::with_members(log, replica.cluster(), replica.member(), replica.roster().clone())
+        ClusterEventLog::with_members(log, replica.cluster(), replica.member(), replica.members().clone())
     }
 
-    fn with_members(log: Logger, cluster: u64, member: u64, members: Roster) -> ClusterEventLog {
+    fn with_members(log: Logger, cluster: u64, member: u64, members: ClusterMembers) -> ClusterEventLog {
         ClusterEventLog {
             log,
             member,
@@ -66,11 +66,11 @@ impl ClusterEventLog {
     pub fn observe(&mut self, now: Instant, replica: &Replica) -> bool {
         // This does not allocate unless an alarm is active.
         self.observe_alarms(replica.store().alarms().collect());
-        if self.membership_changes != replica.roster_changes() {
-            self.membership_changes = replica.roster_changes();
-            self.observe_members(replica.roster());
+        if self.membership_changes != replica.membership_change_count() {
+            self.membership_changes = replica.membership_change_count();
+            self.observe_members(replica.members());
         }
-        self.observe_disk(now, replica.lacks_room());
+        self.observe_disk(now, replica.is_disk_full());
         let raft = replica.raft();
         self.observe_leader(raft.leader().map(|leader| leader.0), raft.term().0)
     }
@@ -110,7 +110,7 @@ impl ClusterEventLog {
             .for_each(|old| warn("alarm disarmed", old));
     }
 
-    fn observe_members(&mut self, members: &Roster) {
+    fn observe_members(&mut self, members: &ClusterMembers) {
         let before = mem::replace(&mut self.members, members.clone());
         let (cluster, local_id) = (format!("{:x}", self.cluster), format!("{:x}", self.member));
         for member in members.members() {
@@ -187,7 +187,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let outputs = vec![Output::File(file.path().to_owned())];
         let log = Logger::open(&Options { level: Level::Info, format: Format::Json, outputs }).unwrap();
-        change(&mut ClusterEventLog::with_members(log.clone(), 0xc, 0xa, Roster::default()));
+        change(&mut ClusterEventLog::with_members(log.clone(), 0xc, 0xa, ClusterMembers::default()));
         log.flush();
         let text = std::fs::read_to_string(file.path()).unwrap();
         text.lines().map(|line| line.split_once(r#""msg":"#).expect(line).1.to_owned()).collect()
@@ -238,9 +238,9 @@ mod tests {
             let name = MemberChange::Publish { id: 0xb, name: "b".into(), client_urls: Vec::new() };
             let changes =
                 [MemberChange::Add(learner), name, MemberChange::Promote(0xb), MemberChange::Remove(0xb)];
-            let mut members = Roster::default();
+            let mut members = ClusterMembers::default();
             for change in changes {
-                members = members.after(&change);
+                members = members.with_change(&change);
                 events.observe_members(&members);
             }
         });

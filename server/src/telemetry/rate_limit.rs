@@ -14,7 +14,7 @@ use net::h2::abuse;
 use super::logging::Logger;
 
 /// Minimum time between two log messages with the same key.
-pub const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
+pub const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Number of keys that a [`LogRateLimiter`] tracks by default.
 const KEYS_MAX: usize = 256;
@@ -50,7 +50,7 @@ impl<K: Ord> LogRateLimiter<K> {
     /// Records an occurrence of `key`. Returns `None` if its message must be suppressed, and otherwise the
     /// number of occurrences that were suppressed since its previous message.
     pub fn check(&mut self, now: Instant, key: K) -> Option<u64> {
-        let is_recent = |last: &LastMessage| now < last.logged_at + COMPLAINT_INTERVAL;
+        let is_recent = |last: &LastMessage| now < last.logged_at + LOG_REPEAT_INTERVAL;
         let suppressed = match self.keys.get_mut(&key) {
             Some(last) if is_recent(last) => {
                 last.suppressed += 1;
@@ -118,7 +118,7 @@ fn remedy(reason: &str) -> &'static str {
             "upgrade the older of the two members; if both run the same version, \
              check the network for corruption"
         }
-        reason => abuse::cure(reason),
+        reason => abuse::remedy(reason),
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn number_of_keys_per_interval_is_bounded() {
         let (start, mut limiter) = (Instant::now(), LogRateLimiter::new(8));
-        for now in [start, start + COMPLAINT_INTERVAL] {
+        for now in [start, start + LOG_REPEAT_INTERVAL] {
             assert_eq!((0..100).filter(|key| limiter.check(now, *key).is_some()).count(), 8);
         }
     }

@@ -23,9 +23,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use net::api::kv::KvMethod;
-use net::api::route::{Kind, Method, ROUTES};
+use net::api::route::{Method, ROUTES, RpcKind};
 use net::grpc::Code;
-use net::grpc::stats::Ended;
+use net::grpc::stats::CompletedCall;
 
 use super::logging::{Logger, Value};
 
@@ -75,13 +75,13 @@ impl SlowRequestLog {
 
     /// Logs a completed call if it was slow. Returns `true` if it counts as a slow apply, even if the rate
     /// limit suppressed the message.
-    pub fn log(&self, log: &Logger, now: Instant, call: &Ended) -> bool {
-        let took = now.saturating_duration_since(call.begun);
+    pub fn log(&self, log: &Logger, now: Instant, call: &CompletedCall) -> bool {
+        let took = now.saturating_duration_since(call.received_at);
         if took <= self.thresholds.apply && took <= self.thresholds.unary {
             return false;
         }
         let route = &ROUTES[usize::from(call.method.0)];
-        if route.kind != Kind::Unary {
+        if route.kind != RpcKind::Unary {
             return false;
         }
         let is_apply = matches!(route.method, Method::Kv(_)) && took > self.thresholds.apply;
@@ -91,8 +91,8 @@ impl SlowRequestLog {
         }
         let is_range = matches!(route.method, Method::Kv(KvMethod::Range));
         let stages = stages(call, is_range, now);
-        let wal_write = self.wal_writes.longest_since(call.begun);
-        let iteration = self.iterations.longest_since(call.begun);
+        let wal_write = self.wal_writes.longest_since(call.received_at);
+        let iteration = self.iterations.longest_since(call.received_at);
         let suppressed = self.suppressed.take();
         let code = format!("{:?}", call.code);
         let (apply_max, request_bytes) = (self.thresholds.apply, call.request_bytes as u64);
@@ -147,19 +147,19 @@ impl SlowRequestLog {
 
 /// Returns the time that a completed call spent in each stage. The last stage listed is the one in which the
 /// call ended.
-fn stages(call: &Ended, is_range: bool, now: Instant) -> Vec<(&'static str, Duration)> {
-    let marks = call.stages;
+fn stages(call: &CompletedCall, is_range: bool, now: Instant) -> Vec<(&'static str, Duration)> {
+    let marks = call.timings;
     let is_write = marks.durable.is_some() || (!is_range && call.code != Code::Ok);
     // A read that did not have to wait has no start mark and spent no time queued.
-    let started = marks.started.or((!is_write).then_some(call.begun));
+    let started = marks.started.or((!is_write).then_some(call.received_at));
     let mut ends = vec![("queued", started)];
     if is_write {
-        ends.extend([("logged", marks.durable), ("applied", marks.answered)]);
+        ends.extend([("logged", marks.durable), ("applied", marks.responded)]);
     } else {
-        ends.push(("read", marks.answered));
+        ends.push(("read", marks.responded));
     }
     ends.push(("sent", Some(now)));
-    let mut from = call.begun;
+    let mut from = call.received_at;
     let mut stages = Vec::new();
     for (name, end) in ends {
         let until = end.unwrap_or(now);
@@ -206,7 +206,7 @@ impl SlowOperations {
 mod tests {
     use super::*;
     use net::grpc::MethodId;
-    use net::grpc::stats::Stages;
+    use net::grpc::stats::CallTimings;
 
     #[test]
     fn longest_operation_during_a_request_is_reported() {
@@ -231,8 +231,14 @@ mod tests {
         let at = |ms: Option<u64>| ms.map(|ms| begun + Duration::from_millis(ms));
         let check = |marks: [Option<u64>; 3], is_range, code, expected: &[(&str, u64)]| {
             let [started, durable, answered] = marks.map(at);
-            let stages = Stages { started, durable, answered };
-            let ended = Ended { method: MethodId(0), begun, stages, request_bytes: 0, code };
+            let stages = CallTimings { started, durable, responded: answered };
+            let ended = CompletedCall {
+                method: MethodId(0),
+                received_at: begun,
+                timings: stages,
+                request_bytes: 0,
+                code,
+            };
             let found = super::stages(&ended, is_range, begun + Duration::from_millis(100));
             let expected: Vec<_> =
                 expected.iter().map(|(name, ms)| (*name, Duration::from_millis(*ms))).collect();

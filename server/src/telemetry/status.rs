@@ -3,7 +3,7 @@
 use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::types::{Member, Revision};
-use net::service::Front;
+use net::service::Dispatcher;
 
 /// The state of the member at one moment.
 ///
@@ -56,23 +56,23 @@ pub(crate) struct ReplicaStatus {
 
 impl ReplicaStatus {
     /// Captures the status of `replica` and of the replica thread's `dispatcher`.
-    pub fn capture(replica: &Replica, dispatcher: &Front, is_disk_full: bool) -> ReplicaStatus {
+    pub fn capture(replica: &Replica, dispatcher: &Dispatcher, is_disk_full: bool) -> ReplicaStatus {
         let (raft, store) = (replica.raft(), replica.store());
         let (root, state) = store.published();
-        let (read_indexes_slow, read_indexes_failed) = replica.reads_late();
+        let (read_indexes_slow, read_indexes_failed) = replica.slow_and_failed_reads();
         let leases = replica.lessor().stats();
         ReplicaStatus {
             cluster_id: replica.cluster(),
-            members: replica.roster().members().cloned().collect(),
+            members: replica.members().members().cloned().collect(),
             alarms: store.alarms().collect(),
             has_leader: raft.leader().is_some(),
             is_leader: raft.is_leader(),
             is_learner: replica.is_learner(),
             commit_index: raft.commit_index().0,
             applied_index: raft.applied_index().0,
-            proposals_pending: replica.pending(),
-            proposals_failed: replica.failed(),
-            heartbeats_late: replica.heartbeats_late(),
+            proposals_pending: replica.pending_proposals(),
+            proposals_failed: replica.failed_proposals(),
+            heartbeats_late: replica.late_heartbeats(),
             read_indexes_slow,
             read_indexes_failed,
             revision: state.revision,
@@ -80,12 +80,12 @@ impl ReplicaStatus {
             auth_revision: replica.auth().revision,
             keys: root.live,
             put_bytes: store.put_bytes(),
-            compacted_keys: store.reclaimed().tally().dead,
+            compacted_keys: store.reclaim_state().stats().obsolete_records,
             db_size_bytes: replica.db_size(),
             db_size_in_use_bytes: replica.db_size_in_use(),
-            quota_bytes: Some(dispatcher.quota()).filter(|quota| *quota > 0),
+            quota_bytes: Some(dispatcher.quota_bytes()).filter(|quota| *quota > 0),
             is_disk_full,
-            defragments_in_flight: dispatcher.defragments(),
+            defragments_in_flight: dispatcher.pending_defragments(),
             leases_granted: leases.granted,
             leases_revoked: leases.revoked,
             leases_renewed: leases.renewed,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::yield_now;
-use net::service::{self, Front};
+use net::service::{self, Dispatcher};
 
 use crate::context::{LoopState, ThreadContext};
 use crate::runtime::Runtime;
@@ -44,9 +44,9 @@ pub(super) struct EventLoop<S> {
 impl<S> EventLoop<S> {
     /// Creates the context of the current thread, with a new dispatcher that serves `store`.
     pub fn new(settings: ThreadSettings, store: S) -> EventLoop<S> {
-        let dispatcher = Front::new(settings.dispatcher);
+        let dispatcher = Dispatcher::new(settings.dispatcher);
         // Have the dispatcher keep completed calls for `record_completed_calls`.
-        dispatcher.tally().keep_ended();
+        dispatcher.call_stats().enable_recording();
         let metrics = ThreadMetrics::new(settings.metrics, settings.has_extensive_metrics);
         let state = LoopState { store, dispatcher };
         let context =
@@ -59,7 +59,7 @@ impl<S> EventLoop<S> {
         let context = &self.context;
         match timeout {
             Some(Duration::ZERO) => context.runtime.yield_to_io().await,
-            Some(time) => _ = context.runtime.in_time(time, context.woken()).await,
+            Some(time) => _ = context.runtime.timeout(time, context.woken()).await,
             None => context.woken().await,
         }
         // Let all other ready tasks deliver their input first, so that it is handled in the same batch.
@@ -78,8 +78,8 @@ impl<S> EventLoop<S> {
         let ThreadContext { state, log, metrics, slow_requests, .. } = &*self.context;
         let now = Instant::now();
         slow_requests.on_iteration(now, now - started_at);
-        state.borrow().dispatcher.tally().take_ended(|call| {
-            let took = now.saturating_duration_since(call.begun);
+        state.borrow().dispatcher.call_stats().drain_completed(|call| {
+            let took = now.saturating_duration_since(call.received_at);
             metrics.on_call_completed(usize::from(call.method.0), call.code, took);
             if slow_requests.log(log, now, call) {
                 metrics.slow_apply.inc();

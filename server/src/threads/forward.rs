@@ -19,14 +19,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use engine::replica::view::Outpost;
+use engine::replica::view::ReadView;
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_lite::io::split;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, future};
-use net::dial::Dialled;
-use net::grpc::Page;
+use net::dial::OutboundSocket;
+use net::grpc::HttpRequest;
 use net::http::endpoints::{Port, Response};
-use net::service::{Front, Line};
+use net::service::{ChannelId, Dispatcher};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::frontend_handles::FrontendSignals;
@@ -45,7 +45,7 @@ pub(super) enum Forwarded {
     /// The server end of a proxied HTTP/1 connection. `remote` and `port` describe the original connection.
     Connection { stream: UnixStream, remote: Option<SocketAddr>, port: Port },
     /// A plain HTTP request that arrived over HTTP/2.
-    Request { request: Page, port: Port, respond_to: oneshot::Sender<Response> },
+    Request { request: HttpRequest, port: Port, respond_to: oneshot::Sender<Response> },
 }
 
 /// A frontend thread's handle to the replica thread.
@@ -80,7 +80,7 @@ impl ReplicaHandle {
     }
 
     /// Has the replica thread respond to `request`. The response is a 503 if that thread is shutting down.
-    pub async fn forward_request(&self, request: &Page, port: &Port) -> Response {
+    pub async fn forward_request(&self, request: &HttpRequest, port: &Port) -> Response {
         let (respond_to, response) = oneshot::channel();
         let sent = self.forwarded.send(Forwarded::Request {
             request: request.clone(),
@@ -98,7 +98,7 @@ impl ReplicaHandle {
         let SniffedConn { stream, remote, port, head, deadline, .. } = conn;
         // Only the replica thread parses the requests, so it enforces their timeouts. This thread can only
         // detect a client that stops reading, which is the rule for streamed responses.
-        deadline.update(|timer| timer.on_lines(Instant::now()));
+        deadline.update(|timer| timer.on_streaming(Instant::now()));
         let mut upstream =
             self.connect(runtime, |stream| Forwarded::Connection { stream, remote, port: (*port).clone() })?;
         upstream.send(&head).await?;
@@ -111,7 +111,7 @@ impl ReplicaHandle {
     fn connect(&self, runtime: Runtime, wrap: impl FnOnce(UnixStream) -> Forwarded) -> io::Result<Stream> {
         let (client_end, server_end) = UnixStream::pair()?;
         self.forwarded.send(wrap(server_end)).map_err(io::Error::other)?;
-        runtime.dial(Dialled::from_unix(client_end)?)
+        runtime.dial(OutboundSocket::from_unix(client_end)?)
     }
 }
 
@@ -148,7 +148,7 @@ async fn copy_and_close(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrit
 /// There is normally one channel. When it is about to run out of HTTP/2 stream IDs, the dispatcher asks for a
 /// new one, and the old one is closed after its last call.
 pub(super) struct ForwardChannels {
-    context: Rc<ThreadContext<Outpost>>,
+    context: Rc<ThreadContext<ReadView>>,
     replica: ReplicaHandle,
     signals: Arc<FrontendSignals>,
     /// The open channels, oldest first.
@@ -157,7 +157,7 @@ pub(super) struct ForwardChannels {
 
 impl ForwardChannels {
     pub fn new(
-        context: Rc<ThreadContext<Outpost>>,
+        context: Rc<ThreadContext<ReadView>>,
         replica: ReplicaHandle,
         signals: Arc<FrontendSignals>,
     ) -> Rc<ForwardChannels> {
@@ -165,14 +165,14 @@ impl ForwardChannels {
     }
 
     /// Opens the channel that `dispatcher` uses for new calls. Exits the process on failure.
-    pub fn open_channel(self: &Rc<Self>, dispatcher: &mut Front) {
+    pub fn open_channel(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
         let stream = self.replica.connect(self.context.runtime, Forwarded::Channel).unwrap_or_else(|error| {
             self.context
                 .log
                 .fatal("frontend thread cannot connect to the replica thread", &[("error", &error)])
         });
         let channel = Rc::new(ChannelSocket {
-            id: dispatcher.pass_on(),
+            id: dispatcher.open_channel(),
             stream: RefCell::new(stream),
             is_blocked: Cell::new(false),
             is_retired: Cell::new(false),
@@ -183,12 +183,12 @@ impl ForwardChannels {
 
     /// Opens and closes channels as `dispatcher` requires, and sends its forwarded requests. If a socket is
     /// full, a new task sends the rest.
-    pub fn flush(self: &Rc<Self>, dispatcher: &mut Front) {
-        if dispatcher.wants_line() {
+    pub fn flush(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
+        if dispatcher.needs_new_channel() {
             self.open_channel(dispatcher);
         }
         let mut channels = self.channels.borrow_mut();
-        while let Some(idle) = dispatcher.poll_idle_line() {
+        while let Some(idle) = dispatcher.poll_idle_channel() {
             channels.extract_if(.., |channel| channel.id == idle).for_each(|channel| channel.retire());
         }
         for channel in channels.iter().filter(|channel| !channel.is_blocked.get()) {
@@ -225,8 +225,11 @@ impl ForwardChannels {
             // No other task has run since the read, so the shared buffer still holds its data.
             let buffer = context.read_buffer.borrow();
             let mut input = &buffer[..unconsumed.len() + len];
-            let handled =
-                context.state.borrow_mut().dispatcher.hear_relay(Instant::now(), channel.id, &mut input);
+            let handled = context.state.borrow_mut().dispatcher.handle_forwarded(
+                Instant::now(),
+                channel.id,
+                &mut input,
+            );
             if let Err(error) = handled {
                 break error.to_string();
             }
@@ -241,14 +244,14 @@ impl ForwardChannels {
                 .log
                 .fatal("frontend thread lost its connection to the replica thread", &[("error", &error)]);
         }
-        context.state.borrow_mut().dispatcher.lose_relay();
+        context.state.borrow_mut().dispatcher.fail_channels();
         context.wake();
     }
 }
 
 /// The frontend thread's end of one channel.
 struct ChannelSocket {
-    id: Line,
+    id: ChannelId,
     stream: RefCell<Stream>,
     /// Whether a task is waiting for the socket to become writable.
     is_blocked: Cell<bool>,
@@ -258,12 +261,12 @@ struct ChannelSocket {
 
 impl ChannelSocket {
     /// Sends the dispatcher's output for this channel until there is none left.
-    fn poll_send(&self, task: &mut Context<'_>, dispatcher: &mut Front) -> Poll<()> {
-        while !dispatcher.relay_output(self.id).is_empty() {
+    fn poll_send(&self, task: &mut Context<'_>, dispatcher: &mut Dispatcher) -> Poll<()> {
+        while !dispatcher.channel_output(self.id).is_empty() {
             let sent =
-                Pin::new(&mut *self.stream.borrow_mut()).poll_write(task, dispatcher.relay_output(self.id));
+                Pin::new(&mut *self.stream.borrow_mut()).poll_write(task, dispatcher.channel_output(self.id));
             match sent {
-                Poll::Ready(Ok(sent)) => dispatcher.consume_relay_output(self.id, sent),
+                Poll::Ready(Ok(sent)) => dispatcher.consume_channel_output(self.id, sent),
                 // The receiving task sees the failure too, and handles it.
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
                 Poll::Pending => return Poll::Pending,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use engine::mvcc::scan::Budget;
 use engine::replica::Fatal;
-use engine::replica::view::Outpost;
+use engine::replica::view::ReadView;
 use net::http::endpoints::Port;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
@@ -22,7 +22,7 @@ use super::handlers::FrontendHandler;
 use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::{BulkShare, LoopState};
 use crate::http::Gateway;
-use crate::tls::{self, Door, Ends, Files, Kind};
+use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
 
 /// How often a frontend thread adds its counts to the shared metrics.
 const METRICS_FLUSH_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,12 +34,12 @@ pub(crate) struct FrontendDeps {
     pub listeners: Vec<(net::listen::Listener, Port)>,
     pub balancer: AcceptBalancer,
     /// The certificates and TLS configuration for the listeners that use TLS.
-    pub tls: Option<(Files, Ends)>,
+    pub tls: Option<(TlsFiles, TlsConfigs)>,
 }
 
 /// The components of a frontend thread.
 pub(super) struct FrontendThread {
-    event_loop: EventLoop<Outpost>,
+    event_loop: EventLoop<ReadView>,
     handler: Rc<FrontendHandler>,
     channels: Rc<ForwardChannels>,
     signals: Arc<FrontendSignals>,
@@ -49,14 +49,14 @@ impl FrontendThread {
     /// The main task of a frontend thread. It spawns the other tasks and never returns.
     pub async fn serve(
         deps: FrontendDeps,
-        view: Outpost,
+        view: ReadView,
         signals: Arc<FrontendSignals>,
         replica: ReplicaHandle,
     ) {
         let FrontendDeps { settings, listeners, balancer, tls } = deps;
         let (runtime, clients_max) = (settings.runtime, settings.clients_max);
         let gateway = Gateway::new(settings.gateway_request_bytes_max);
-        let (tls_acceptor, _) = tls::open(runtime, &settings.log, Kind::Client, tls);
+        let (tls_acceptor, _) = tls::open(runtime, &settings.log, ConnectionKind::Client, tls);
         let event_loop = EventLoop::new(settings, view);
         let context = Rc::clone(&event_loop.context);
         let channels = ForwardChannels::new(Rc::clone(&context), replica.clone(), Arc::clone(&signals));
@@ -73,7 +73,7 @@ impl FrontendThread {
                 context.log.fatal("frontend thread cannot use a listening socket", &[("error", &error)])
             });
             let is_tls = matches!(&port, Port::Client(access, _) if access.tls);
-            let acceptor = if is_tls { tls_acceptor.clone() } else { Door::plain() };
+            let acceptor = if is_tls { tls_acceptor.clone() } else { TlsAcceptor::plain() };
             runtime.spawn_local(conn::accept(Rc::clone(&handler), listener, acceptor, Rc::new(port)));
         }
         pending().await
@@ -99,14 +99,14 @@ impl FrontendThread {
     fn run_once(&self, now: Instant) -> Result<bool, Fatal> {
         let mut state = self.event_loop.context.state.borrow_mut();
         let LoopState { store: view, dispatcher } = &mut *state;
-        dispatcher.begin_turn(now);
+        dispatcher.begin_iteration(now);
 
         // Pin the latest version of the store, and continue reads and watches on it.
-        let mut pinned = view.visit();
+        let mut pinned = view.pin();
         while let Some(event) = pinned.poll_event() {
             dispatcher.on_event(now, event, &mut pinned)?;
         }
-        dispatcher.run_slices(now, Budget::SLICE, &mut pinned)?;
+        dispatcher.run_scans(now, Budget::SLICE, &mut pinned)?;
         dispatcher.run_watches(now, &mut pinned)?;
         drop(pinned);
 
@@ -118,15 +118,15 @@ impl FrontendThread {
         // Tell the replica thread which revisions are still being read, and whether there are watchers for
         // which it must wake this thread after each write.
         let LoopState { store: view, dispatcher } = &mut *state;
-        view.settle(dispatcher.oldest_pin(now));
-        let may_have_missed_update = view.listen(dispatcher.watch_counts().0.watchers > 0);
-        if view.has_asked() {
+        view.set_watermark(dispatcher.oldest_pin(now));
+        let may_have_missed_update = view.set_wake_on_publish(dispatcher.watch_counts().0.watchers > 0);
+        if view.flush_requests() {
             self.handler.replica.wake();
         }
         self.channels.flush(dispatcher);
         Ok(may_have_missed_update
             || view.has_events()
-            || dispatcher.has_slices()
+            || dispatcher.has_pending_work()
             || connections.has_output(&state))
     }
 

@@ -12,13 +12,13 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use engine::replica::Replica;
-use engine::replica::view::Outpost;
-use net::dial::Dialled;
-use net::grpc::Page;
+use engine::replica::view::ReadView;
+use net::dial::OutboundSocket;
+use net::grpc::HttpRequest;
 use net::http::endpoints::{Port, Request, Response};
 use net::http::serve;
 use net::http::sniff::Protocol;
-use net::service::{ConnId, Wanted};
+use net::service::{ConnId, ConnKind};
 
 use super::forward::{Forwarded, ReplicaHandle};
 use super::peers::ReplicaTransport;
@@ -46,16 +46,16 @@ impl ReplicaHandler {
     }
 
     /// Responds to an HTTP request that is not for the JSON gateway.
-    async fn respond(self: &Rc<Self>, request: &Page, port: &Port) -> Response {
-        serve::answer(&Request::of(request), port, &self.probes()).await
+    async fn respond(self: &Rc<Self>, request: &HttpRequest, port: &Port) -> Response {
+        serve::call_endpoint(&Request::from_http2(request), port, &self.probes()).await
     }
 
     /// Serves a connection or request from a frontend thread.
     pub(super) async fn serve_forwarded(self: Rc<Self>, forwarded: Forwarded) -> io::Result<()> {
         match forwarded {
-            Forwarded::Channel(stream) => conn::serve_internal(self, stream, Wanted::Own).await,
+            Forwarded::Channel(stream) => conn::serve_internal(self, stream, ConnKind::Internal).await,
             Forwarded::Connection { stream, remote, port } => {
-                let stream = self.connections.context.runtime.dial(Dialled::from_unix(stream)?)?;
+                let stream = self.connections.context.runtime.dial(OutboundSocket::from_unix(stream)?)?;
                 conn::serve_stream(self, stream, remote, Rc::new(port)).await
             }
             Forwarded::Request { request, port, respond_to } => {
@@ -76,7 +76,7 @@ impl ConnectionHandler for ReplicaHandler {
 
     async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         let SniffedConn { stream, remote, port, head, protocol, deadline } = conn;
-        if protocol == Protocol::Member {
+        if protocol == Protocol::Peer {
             // The transport has its own timeout for the handshake.
             drop(deadline);
             return self.transport.serve_peer(stream, remote, &head).await;
@@ -84,7 +84,7 @@ impl ConnectionHandler for ReplicaHandler {
         http1::serve(stream, head, deadline, &port, &self.probes()).await
     }
 
-    async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: Page) {
+    async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
         let host = GatewayHost { handler: Rc::clone(&self), gateway: self.gateway.clone() };
         serve_http2_request(&host, conn, &port, request, async |request| self.respond(request, &port).await)
             .await;
@@ -93,16 +93,16 @@ impl ConnectionHandler for ReplicaHandler {
 
 /// Serves the connections of a frontend thread.
 pub(super) struct FrontendHandler {
-    pub connections: Connections<Outpost>,
+    pub connections: Connections<ReadView>,
     pub gateway: Gateway,
     pub balancer: AcceptBalancer,
     pub replica: ReplicaHandle,
 }
 
 impl ConnectionHandler for FrontendHandler {
-    type Store = Outpost;
+    type Store = ReadView;
 
-    fn connections(&self) -> &Connections<Outpost> {
+    fn connections(&self) -> &Connections<ReadView> {
         &self.connections
     }
 
@@ -121,9 +121,9 @@ impl ConnectionHandler for FrontendHandler {
         self.replica.proxy_connection(context.runtime, conn).await
     }
 
-    async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: Page) {
+    async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
         let host = GatewayHost { handler: Rc::clone(&self), gateway: self.gateway.clone() };
-        let forward = async |request: &Page| self.replica.forward_request(request, &port).await;
+        let forward = async |request: &HttpRequest| self.replica.forward_request(request, &port).await;
         serve_http2_request(&host, conn, &port, request, forward).await;
     }
 }

@@ -37,20 +37,20 @@ impl PeerSink for ThreadContext<Replica> {
     }
 
     fn on_local_member_removed(&self) {
-        self.state.borrow_mut().store.on_told_removed();
+        self.state.borrow_mut().store.mark_removed();
         self.wake();
     }
 
     fn is_member(&self, member: u64) -> bool {
-        self.state.borrow().store.roster().get(member).is_some()
+        self.state.borrow().store.members().get(member).is_some()
     }
 
     fn is_removed(&self, member: u64) -> bool {
-        self.state.borrow().store.roster().is_removed(member)
+        self.state.borrow().store.members().is_removed(member)
     }
 
     fn needs_backpressure(&self) -> bool {
-        self.state.borrow().store.is_overfull()
+        self.state.borrow().store.needs_backpressure()
     }
 }
 
@@ -70,7 +70,7 @@ impl PeerSender {
 
     /// Sends the messages that `replica` has produced, except for those that can be deferred.
     pub fn send_messages(&self, now: Instant, replica: &mut Replica) {
-        self.transport.update_peers(replica.roster(), replica.roster_changes());
+        self.transport.update_peers(replica.members(), replica.membership_change_count());
         let mut has_queued = false;
         while let Some(message) = replica.poll_message() {
             if let Some(message) = self.piggyback.borrow_mut().offer(now, message) {

@@ -25,7 +25,7 @@ use crate::http::Gateway;
 use crate::runtime::wall_clock;
 use crate::runtime::watchdog::WatchdogTick;
 use crate::tasks::{InternalCalls, Readiness, ReplicaMonitor, ServiceJobs};
-use crate::tls::Dialer;
+use crate::tls::TlsConnector;
 use crate::transport::{Transport, TransportConfig, TransportDeps};
 
 /// Maximum time between two timer ticks while the thread is idle. These wake-ups are the only CPU cost of an
@@ -42,7 +42,7 @@ pub(crate) struct ReplicaDeps {
     pub inline_read_files_max: usize,
     pub transport: TransportConfig,
     /// Performs the TLS handshake of outbound peer connections.
-    pub peer_tls: Dialer,
+    pub peer_tls: TlsConnector,
     /// The bcrypt cost for new password hashes.
     pub bcrypt_cost: u32,
 }
@@ -164,40 +164,42 @@ impl ReplicaThread {
     /// lasted longer than one iteration, which `has_more` indicates.
     fn bulk_share(&self, now: Instant, has_more: bool) -> BulkShare {
         let state = self.context().state.borrow();
-        let has_bulk_work = has_more && state.dispatcher.has_long_reads();
-        self.write_priority.borrow_mut().next_share(now, has_bulk_work.then(|| state.store.pending()))
+        let has_bulk_work = has_more && state.dispatcher.has_bulk_reads();
+        self.write_priority
+            .borrow_mut()
+            .next_share(now, has_bulk_work.then(|| state.store.pending_proposals()))
     }
 
     /// Returns how long the thread may sleep because bulk work is paused and the replica has nothing else to
     /// do.
     fn bulk_pause(&self) -> Option<Duration> {
         let replica = &self.context().state.borrow().store;
-        let pause = self.write_priority.borrow().remaining_pause(Instant::now(), replica.pending());
-        pause.filter(|_| !replica.has_more())
+        let pause = self.write_priority.borrow().remaining_pause(Instant::now(), replica.pending_proposals());
+        pause.filter(|_| !replica.has_more_work())
     }
 
     /// Runs one iteration. Returns `true` if there is more work that needs no further input.
     fn run_once(&self, now: Instant, share: BulkShare) -> Result<bool, Fatal> {
         let mut state = self.context().state.borrow_mut();
         let LoopState { store: replica, dispatcher } = &mut *state;
-        dispatcher.begin_turn(now);
-        if replica.wants_pin() {
-            replica.pin(dispatcher.oldest_pin(now));
+        dispatcher.begin_iteration(now);
+        if replica.needs_oldest_pin() {
+            replica.set_oldest_pin(dispatcher.oldest_pin(now));
         }
 
         // Propose new writes and apply committed ones. Messages are sent before the local WAL write starts,
         // so that the followers write in parallel with this member.
-        let (published_before, pending_before) = (replica.published().index, replica.pending());
-        replica.turn(now)?;
+        let (published_before, pending_before) = (replica.published().index, replica.pending_proposals());
+        replica.advance(now)?;
         self.peers.send_messages(now, replica);
         if let applied @ 1.. = replica.published().index - published_before {
-            let completed = pending_before.saturating_sub(replica.pending());
+            let completed = pending_before.saturating_sub(replica.pending_proposals());
             self.peers.on_applied(now, completed as u64 == applied);
         }
 
         // Continue scans and watches, and turn the replica's results into responses.
         if let Some(budget) = share.scan_budget() {
-            dispatcher.run_slices(now, budget, replica)?;
+            dispatcher.run_scans(now, budget, replica)?;
         }
         dispatcher.run_watches(now, replica)?;
         self.monitor.observe(now, replica);
@@ -209,7 +211,7 @@ impl ReplicaThread {
         // Start the work that runs outside this loop.
         self.service_jobs.start_pending(dispatcher);
         let has_inline_reads = self.disk_io.start_work(replica, share)?;
-        while let Some(frontend) = replica.poll_called() {
+        while let Some(frontend) = replica.poll_view_wakeup() {
             self.frontends.wake(frontend);
         }
 
@@ -220,8 +222,9 @@ impl ReplicaThread {
 
         // This is checked last, because producing output can cause cache misses and so give the replica new
         // work.
-        let has_more =
-            state.store.has_more() || state.dispatcher.has_slices() || connections.has_output(&state);
+        let has_more = state.store.has_more_work()
+            || state.dispatcher.has_pending_work()
+            || connections.has_output(&state);
         Ok(has_inline_reads || has_more)
     }
 

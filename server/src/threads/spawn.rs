@@ -4,7 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::replica::view::Outpost;
+use engine::replica::view::ReadView;
 
 use super::forward::{ForwardReceiver, replica_channel};
 use super::frontend::{FrontendDeps, FrontendThread};
@@ -23,7 +23,7 @@ pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: 
             return;
         }
         if replica.readiness.may_serve_clients() {
-            let added = context.state.borrow_mut().store.add_outpost();
+            let added = context.state.borrow_mut().store.add_read_view();
             if let Some(view) = added.unwrap_or_else(|fatal| context.exit_fatal(&fatal)) {
                 break view;
             }
@@ -38,7 +38,7 @@ pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: 
     }
 }
 
-fn spawn_frontend(replica: &ReplicaThread, view: Outpost, deps: FrontendDeps) -> io::Result<()> {
+fn spawn_frontend(replica: &ReplicaThread, view: ReadView, deps: FrontendDeps) -> io::Result<()> {
     let signals = replica.frontends.add();
     let (handle, ForwardReceiver { wake, mut forwarded }) = replica_channel();
     let (runtime, log) = (deps.settings.runtime, deps.settings.log.clone());

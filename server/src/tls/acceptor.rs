@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::tls::names::Names;
+use net::tls::names::CertNames;
 
 use super::handshake::{self, HANDSHAKE_TIMEOUT, HandshakeFailure};
 use super::san_check;
-use super::state::{Kind, TlsState};
+use super::state::{ConnectionKind, TlsState};
 use crate::runtime::Stream;
 use crate::telemetry::logging::Value;
 
@@ -21,16 +21,16 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Performs the TLS handshake on accepted connections, or passes them through if TLS is not configured. It is
 /// cheap to clone.
 #[derive(Clone)]
-pub struct Door(Option<Rc<TlsState>>);
+pub struct TlsAcceptor(Option<Rc<TlsState>>);
 
-impl Door {
+impl TlsAcceptor {
     /// Creates an acceptor that returns connections unchanged.
-    pub fn plain() -> Door {
-        Door(None)
+    pub fn plain() -> TlsAcceptor {
+        TlsAcceptor(None)
     }
 
-    pub(super) fn with_tls(state: &Rc<TlsState>) -> Door {
-        Door(Some(Rc::clone(state)))
+    pub(super) fn with_tls(state: &Rc<TlsState>) -> TlsAcceptor {
+        TlsAcceptor(Some(Rc::clone(state)))
     }
 
     /// Runs the handshake on `stream` and returns the stream to use from now on.
@@ -44,7 +44,7 @@ impl Door {
         stream.set_nodelay();
         let remote = stream.peer_addr();
         let accept_and_verify = async {
-            let result = tls.runtime.in_time(HANDSHAKE_TIMEOUT, handshake::accept(tls, stream)).await;
+            let result = tls.runtime.timeout(HANDSHAKE_TIMEOUT, handshake::accept(tls, stream)).await;
             let stream = result.ok_or_else(timed_out)??;
             check_address(tls, &stream, remote).await?;
             Ok(stream)
@@ -71,14 +71,14 @@ async fn check_address(
     else {
         return Ok(());
     };
-    let (names, peer) = (Names::of(certificate), remote.ip());
+    let (names, peer) = (CertNames::of(certificate), remote.ip());
     let checked = match san_check::check_without_dns(&names, peer) {
         Some(result) => result,
         None if tls.san_cache.contains(&names.dns, peer) => Ok(()),
         None => {
             let (san_cache, dns) = (Arc::clone(&tls.san_cache), names.dns.clone());
             let lookup = tls.lookups.run(tls.runtime, move || san_cache.look_up(&dns, peer));
-            tls.runtime.in_time(LOOKUP_TIMEOUT, lookup).await.ok_or_else(timed_out)?
+            tls.runtime.timeout(LOOKUP_TIMEOUT, lookup).await.ok_or_else(timed_out)?
         }
     };
     checked.map_err(|error| HandshakeFailure {
@@ -93,8 +93,8 @@ async fn check_address(
 /// that merely disconnected is logged at debug level.
 fn log_rejection(tls: &TlsState, remote: Option<SocketAddr>, failure: &HandshakeFailure) {
     let msg = match tls.kind {
-        Kind::Client => "rejected connection on client endpoint",
-        Kind::Peer => "rejected connection on peer endpoint",
+        ConnectionKind::Client => "rejected connection on client endpoint",
+        ConnectionKind::Peer => "rejected connection on peer endpoint",
     };
     let from = remote.map_or_else(String::new, |remote| remote.to_string());
     let addresses: Vec<String>;

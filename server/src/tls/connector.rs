@@ -10,16 +10,16 @@ use crate::runtime::Stream;
 
 /// Performs the TLS handshake on outgoing connections. It is cheap to clone.
 #[derive(Clone)]
-pub struct Dialer(Option<Rc<TlsState>>);
+pub struct TlsConnector(Option<Rc<TlsState>>);
 
-impl Dialer {
+impl TlsConnector {
     /// Creates a connector for a server without TLS settings. Every handshake fails.
-    pub fn plain() -> Dialer {
-        Dialer(None)
+    pub fn plain() -> TlsConnector {
+        TlsConnector(None)
     }
 
-    pub(super) fn with_tls(state: &Rc<TlsState>) -> Dialer {
-        Dialer(Some(Rc::clone(state)))
+    pub(super) fn with_tls(state: &Rc<TlsState>) -> TlsConnector {
+        TlsConnector(Some(Rc::clone(state)))
     }
 
     /// Runs the handshake on `stream`, which leads to an `https` or `unixs` URL, and returns the stream to
@@ -31,10 +31,10 @@ impl Dialer {
     /// # Errors
     ///
     /// Fails if TLS is not configured, or if the handshake fails or takes longer than 10 seconds.
-    pub async fn secure(&self, stream: Stream, host: &str) -> io::Result<Stream> {
+    pub async fn connect(&self, stream: Stream, host: &str) -> io::Result<Stream> {
         let tls = self.0.as_ref().ok_or_else(|| io::Error::other(TlsError::PeerCaMissing))?;
         stream.set_nodelay();
-        let secured = tls.runtime.in_time(HANDSHAKE_TIMEOUT, handshake::connect(tls, stream, host)).await;
+        let secured = tls.runtime.timeout(HANDSHAKE_TIMEOUT, handshake::connect(tls, stream, host)).await;
         let secured = secured.ok_or(io::ErrorKind::TimedOut)?;
         secured.map_err(|failure| io::Error::other(failure.message))
     }

@@ -9,13 +9,13 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use net::gocompat::tls_errors;
-use net::tls::names::Names;
+use net::tls::names::CertNames;
 use rustls::server::Acceptor;
 use rustls::{Connection, Error};
 
 use super::state::TlsState;
-use crate::runtime::tls_stream::{Waiting, or_wait, send};
-use crate::runtime::{Secured, Stream};
+use crate::runtime::tls_stream::{SyncAdapter, send, would_block_to_pending};
+use crate::runtime::{Stream, TlsStream};
 
 /// The time limit for a handshake, as in etcd.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ pub(super) struct HandshakeFailure {
     /// The server name (SNI) that the client requested. It is empty if unknown.
     pub server_name: String,
     /// The names in the other side's certificate, if that certificate was the reason for the rejection.
-    pub names: Option<Box<Names>>,
+    pub names: Option<Box<CertNames>>,
 }
 
 impl From<io::Error> for HandshakeFailure {
@@ -43,9 +43,9 @@ impl From<io::Error> for HandshakeFailure {
 
 impl From<Error> for HandshakeFailure {
     fn from(error: Error) -> HandshakeFailure {
-        let names = tls_errors::refused(&error).map(|rejection| rejection.names.clone());
+        let names = tls_errors::cert_error(&error).map(|rejection| rejection.names.clone());
         HandshakeFailure {
-            message: tls_errors::say(&error),
+            message: tls_errors::describe(&error),
             is_eof: false,
             server_name: String::new(),
             names: names.map(Box::new),
@@ -57,8 +57,9 @@ impl From<Error> for HandshakeFailure {
 pub(super) async fn accept(tls: &TlsState, mut socket: Stream) -> Result<Stream, HandshakeFailure> {
     let mut acceptor = Acceptor::default();
     let accepted = loop {
-        let received =
-            poll_fn(|context| or_wait(acceptor.read_tls(&mut Waiting { socket: &mut socket, context })));
+        let received = poll_fn(|context| {
+            would_block_to_pending(acceptor.read_tls(&mut SyncAdapter { socket: &mut socket, context }))
+        });
         if received.await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
@@ -67,7 +68,7 @@ pub(super) async fn accept(tls: &TlsState, mut socket: Stream) -> Result<Stream,
             Ok(None) => {}
             Err((error, mut alert)) => {
                 // Like Go, send no alert to a client that is not using TLS at all.
-                if !tls_errors::is_foreign(&error) {
+                if !tls_errors::is_not_tls(&error) {
                     send_alert(&mut socket, |out| alert.write(out));
                 }
                 return Err(error.into());
@@ -76,7 +77,7 @@ pub(super) async fn accept(tls: &TlsState, mut socket: Stream) -> Result<Stream,
     };
     let hello = accepted.client_hello();
     let server_name = hello.server_name().unwrap_or_default().to_owned();
-    let config = tls.configs.borrow().server.as_ref().map(|server| server.greet(&hello));
+    let config = tls.configs.borrow().server.as_ref().map(|server| server.config_for(&hello));
     let config = config
         .expect("a TLS listener always has a server certificate, because a failed reload keeps the old one");
     let outcome = match tls.compute(move || accepted.into_connection(config)).await {
@@ -104,10 +105,11 @@ async fn finish(
     loop {
         poll_fn(|context| send(&mut session, &mut socket, context)).await?;
         if !session.is_handshaking() {
-            return Ok(Stream::Tls(Box::new(Secured::new(socket, session))));
+            return Ok(Stream::Tls(Box::new(TlsStream::new(socket, session))));
         }
-        let received =
-            poll_fn(|context| or_wait(session.read_tls(&mut Waiting { socket: &mut socket, context })));
+        let received = poll_fn(|context| {
+            would_block_to_pending(session.read_tls(&mut SyncAdapter { socket: &mut socket, context }))
+        });
         if received.await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
@@ -127,5 +129,5 @@ async fn finish(
 /// Sends a TLS alert if the socket accepts it without blocking. Errors are ignored.
 fn send_alert(socket: &mut Stream, write: impl FnOnce(&mut dyn io::Write) -> io::Result<usize>) {
     let context = &mut Context::from_waker(Waker::noop());
-    let _ = write(&mut Waiting { socket, context });
+    let _ = write(&mut SyncAdapter { socket, context });
 }

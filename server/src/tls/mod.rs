@@ -19,11 +19,11 @@ mod state;
 
 use std::rc::Rc;
 
-pub use acceptor::Door;
-pub use connector::Dialer;
+pub use acceptor::TlsAcceptor;
+pub use connector::TlsConnector;
 pub use error::TlsError;
-pub use reload::{Ends, Files};
-pub use state::Kind;
+pub use reload::{TlsConfigs, TlsFiles};
+pub use state::ConnectionKind;
 
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
@@ -33,11 +33,16 @@ use state::TlsState;
 /// reloads the files when they change.
 ///
 /// If `files` is `None`, the acceptor passes connections through unchanged and the connector always fails.
-pub fn open(runtime: Runtime, log: &Logger, kind: Kind, files: Option<(Files, Ends)>) -> (Door, Dialer) {
-    let Some((files, configs)) = files else { return (Door::plain(), Dialer::plain()) };
+pub fn open(
+    runtime: Runtime,
+    log: &Logger,
+    kind: ConnectionKind,
+    files: Option<(TlsFiles, TlsConfigs)>,
+) -> (TlsAcceptor, TlsConnector) {
+    let Some((files, configs)) = files else { return (TlsAcceptor::plain(), TlsConnector::plain()) };
     let state = Rc::new(TlsState::new(runtime, log.clone(), kind, configs, files.checks_addresses()));
     runtime.spawn_local(Rc::clone(&state).reload_forever(files));
-    (Door::with_tls(&state), Dialer::with_tls(&state))
+    (TlsAcceptor::with_tls(&state), TlsConnector::with_tls(&state))
 }
 
 #[cfg(test)]

@@ -11,21 +11,21 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use net::tls::client::{Client, Trust};
-use net::tls::crl::Revoked;
+use net::tls::crl::Crl;
 use net::tls::identity;
 use net::tls::protocol::Protocol;
 use net::tls::server::Server;
-use net::tls::verifier::Admission;
+use net::tls::verifier::ClientVerifier;
 use rustls::RootCertStore;
 
 use super::error::TlsError;
 use super::self_signed;
-use crate::config::Security;
+use crate::config::TlsInfo;
 use crate::telemetry::logging::Logger;
 
 /// The server-side and client-side TLS configurations that were built from one version of the files.
 #[derive(Clone, Debug)]
-pub struct Ends {
+pub struct TlsConfigs {
     /// The configuration for accepted connections, or `None` if no server certificate is configured.
     pub server: Option<Server>,
     /// The configuration for outgoing connections.
@@ -34,8 +34,8 @@ pub struct Ends {
 
 /// The TLS files of one kind of connection, and the metadata that they had when they were last read.
 #[derive(Clone, Debug)]
-pub struct Files {
-    security: Security,
+pub struct TlsFiles {
+    tls_info: TlsInfo,
     protocol: Protocol,
     stamps: Vec<FileStamp>,
     /// The number of consecutive polls at which the files were unusable.
@@ -50,23 +50,27 @@ type FileStamp = Option<(u64, u64, u64, (i64, i64), (i64, i64))>;
 /// certificate and its key are not replaced at the same instant.
 const FAILURES_BEFORE_REPORT: u32 = 2;
 
-impl Files {
+impl TlsFiles {
     /// Reads the files that `security` names, after generating a self-signed certificate if it asks for one.
     ///
     /// # Errors
     ///
     /// Fails if a file cannot be read, written or parsed, or if the files do not make a usable configuration.
-    pub fn open(security: &Security, protocol: &Protocol, log: &Logger) -> Result<(Files, Ends), TlsError> {
-        let mut security = security.clone();
-        if let Some(settings) = security.self_signed.take() {
+    pub fn open(
+        tls_info: &TlsInfo,
+        protocol: &Protocol,
+        log: &Logger,
+    ) -> Result<(TlsFiles, TlsConfigs), TlsError> {
+        let mut tls_info = tls_info.clone();
+        if let Some(settings) = tls_info.self_signed.take() {
             // The other members also use self-signed certificates, so no CA can verify them.
-            security.skip_server_verification = true;
+            tls_info.skip_server_verification = true;
             let (certificate, key) = self_signed::ensure_exists(&settings, log)?;
-            security.client_cert_file.clone_from(&certificate);
-            security.client_key_file.clone_from(&key);
-            (security.cert_file, security.key_file) = (certificate, key);
+            tls_info.client_cert_file.clone_from(&certificate);
+            tls_info.client_key_file.clone_from(&key);
+            (tls_info.cert_file, tls_info.key_file) = (certificate, key);
         }
-        let mut files = Files { security, protocol: protocol.clone(), stamps: Vec::new(), failures: 0 };
+        let mut files = TlsFiles { tls_info, protocol: protocol.clone(), stamps: Vec::new(), failures: 0 };
         files.stamps = files.read_stamps();
         let configs = files.read()?;
         Ok((files, configs))
@@ -74,13 +78,13 @@ impl Files {
 
     /// Returns true if the address of an incoming connection must match its certificate.
     pub(super) fn checks_addresses(&self) -> bool {
-        !self.security.skip_client_san_verification
+        !self.tls_info.skip_client_san_verification
     }
 
     /// Reloads the files if they have changed, or if the last reload failed.
     ///
     /// Returns `None` if there is nothing to report. An error is returned only once, and only if it persists.
-    pub(super) fn reload_if_changed(&mut self) -> Option<Result<Ends, TlsError>> {
+    pub(super) fn reload_if_changed(&mut self) -> Option<Result<TlsConfigs, TlsError>> {
         // The metadata is read first, so a file that changes during the reload is read again next time.
         let stamps = self.read_stamps();
         if stamps == self.stamps && self.failures == 0 {
@@ -100,29 +104,23 @@ impl Files {
     }
 
     fn read_stamps(&self) -> Vec<FileStamp> {
-        let Security {
-            cert_file,
-            key_file,
-            client_cert_file,
-            client_key_file,
-            trusted_ca_file,
-            crl_file,
-            ..
-        } = &self.security;
+        let TlsInfo {
+            cert_file, key_file, client_cert_file, client_key_file, trusted_ca_file, crl_file, ..
+        } = &self.tls_info;
         let files = [cert_file, key_file, client_cert_file, client_key_file, trusted_ca_file, crl_file];
         files.into_iter().map(|file| fs::metadata(file).ok().map(|metadata| stamp(&metadata))).collect()
     }
 
-    fn read(&self) -> Result<Ends, TlsError> {
-        let Security { cert_file, key_file, client_cert_file, client_key_file, allowed, .. } = &self.security;
+    fn read(&self) -> Result<TlsConfigs, TlsError> {
+        let TlsInfo { cert_file, key_file, client_cert_file, client_key_file, allowed, .. } = &self.tls_info;
         let server_cert = self.key_pair(cert_file, key_file)?;
         let client_cert = match client_cert_file.as_str() {
             "" => server_cert.clone(),
             _ => self.key_pair(client_cert_file, client_key_file)?,
         };
-        let cas = match self.security.trusted_ca_file.as_str() {
+        let cas = match self.tls_info.trusted_ca_file.as_str() {
             "" => None,
-            file => Some(identity::authorities(&read(file)?).map_err(invalid(file))?),
+            file => Some(identity::read_ca_bundle(&read(file)?).map_err(invalid(file))?),
         };
         let server = match server_cert {
             Some(server_cert) => {
@@ -135,15 +133,15 @@ impl Files {
             None => None,
         };
         let trust = match cas {
-            _ if self.security.skip_server_verification => Trust::Anyone,
-            Some(cas) => Trust::Authorities(cas),
+            _ if self.tls_info.skip_server_verification => Trust::Any,
+            Some(cas) => Trust::Roots(cas),
             // A missing system CA store is not an error here. Most configurations make no outgoing
             // connections, and container images often have no CA certificates.
-            None => system_cas().map_or(Trust::Nobody, Trust::Authorities),
+            None => system_cas().map_or(Trust::NoRoots, Trust::Roots),
         };
         let client = Client::new(&self.protocol, client_cert, trust, allowed.clone())
             .map_err(|error| TlsError::Config(error.to_string()))?;
-        Ok(Ends { server, client })
+        Ok(TlsConfigs { server, client })
     }
 
     fn key_pair(
@@ -159,24 +157,24 @@ impl Files {
     }
 
     /// Returns the verifier for client certificates, or `None` if listeners do not require one.
-    fn client_verifier(&self, cas: Option<Arc<RootCertStore>>) -> Result<Option<Admission>, TlsError> {
-        if !self.security.requires_client_cert() {
+    fn client_verifier(&self, cas: Option<Arc<RootCertStore>>) -> Result<Option<ClientVerifier>, TlsError> {
+        if !self.tls_info.requires_client_cert() {
             return Ok(None);
         }
         let cas = cas.map_or_else(system_cas, Ok)?;
-        let revoked = match self.security.crl_file.as_str() {
-            "" => Revoked::default(),
-            file => Revoked::read(&read(file)?).map_err(invalid(file))?,
+        let revoked = match self.tls_info.crl_file.as_str() {
+            "" => Crl::default(),
+            file => Crl::read(&read(file)?).map_err(invalid(file))?,
         };
-        Admission::new(&self.protocol, cas, self.security.allowed.clone(), revoked)
+        ClientVerifier::new(&self.protocol, cas, self.tls_info.allowed.clone(), revoked)
             .map(Some)
             .map_err(|error| TlsError::Config(error.to_string()))
     }
 }
 
-impl fmt::Display for Files {
+impl fmt::Display for TlsFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.security.fmt(f)
+        self.tls_info.fmt(f)
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use domain::resolv::StubResolver;
 use domain::resolv::lookup::lookup_addr;
-use net::tls::names::Names;
+use net::tls::names::CertNames;
 
 use super::error::SanError;
 
@@ -35,8 +35,8 @@ type ReverseLookup<'a> = &'a dyn Fn(IpAddr) -> io::Result<Vec<String>>;
 
 /// Checks `peer` against the certificate without using DNS. Returns `None` if the result depends on DNS
 /// lookups.
-pub(super) fn check_without_dns(names: &Names, peer: IpAddr) -> Option<Result<(), SanError>> {
-    let (peer, Names { dns, addresses, .. }) = (peer.to_canonical(), names);
+pub(super) fn check_without_dns(names: &CertNames, peer: IpAddr) -> Option<Result<(), SanError>> {
+    let (peer, CertNames { dns, addresses, .. }) = (peer.to_canonical(), names);
     if addresses.contains(&peer) || addresses.is_empty() && dns.is_empty() {
         return Some(Ok(()));
     }
@@ -153,7 +153,7 @@ mod tests {
     fn peer_address_must_match_a_subject_alternative_name() {
         let check = |dns: &[&str], addresses: &[&str], expected: Result<(), &str>| {
             let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-            let names = Names { common: String::new(), dns: texts(dns), addresses };
+            let names = CertNames { common_name: String::new(), dns: texts(dns), addresses };
             let names_of = |_| Ok(texts(&["x.other.", "b.cluster."]));
             let checked = check_without_dns(&names, PEER).unwrap_or_else(|| {
                 match_by_dns(&names.dns, PEER, &addresses_of, &[&|_| Ok(vec![]), &names_of])

@@ -5,18 +5,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::telemetry::rate_limit::LogRateLimiter;
-use super::reload::{Ends, Files};
+use super::reload::{TlsConfigs, TlsFiles};
 use super::san_check::SanCache;
-use crate::runtime::{HANDSHAKES_MAX, LOOKUPS_MAX, Runtime, Workers, half_of_processors};
+use crate::runtime::{BlockingLimit, HANDSHAKES_MAX, LOOKUPS_MAX, Runtime, half_of_cpus};
 use crate::telemetry::logging::Logger;
+use crate::telemetry::rate_limit::LogRateLimiter;
 
 /// The interval at which the TLS files are polled. A change applies to new connections within two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The kind of connection that a TLS configuration applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ConnectionKind {
     /// Incoming connections from clients.
     Client,
     /// Incoming and outgoing connections between members.
@@ -27,21 +27,27 @@ pub enum Kind {
 pub(super) struct TlsState {
     pub runtime: Runtime,
     pub log: Logger,
-    pub kind: Kind,
+    pub kind: ConnectionKind,
     /// The configurations for new connections. They are replaced when the files change.
-    pub configs: RefCell<Ends>,
+    pub configs: RefCell<TlsConfigs>,
     /// Whether the address of an incoming connection must match its certificate.
     pub checks_addresses: bool,
     pub san_cache: Arc<SanCache>,
     /// Limits the number of concurrent DNS lookups.
-    pub lookups: Workers,
+    pub lookups: BlockingLimit,
     /// Limits the number of handshake steps that run concurrently.
-    handshakes: Workers,
+    handshakes: BlockingLimit,
     pub rejections: RefCell<LogRateLimiter<Option<std::net::IpAddr>>>,
 }
 
 impl TlsState {
-    pub fn new(runtime: Runtime, log: Logger, kind: Kind, configs: Ends, checks_addresses: bool) -> TlsState {
+    pub fn new(
+        runtime: Runtime,
+        log: Logger,
+        kind: ConnectionKind,
+        configs: TlsConfigs,
+        checks_addresses: bool,
+    ) -> TlsState {
         TlsState {
             runtime,
             log,
@@ -49,14 +55,14 @@ impl TlsState {
             configs: RefCell::new(configs),
             checks_addresses,
             san_cache: Arc::default(),
-            lookups: Workers::new(LOOKUPS_MAX),
-            handshakes: Workers::new(half_of_processors().min(HANDSHAKES_MAX / 2)),
+            lookups: BlockingLimit::new(LOOKUPS_MAX),
+            handshakes: BlockingLimit::new(half_of_cpus().min(HANDSHAKES_MAX / 2)),
             rejections: RefCell::default(),
         }
     }
 
     /// Polls `files` on a background thread, and installs each new valid configuration. Never returns.
-    pub async fn reload_forever(self: Rc<TlsState>, mut files: Files) {
+    pub async fn reload_forever(self: Rc<TlsState>, mut files: TlsFiles) {
         loop {
             self.runtime.sleep(POLL_INTERVAL).await;
             let poll = move || {

@@ -6,11 +6,11 @@ use std::pin::Pin;
 
 use futures_io::{AsyncRead, AsyncWrite};
 use net::listen;
-use net::tls::protocol::{Protocol, Wishes};
-use tuning::profile::{self, Driver};
+use net::tls::protocol::{Protocol, TlsOptions};
+use tuning::profile::{self, IoBackendKind};
 
 use super::*;
-use crate::config::{Security, SelfSignedCert};
+use crate::config::{SelfSignedCert, TlsInfo};
 use crate::runtime::Stream;
 use crate::telemetry::logging::Options;
 
@@ -28,8 +28,8 @@ async fn write(stream: &mut Stream, mut bytes: &[u8]) {
 
 async fn connect(runtime: Runtime, server: SocketAddr) -> Stream {
     match runtime {
-        Runtime::Ring => Stream::Ring(glommio::net::TcpStream::connect(server).await.unwrap()),
-        Runtime::Portable => Stream::Portable(tokio::net::TcpStream::connect(server).await.unwrap()),
+        Runtime::Uring => Stream::Uring(glommio::net::TcpStream::connect(server).await.unwrap()),
+        Runtime::Epoll => Stream::Epoll(tokio::net::TcpStream::connect(server).await.unwrap()),
     }
 }
 
@@ -45,17 +45,17 @@ async fn echo(mut stream: Stream) {
     }
 }
 
-async fn echo_over_tls(runtime: Runtime, files: (Files, Ends), log: &Logger) {
+async fn echo_over_tls(runtime: Runtime, files: (TlsFiles, TlsConfigs), log: &Logger) {
     let listener = listen::Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
     let server = listener.local_address().unwrap();
     let listener = runtime.listen(listener).unwrap();
-    let (acceptor, connector) = open(runtime, log, Kind::Peer, Some(files));
+    let (acceptor, connector) = open(runtime, log, ConnectionKind::Peer, Some(files));
     runtime.spawn_local(async move {
         let stream = acceptor.accept(listener.accept().await.unwrap()).await.unwrap();
         assert_eq!(stream.peer_certificate(), None);
         echo(stream).await;
     });
-    let mut stream = connector.secure(connect(runtime, server).await, "localhost").await.unwrap();
+    let mut stream = connector.connect(connect(runtime, server).await, "localhost").await.unwrap();
     assert!(stream.peer_certificate().is_some());
     // The messages range from less than one TLS record to more than is buffered at once. They are read into
     // buffers of various sizes.
@@ -78,13 +78,13 @@ fn data_is_echoed_over_tls_on_both_io_backends() {
     let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
     let self_signed =
         SelfSignedCert { dir: dir.path().join("own"), hosts: vec!["localhost".to_owned()], years: 1 };
-    let security = Security { self_signed: Some(self_signed), ..Security::default() };
-    let (protocol, _) = Protocol::new(&Wishes::default()).unwrap();
-    for driver in [Driver::Portable, Driver::Ring] {
+    let security = TlsInfo { self_signed: Some(self_signed), ..TlsInfo::default() };
+    let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
+    for driver in [IoBackendKind::Portable, IoBackendKind::IoUring] {
         // Some hosts do not allow io_uring.
         let Ok(profile) = profile::decide(&profile::Host::probe(dir.path()), Some(driver)) else { continue };
-        let runtime = if driver == Driver::Ring { Runtime::Ring } else { Runtime::Portable };
-        let files = Files::open(&security, &protocol, &log).unwrap();
+        let runtime = if driver == IoBackendKind::IoUring { Runtime::Uring } else { Runtime::Epoll };
+        let files = TlsFiles::open(&security, &protocol, &log).unwrap();
         runtime.run(&profile, echo_over_tls(runtime, files, &log)).unwrap();
     }
 }

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::runtime::{LOOKUPS_MAX, Runtime, Workers};
+use crate::runtime::{BlockingLimit, LOOKUPS_MAX, Runtime};
 
 /// Maximum wait for a lookup. It leaves the rest of the connection timeout for connecting.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,14 +21,14 @@ const NAMES_MAX: usize = 64;
 
 /// A resolver that remembers the last successful result for each name.
 pub(super) struct DnsCache {
-    limit: Workers,
+    limit: BlockingLimit,
     /// The most recent addresses of each name. Lookups update it from blocking threads.
     addresses_by_name: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
 }
 
 impl DnsCache {
     pub fn new() -> DnsCache {
-        DnsCache { limit: Workers::new(LOOKUPS_MAX), addresses_by_name: Arc::default() }
+        DnsCache { limit: BlockingLimit::new(LOOKUPS_MAX), addresses_by_name: Arc::default() }
     }
 
     /// Resolves `name`, which has the form `host:port`. If there are several addresses, successive values of
@@ -67,7 +67,7 @@ impl DnsCache {
         });
         let timed_out =
             || Err(io::Error::new(io::ErrorKind::TimedOut, "DNS lookup of the peer's host name timed out"));
-        let resolved = runtime.in_time(LOOKUP_TIMEOUT, pending).await.unwrap_or_else(timed_out);
+        let resolved = runtime.timeout(LOOKUP_TIMEOUT, pending).await.unwrap_or_else(timed_out);
         resolved.or_else(|error| {
             let addresses_by_name = self.addresses_by_name.lock().unwrap_or_else(PoisonError::into_inner);
             addresses_by_name.get(name).cloned().ok_or(error)
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn last_result_is_used_when_dns_is_slow_or_down() {
-        let runtime = Runtime::Portable;
+        let runtime = Runtime::Epoll;
         let tested = runtime.run_frontend(async move {
             let cache = DnsCache::new();
             let [four, six] = ["10.0.0.1:2380", "[::1]:2380"].map(|address| address.parse().unwrap());
@@ -106,7 +106,7 @@ mod tests {
     /// Regression test: a member that listened only on the second address of its name was never reached.
     #[test]
     fn attempts_rotate_through_all_addresses() {
-        let runtime = Runtime::Portable;
+        let runtime = Runtime::Epoll;
         let tested = runtime.run_frontend(async move {
             let cache = DnsCache::new();
             let expected: Vec<SocketAddr> = "localhost:2380".to_socket_addrs().unwrap().collect();

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, BytesMut};
 use futures_io::AsyncRead;
 use net::peer::hello::FORMAT;
-use net::peer::{self, Answer, Hello, Lane, Malformed, Refusal, decode_hello};
+use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane, Malformed, decode_hello};
 
 use super::sink::PeerSink;
 use crate::runtime::{Runtime, Stream};
@@ -105,10 +105,11 @@ impl<P: PeerSink> InboundConn<'_, P> {
                 }
                 Ok(None) => {
                     let time_left = HELLO_TIMEOUT.saturating_sub(started_at.elapsed());
-                    runtime.in_time(time_left, self.read()).await.ok_or(io::ErrorKind::TimedOut)??;
+                    runtime.timeout(time_left, self.read()).await.ok_or(io::ErrorKind::TimedOut)??;
                 }
                 Err(Malformed::Format { .. }) => {
-                    self.reply(Answer::Refused { reason: Refusal::Format { theirs: FORMAT } }).await?;
+                    self.reply(HelloResponse::Rejected { reason: HandshakeError::Format { theirs: FORMAT } })
+                        .await?;
                     return Ok(None);
                 }
                 Err(error) => return Err(self.reject(error)),
@@ -117,7 +118,7 @@ impl<P: PeerSink> InboundConn<'_, P> {
     }
 
     /// Sends the response to the handshake, which is the only data sent on an inbound connection.
-    pub async fn reply(&mut self, response: Answer) -> io::Result<()> {
+    pub async fn reply(&mut self, response: HelloResponse) -> io::Result<()> {
         self.stream.send(&response.encode()).await
     }
 

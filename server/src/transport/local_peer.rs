@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use net::peer::{Hello, Lane, Refusal};
+use net::peer::{HandshakeError, Hello, Lane};
 
 use crate::version;
 
@@ -28,12 +28,12 @@ impl LocalPeer {
     }
 
     /// Checks that `hello` is addressed to this member and comes from another member of the same cluster.
-    pub fn validate_hello(&self, hello: &Hello) -> Result<(), Refusal> {
+    pub fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
         if hello.cluster != self.cluster_id {
-            return Err(Refusal::Cluster { theirs: self.cluster_id });
+            return Err(HandshakeError::Cluster { theirs: self.cluster_id });
         }
         if hello.to != self.member_id || hello.from == self.member_id {
-            return Err(Refusal::Member { theirs: self.member_id });
+            return Err(HandshakeError::Member { theirs: self.member_id });
         }
         Ok(())
     }

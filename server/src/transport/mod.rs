@@ -30,16 +30,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::membership::Roster;
+use engine::membership::ClusterMembers;
 use engine::replica::message::Message;
 use engine::types::Member;
-use net::peer::{self, Answer, Hello, Lane, Refusal};
+use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane};
 
 use crate::runtime::{Runtime, Stream, reset_affinity};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
 use crate::telemetry::rate_limit::RejectionLog;
-use crate::tls::Dialer;
+use crate::tls::TlsConnector;
 use crate::version;
 use dns_cache::DnsCache;
 use inbound::{InboundConns, PeerReceiver};
@@ -76,7 +76,7 @@ pub(crate) struct TransportDeps<P> {
     /// The read buffer that all connections of the thread share.
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
     /// Performs the TLS handshake for `https` and `unixs` peer URLs.
-    pub tls: Dialer,
+    pub tls: TlsConnector,
     pub sink: Rc<P>,
 }
 
@@ -156,7 +156,7 @@ impl<P: PeerSink> Transport<P> {
     ///
     /// `changes` is the replica's count of membership changes. The call does nothing if neither that count
     /// nor the announced URLs have changed.
-    pub fn update_peers(&self, members: &Roster, changes: u64) {
+    pub fn update_peers(&self, members: &ClusterMembers, changes: u64) {
         if self.membership_changes.replace(changes) == changes && !self.has_new_announcements.take() {
             return;
         }
@@ -213,11 +213,11 @@ impl<P: PeerSink> Transport<P> {
         let mut conn = self.receiver.accept(stream, remote, head);
         let Some(hello) = conn.read_hello().await? else { return Ok(()) };
         if let Err(reason) = self.validate_hello(&hello) {
-            return conn.reply(Answer::Refused { reason }).await;
+            return conn.reply(HelloResponse::Rejected { reason }).await;
         }
         self.record_peer(&hello);
         self.sink.on_handshake();
-        conn.reply(Answer::Welcome { version: version::ETCD.to_owned(), features: 0 }).await?;
+        conn.reply(HelloResponse::Accepted { version: version::ETCD.to_owned(), features: 0 }).await?;
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
             // the one that handles the disk's interrupts, so pinning would make them compete for it.
@@ -226,9 +226,9 @@ impl<P: PeerSink> Transport<P> {
         conn.receive_messages(&hello).await
     }
 
-    fn validate_hello(&self, hello: &Hello) -> Result<(), Refusal> {
+    fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
         self.local.validate_hello(hello)?;
-        if self.sink.is_removed(hello.from) { Err(Refusal::Removed) } else { Ok(()) }
+        if self.sink.is_removed(hello.from) { Err(HandshakeError::Removed) } else { Ok(()) }
     }
 
     /// Records the URLs that a peer has announced. The peer is evidently running, so any reconnection delay
@@ -250,7 +250,7 @@ impl<P: PeerSink> Transport<P> {
 /// announced.
 ///
 /// Entries of `announced` are deleted if their member was removed or the membership now has the same URLs.
-fn merge_urls(members: &Roster, announced: &mut PeerUrls) -> PeerUrls {
+fn merge_urls(members: &ClusterMembers, announced: &mut PeerUrls) -> PeerUrls {
     announced.retain(|id, urls| {
         !members.is_removed(*id) && members.get(*id).is_none_or(|member| member.peer_urls != *urls)
     });
@@ -279,8 +279,11 @@ mod tests {
     #[test]
     fn announced_urls_are_tried_after_those_in_the_membership() {
         let member = |id, url| Row::Member(Member { id, peer_urls: urls(&[url]), ..Member::default() });
-        let members =
-            Roster::of_rows(vec![member(1, "http://a:1"), member(2, "http://b:1"), Row::Removed(3)]);
+        let members = ClusterMembers::from_rows(vec![
+            member(1, "http://a:1"),
+            member(2, "http://b:1"),
+            Row::Removed(3),
+        ]);
         let announced = [(1, "http://a:1"), (2, "http://b:2"), (3, "http://c:1"), (4, "http://d:1")];
         let mut announced: PeerUrls = announced.map(|(id, url)| (id, urls(&[url]))).into();
         let merged = merge_urls(&members, &mut announced);

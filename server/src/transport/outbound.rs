@@ -18,7 +18,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_io::{AsyncRead, AsyncWrite};
 use net::dial::{self, Address};
 use net::gocompat::url::{Scheme, Url};
-use net::peer::{Answer, Lane, Refusal, decode_answer};
+use net::peer::{HandshakeError, HelloResponse, Lane, decode_hello_response};
 
 use super::dns_cache::DnsCache;
 use super::local_peer::LocalPeer;
@@ -27,7 +27,7 @@ use crate::runtime::{LocalNotify, Runtime, Stream};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{PeerMetrics, PeerSeries};
 use crate::telemetry::rate_limit::LogRateLimiter;
-use crate::tls::Dialer;
+use crate::tls::TlsConnector;
 
 /// Queue size at which an established connection drops new messages. The window of a snapshot transfer is
 /// smaller than this.
@@ -227,7 +227,7 @@ pub(super) struct PeerConnector<P> {
     pub log: Logger,
     pub metrics: Rc<PeerMetrics>,
     pub local: Rc<LocalPeer>,
-    pub tls: Dialer,
+    pub tls: TlsConnector,
     pub dns: DnsCache,
     /// A connection is closed if data that it has sent stays unacknowledged for this long.
     pub ack_timeout: Duration,
@@ -259,7 +259,7 @@ impl<P: PeerSink> PeerConnector<P> {
         let mut status_log = ConnectionLog::new();
         while !conn.is_closed.get() {
             let started_at = Instant::now();
-            let connected = self.runtime.in_time(timeout.0, self.connect(&conn, failures)).await;
+            let connected = self.runtime.timeout(timeout.0, self.connect(&conn, failures)).await;
             let outcome = match connected.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
                     timeout.on_connected(started_at.elapsed());
@@ -293,7 +293,7 @@ impl<P: PeerSink> PeerConnector<P> {
             // The minimum backoff cannot be cut short. Otherwise two members that keep accepting and dropping
             // each other's connections would trigger each other in a busy loop.
             self.runtime.sleep(BACKOFF_MIN.saturating_sub(started_at.elapsed())).await;
-            self.runtime.in_time(backoff.saturating_sub(started_at.elapsed()), conn.retry.wait()).await;
+            self.runtime.timeout(backoff.saturating_sub(started_at.elapsed()), conn.retry.wait()).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
@@ -311,7 +311,7 @@ impl<P: PeerSink> PeerConnector<P> {
         let address = self.resolve(&url, pass).await?;
         let mut stream = self.runtime.dial(dial::dial(&address, self.ack_timeout)?)?;
         if url.scheme().is_secure() {
-            stream = self.tls.secure(stream, url.host()).await?;
+            stream = self.tls.connect(stream, url.host()).await?;
         }
         self.handshake(&mut stream, conn).await?;
         Ok(stream)
@@ -341,11 +341,11 @@ impl<P: PeerSink> PeerConnector<P> {
                 ));
             }
             response.extend_from_slice(&chunk[..len]);
-            match decode_answer(&response).map_err(|error| io::Error::other(error.to_string()))? {
+            match decode_hello_response(&response).map_err(|error| io::Error::other(error.to_string()))? {
                 None => {}
-                Some((Answer::Welcome { .. }, _)) => return Ok(()),
-                Some((Answer::Refused { reason }, _)) => {
-                    if reason == Refusal::Removed {
+                Some((HelloResponse::Accepted { .. }, _)) => return Ok(()),
+                Some((HelloResponse::Rejected { reason }, _)) => {
+                    if reason == HandshakeError::Removed {
                         self.sink.on_local_member_removed();
                     }
                     return Err(io::Error::other(reason.to_string()));

@@ -27,7 +27,7 @@ pub(crate) struct Piggyback {
 impl Piggyback {
     /// Holds `message` if it is a commit update. Returns any other message, which must be sent now.
     pub fn offer(&mut self, now: Instant, message: Message) -> Option<Message> {
-        let Some(count) = message.appended() else { return Some(message) };
+        let Some(count) = message.appended_entry_count() else { return Some(message) };
         // Any append carries the commit index, so it supersedes a held update for the same follower.
         self.held.retain(|held| held.to() != message.to());
         if count == 0 {

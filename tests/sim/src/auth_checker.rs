@@ -8,16 +8,16 @@
 //! compare with etcd. This module checks only that each request takes effect at most once, durably, and on
 //! all members.
 
-use engine::apply::Answer;
+use engine::apply::ApplyResult;
 use engine::auth::permission::{Access, Permission};
-use engine::auth::{Auth, AuthRequest, By};
+use engine::auth::{Auth, AuthRequest, Principal};
 use engine::disk::pcg::Pcg;
 use engine::response::Response;
 
-use crate::checker::{never_looked, says_nothing};
+use crate::checker::{is_outcome_unknown, is_rejected_before_execution};
 
 /// The maximum number of requests with an unknown outcome. It bounds the number of possible states.
-const OPEN_MAX: usize = 3;
+const PENDING_MAX: usize = 3;
 
 /// There are only a few user names, roles and keys, so that requests often conflict.
 const USERS: [&str; 4] = ["root", "ann", "bob", "eve"];
@@ -26,29 +26,29 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 
 /// Tracks the states that the users and roles may be in.
 #[derive(Clone, Debug)]
-pub struct Rights {
-    asked: Vec<AuthRequest<'static>>,
+pub struct AuthChecker {
+    requests: Vec<AuthRequest<'static>>,
     /// Each possible state, with the indexes of the requests that may still be applied to it.
     possible: Vec<(Auth, Vec<usize>)>,
 }
 
-impl Default for Rights {
-    fn default() -> Rights {
-        Rights { asked: Vec::new(), possible: vec![(Auth::default(), Vec::new())] }
+impl Default for AuthChecker {
+    fn default() -> AuthChecker {
+        AuthChecker { requests: Vec::new(), possible: vec![(Auth::default(), Vec::new())] }
     }
 }
 
-impl Rights {
+impl AuthChecker {
     /// Returns whether few enough requests have an unknown outcome for another request to be tracked.
-    pub fn is_clear(&self) -> bool {
-        self.possible.iter().all(|(_, open)| open.len() < OPEN_MAX)
+    pub fn can_track_more(&self) -> bool {
+        self.possible.iter().all(|(_, pending)| pending.len() < PENDING_MAX)
     }
 
     /// Records that `request` was sent. Returns the number to pass to [`AuthChecker::end`].
     pub fn begin(&mut self, request: AuthRequest<'static>) -> usize {
-        let number = self.asked.len();
-        self.asked.push(request);
-        self.possible.iter_mut().for_each(|(_, open)| open.push(number));
+        let number = self.requests.len();
+        self.requests.push(request);
+        self.possible.iter_mut().for_each(|(_, pending)| pending.push(number));
         number
     }
 
@@ -57,38 +57,39 @@ impl Rights {
     /// # Errors
     ///
     /// Returns a violation if no possible state would have produced the response.
-    pub fn end(&mut self, number: usize, answer: &Answer) -> Result<(), String> {
-        let told = match answer {
-            Err(error) if says_nothing(*error) => return Ok(()),
-            Err(error) if never_looked(*error) => {
-                self.possible.iter_mut().for_each(|(_, open)| open.retain(|other| *other != number));
+    pub fn end(&mut self, number: usize, response: &ApplyResult) -> Result<(), String> {
+        let reported = match response {
+            Err(error) if is_outcome_unknown(*error) => return Ok(()),
+            Err(error) if is_rejected_before_execution(*error) => {
+                self.possible.iter_mut().for_each(|(_, pending)| pending.retain(|other| *other != number));
                 return Ok(());
             }
             Err(error) => Err(*error),
-            Ok(Response::Auth { answer, .. }) => Ok(answer),
+            Ok(Response::Auth { response, .. }) => Ok(response),
             Ok(other) => {
                 return Err(format!(
                     "{:?} returned a response of the wrong type: {other:?}",
-                    self.asked[number]
+                    self.requests[number]
                 ));
             }
         };
-        self.widen();
-        let request = &self.asked[number];
-        let happens = |(before, mut open): (Auth, Vec<usize>)| {
-            open.remove(open.iter().position(|other| *other == number)?);
-            let (answer, after) = match before.answer(By::Member, request) {
-                Ok((answer, after, _)) => (Ok(answer), after),
+        self.apply_pending();
+        let request = &self.requests[number];
+        let apply = |(before, mut pending): (Auth, Vec<usize>)| {
+            pending.remove(pending.iter().position(|other| *other == number)?);
+            let (response, after) = match before.execute(Principal::Member, request) {
+                Ok((response, after, _)) => (Ok(response), after),
                 Err(error) => (Err(error), None),
             };
-            (answer.as_ref().map_err(|error| *error) == told).then(|| (after.unwrap_or(before), open))
+            (response.as_ref().map_err(|error| *error) == reported)
+                .then(|| (after.unwrap_or(before), pending))
         };
         let before = std::mem::take(&mut self.possible);
-        self.possible = before.clone().into_iter().filter_map(happens).collect();
+        self.possible = before.clone().into_iter().filter_map(apply).collect();
         match self.possible.is_empty() {
             false => Ok(()),
             true => Err(format!(
-                "users and roles: {request:?} returned {answer:?}, which is impossible in any of {before:?}"
+                "users and roles: {request:?} returned {response:?}, which is impossible in any of {before:?}"
             )),
         }
     }
@@ -99,8 +100,8 @@ impl Rights {
     /// # Errors
     ///
     /// Returns a violation if `stored` is not one of the possible states.
-    pub fn settle(&mut self, stored: &Auth) -> Result<(), String> {
-        self.widen();
+    pub fn verify(&mut self, stored: &Auth) -> Result<(), String> {
+        self.apply_pending();
         if !self.possible.iter().any(|(auth, _)| auth == stored) {
             return Err(format!(
                 "users and roles: {stored:?} is stored; expected one of {:?}",
@@ -112,15 +113,15 @@ impl Rights {
     }
 
     /// Adds every state that results from applying some of the pending requests, in any order.
-    fn widen(&mut self) {
+    fn apply_pending(&mut self) {
         let mut next = 0;
-        while let Some((before, open)) = self.possible.get(next).cloned() {
+        while let Some((before, pending)) = self.possible.get(next).cloned() {
             next += 1;
-            for nth in 0..open.len() {
-                let mut rest = open.clone();
-                let request = &self.asked[rest.remove(nth)];
-                let after = before.answer(By::Member, request).ok().and_then(|(_, after, _)| after);
-                let state = (after.unwrap_or_else(|| before.clone()), rest);
+            for index in 0..pending.len() {
+                let mut remaining = pending.clone();
+                let request = &self.requests[remaining.remove(index)];
+                let after = before.execute(Principal::Member, request).ok().and_then(|(_, after, _)| after);
+                let state = (after.unwrap_or_else(|| before.clone()), remaining);
                 if !self.possible.contains(&state) {
                     self.possible.push(state);
                 }
@@ -130,10 +131,11 @@ impl Rights {
 }
 
 /// Returns a random auth request, which is not necessarily valid in the current state.
-pub fn any_request(pcg: &mut Pcg) -> AuthRequest<'static> {
-    let mut one = |of: &[&'static str]| of[pcg.below(of.len() as u64) as usize];
-    let (user, role, key, password) = (one(&USERS), one(&ROLES), one(&KEYS), one(&["hash", "other hash"]));
-    let range_end = one(&["", "\0", "d"]);
+pub fn random_request(pcg: &mut Pcg) -> AuthRequest<'static> {
+    let mut pick = |choices: &[&'static str]| choices[pcg.below(choices.len() as u64) as usize];
+    let (user, role, key, password) =
+        (pick(&USERS), pick(&ROLES), pick(&KEYS), pick(&["hash", "other hash"]));
+    let range_end = pick(&["", "\0", "d"]);
     match pcg.below(16) {
         0 => AuthRequest::Enable,
         1 => AuthRequest::Disable,
@@ -155,8 +157,8 @@ pub fn any_request(pcg: &mut Pcg) -> AuthRequest<'static> {
 
 #[cfg(test)]
 mod tests {
-    use engine::auth::AuthAnswer;
-    use engine::auth::Forgotten;
+    use engine::auth::AuthResponse;
+    use engine::auth::InvalidatedTokens;
     use engine::error::ApiError;
     use engine::types::Revision;
 
@@ -164,36 +166,40 @@ mod tests {
 
     const ANN: AuthRequest<'static> = AuthRequest::UserAdd("ann", b"hash", false);
 
-    fn done() -> Answer {
-        Ok(Response::Auth { revision: Revision(1), answer: AuthAnswer::Done, forgotten: Forgotten::None })
+    fn done() -> ApplyResult {
+        Ok(Response::Auth {
+            revision: Revision(1),
+            response: AuthResponse::Done,
+            invalidated: InvalidatedTokens::None,
+        })
     }
 
     fn with_ann() -> Auth {
-        Auth::default().answer(By::Member, &ANN).unwrap().1.unwrap()
+        Auth::default().execute(Principal::Member, &ANN).unwrap().1.unwrap()
     }
 
     #[test]
     fn acknowledged_request_must_be_stored() {
-        let mut rights = Rights::default();
-        let number = rights.begin(ANN);
-        rights.end(number, &done()).unwrap();
-        assert!(rights.clone().settle(&Auth::default()).is_err());
-        rights.settle(&with_ann()).unwrap();
-        let number = rights.begin(ANN);
-        assert!(rights.clone().end(number, &done()).is_err(), "the user already exists");
-        rights.end(number, &Err(ApiError::UserExists)).unwrap();
+        let mut checker = AuthChecker::default();
+        let number = checker.begin(ANN);
+        checker.end(number, &done()).unwrap();
+        assert!(checker.clone().verify(&Auth::default()).is_err());
+        checker.verify(&with_ann()).unwrap();
+        let number = checker.begin(ANN);
+        assert!(checker.clone().end(number, &done()).is_err(), "the user already exists");
+        checker.end(number, &Err(ApiError::UserExists)).unwrap();
     }
 
     #[test]
     fn request_with_unknown_outcome_takes_effect_at_most_once() {
-        let mut rights = Rights::default();
-        let first = rights.begin(ANN);
-        rights.end(first, &Err(ApiError::Timeout)).unwrap();
-        rights.clone().settle(&Auth::default()).unwrap();
-        rights.clone().settle(&with_ann()).unwrap();
-        let second = rights.begin(AuthRequest::UserDelete("ann"));
+        let mut checker = AuthChecker::default();
+        let first = checker.begin(ANN);
+        checker.end(first, &Err(ApiError::Timeout)).unwrap();
+        checker.clone().verify(&Auth::default()).unwrap();
+        checker.clone().verify(&with_ann()).unwrap();
+        let second = checker.begin(AuthRequest::UserDelete("ann"));
         // The delete succeeds, so the add must have taken effect before it.
-        rights.end(second, &done()).unwrap();
-        assert!(rights.settle(&with_ann()).is_err(), "the add must not take effect a second time");
+        checker.end(second, &done()).unwrap();
+        assert!(checker.verify(&with_ann()).is_err(), "the add must not take effect a second time");
     }
 }

@@ -7,7 +7,7 @@ use engine::seeded::Bug;
 
 use crate::cluster;
 use crate::faults;
-use crate::outcome::Row;
+use crate::outcome::Summary;
 use crate::seeds;
 
 /// Number of seeds to try before a bug is reported as not found.
@@ -160,10 +160,12 @@ fn try_single_member_seed(seed: u64) -> Option<Detection> {
     if !seed.is_multiple_of(10) {
         return None;
     }
-    let mut rows = faults::crash::points_of(seed, 20);
-    rows.extend(faults::bit_rot::Zone::ALL.map(|zone| faults::bit_rot::bit_flips_of(zone, seed, 10)));
-    rows.into_iter().find_map(|Row { name, wrong, .. }| {
-        let (case, message) = wrong.first()?.split_once(": ")?;
+    let mut summaries = faults::crash::crash_points_for_seed(seed, 20);
+    summaries.extend(
+        faults::bit_rot::Region::ALL.map(|region| faults::bit_rot::bit_flips_for_seed(region, seed, 10)),
+    );
+    summaries.into_iter().find_map(|Summary { name, failures, .. }| {
+        let (case, message) = failures.first()?.split_once(": ")?;
         Some(Detection { case: format!("{name}, {case}"), message: message.to_owned() })
     })
 }

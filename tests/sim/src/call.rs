@@ -41,7 +41,7 @@ impl Keys {
     }
 
     /// Converts the set to the engine's representation.
-    pub fn as_engine(&self) -> KeyRange<'_> {
+    pub fn to_engine(&self) -> KeyRange<'_> {
         KeyRange::new(&self.key, &self.end)
     }
 }
@@ -71,7 +71,7 @@ pub struct Range {
 
 impl Range {
     /// Returns a linearizable read of `keys` at `revision`, without a limit, filter or sort order.
-    pub fn of(keys: Keys, revision: i64) -> Range {
+    pub fn new(keys: Keys, revision: i64) -> Range {
         Range {
             keys,
             limit: 0,
@@ -86,7 +86,7 @@ impl Range {
     }
 
     /// Converts the request to the engine's representation.
-    pub fn as_engine(&self) -> request::Range<'_> {
+    pub fn to_engine(&self) -> request::Range<'_> {
         request::Range {
             limit: self.limit,
             revision: self.revision,
@@ -96,7 +96,7 @@ impl Range {
             count_only: self.count_only,
             serializable: self.serializable,
             filter: Filter { min_mod: self.min_mod, ..Filter::default() },
-            ..request::Range::of(self.keys.as_engine())
+            ..request::Range::of(self.keys.to_engine())
         }
     }
 }
@@ -109,12 +109,12 @@ pub struct Compare {
     /// The comparison operator.
     pub result: CompareResult,
     /// The field to compare, and the value to compare it with.
-    pub target: Target,
+    pub target: CompareTarget,
 }
 
 /// The field of a key that a [`Compare`] examines, together with the value to compare it with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum CompareTarget {
     /// The version, which counts the writes since the key was created.
     Version(i64),
     /// The create revision.
@@ -138,21 +138,21 @@ pub struct Txn {
 
 impl Txn {
     /// Converts the transaction to the engine's representation.
-    pub fn as_engine(&self) -> request::Txn<'_> {
+    pub fn to_engine(&self) -> request::Txn<'_> {
         let compare = self.compare.iter().map(|compare| request::Compare {
-            keys: compare.keys.as_engine(),
+            keys: compare.keys.to_engine(),
             result: compare.result,
             target: match &compare.target {
-                Target::Version(given) => request::CompareTarget::Version(*given),
-                Target::Create(given) => request::CompareTarget::Create(*given),
-                Target::Mod(given) => request::CompareTarget::Mod(*given),
-                Target::Value(given) => request::CompareTarget::Value(given),
+                CompareTarget::Version(operand) => request::CompareTarget::Version(*operand),
+                CompareTarget::Create(operand) => request::CompareTarget::Create(*operand),
+                CompareTarget::Mod(operand) => request::CompareTarget::Mod(*operand),
+                CompareTarget::Value(operand) => request::CompareTarget::Value(operand),
             },
         });
         request::Txn {
             compare: compare.collect(),
-            success: self.success.iter().map(Op::as_engine).collect(),
-            failure: self.failure.iter().map(Op::as_engine).collect(),
+            success: self.success.iter().map(Op::to_engine).collect(),
+            failure: self.failure.iter().map(Op::to_engine).collect(),
         }
     }
 }
@@ -188,9 +188,9 @@ pub enum Op {
 
 impl Op {
     /// Converts the operation to the engine's representation.
-    pub fn as_engine(&self) -> request::Op<'_> {
+    pub fn to_engine(&self) -> request::Op<'_> {
         match self {
-            Op::Range(range) => request::Op::Range(range.as_engine()),
+            Op::Range(range) => request::Op::Range(range.to_engine()),
             Op::Put { key, value, prev_kv, ignore_value, lease } => request::Op::Put(request::Put {
                 key,
                 value,
@@ -200,9 +200,9 @@ impl Op {
                 ignore_lease: false,
             }),
             Op::Delete { keys, prev_kv } => {
-                request::Op::DeleteRange(request::DeleteRange { keys: keys.as_engine(), prev_kv: *prev_kv })
+                request::Op::DeleteRange(request::DeleteRange { keys: keys.to_engine(), prev_kv: *prev_kv })
             }
-            Op::Txn(txn) => request::Op::Txn(txn.as_engine()),
+            Op::Txn(txn) => request::Op::Txn(txn.to_engine()),
         }
     }
 
@@ -240,7 +240,7 @@ pub enum Request {
 
 /// The member ID of node 0. Node `n` has the ID `FIRST_MEMBER_ID + n`. Clients use this ID in all alarm
 /// requests.
-pub const MEMBER: u64 = 0x3e;
+pub const FIRST_MEMBER_ID: u64 = 0x3e;
 
 impl Request {
     /// Returns whether the request is a serializable read, which may return stale data.
@@ -262,7 +262,7 @@ impl Request {
     pub fn as_write(&self) -> Option<Write<'_>> {
         Some(match self {
             Request::Op(Op::Range(_)) => return None,
-            Request::Op(op) => match op.as_engine() {
+            Request::Op(op) => match op.to_engine() {
                 request::Op::Put(put) => Write::Put(put),
                 request::Op::DeleteRange(delete) => Write::DeleteRange(delete),
                 request::Op::Txn(txn) if engine::apply::read_txn::is_read_only(&txn) => return None,
@@ -278,7 +278,7 @@ impl Request {
                 Write::Compact(request::Compact { revision: *revision, physical: false })
             }
             Request::Alarm(action, kind) => {
-                Write::Alarm(request::Alarm { action: *action, member: MEMBER, kind: *kind })
+                Write::Alarm(request::Alarm { action: *action, member: FIRST_MEMBER_ID, kind: *kind })
             }
         })
     }
@@ -366,7 +366,7 @@ pub enum Reply {
     Renewed(i64),
     /// An error. The request had no effect, unless [`crate::checker::is_outcome_unknown`] is true for the
     /// error.
-    Refused(ApiError),
+    Error(ApiError),
 }
 
 impl Reply {
@@ -381,7 +381,7 @@ impl Reply {
             | Reply::Alarm { revision, .. }
             | Reply::Granted { revision }
             | Reply::Revoked { revision } => Some(*revision),
-            Reply::Renewed(_) | Reply::Refused(_) => None,
+            Reply::Renewed(_) | Reply::Error(_) => None,
         }
     }
 

@@ -11,16 +11,16 @@ use engine::replica::Replica;
 
 /// Collects the compaction hashes of all members and compares them.
 #[derive(Debug, Default)]
-pub struct Hashes {
+pub struct CompactionHashChecker {
     /// For each compaction revision, the first node that reported a hash, and that hash.
-    said: BTreeMap<i64, (usize, KvHash)>,
+    first_reported: BTreeMap<i64, (usize, KvHash)>,
     /// For each node, its latest compaction revision and whether its hash has been checked.
     newest: BTreeMap<usize, (i64, bool)>,
     /// The number of comparisons between two different members.
     pub compared: u64,
 }
 
-impl Hashes {
+impl CompactionHashChecker {
     /// Checks the hash of the latest compaction on `node`, if it has become available. Call this after every
     /// event on the node.
     ///
@@ -38,16 +38,18 @@ impl Hashes {
         }
         let Some(hash) = replica.compaction_hash(compacted) else { return Ok(()) };
         newest.1 = true;
-        let (first, said) = *self.said.entry(compacted).or_insert((node, hash));
-        if said != hash {
-            return Err(format!("node {node} has compaction hash {hash:?}, but node {first} had {said:?}"));
+        let (first, first_hash) = *self.first_reported.entry(compacted).or_insert((node, hash));
+        if first_hash != hash {
+            return Err(format!(
+                "node {node} has compaction hash {hash:?}, but node {first} had {first_hash:?}"
+            ));
         }
         self.compared += u64::from(first != node);
         Ok(())
     }
 
     /// Records that the process on `node` exited, so that the hash of its next process is checked too.
-    pub fn died(&mut self, node: usize) {
+    pub fn on_exit(&mut self, node: usize) {
         self.newest.remove(&node);
     }
 }

@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use engine::replica::message::Message;
 use raft::{AppendOutcome, ConfState, LogIndex, MemberId, Payload, Raft, Role, Term};
 
-use crate::call::MEMBER;
+use crate::call::FIRST_MEMBER_ID;
 
 /// The last observed state of one node. It is kept across restarts.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct NodeState {
     term: Term,
     commit: LogIndex,
     applied: LogIndex,
-    leads: bool,
+    is_leader: bool,
     /// The configuration after the node's last event.
     conf: ConfState,
     /// The candidate that the node voted for in each term, according to the messages that it sent.
@@ -26,16 +26,16 @@ struct Known {
 
 /// Accumulates observations of all nodes and checks each new observation against them.
 #[derive(Clone, Debug, Default)]
-pub struct Consensus {
-    nodes: BTreeMap<usize, Known>,
+pub struct ConsensusChecker {
+    nodes: BTreeMap<usize, NodeState>,
     leaders: BTreeMap<Term, usize>,
     /// The terms in which some node has been a candidate or a leader.
-    begun: BTreeSet<Term>,
+    campaign_terms: BTreeSet<Term>,
     /// The term of each committed entry, from index 1 on. The term is 0 if the entry had already been
     /// compacted when its commit was observed.
     committed: Vec<Term>,
     /// The number of initial members. The log entries up to this index add them to the cluster.
-    pub founders: u64,
+    pub initial_member_count: u64,
     /// For each node, the latest term in which it acknowledged entries, and the highest index that it
     /// acknowledged in that term.
     acked: BTreeMap<usize, (Term, LogIndex)>,
@@ -46,7 +46,7 @@ pub struct Consensus {
     configurations: BTreeMap<u64, ConfState>,
 }
 
-impl Consensus {
+impl ConsensusChecker {
     /// Returns the number of terms in which a leader was elected.
     pub fn leaders(&self) -> u64 {
         self.leaders.len() as u64
@@ -58,14 +58,14 @@ impl Consensus {
     ///
     /// Returns a violation if the node lost a vote or an acknowledged entry without being in the recovering
     /// state.
-    pub fn opened(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
+    pub fn on_start(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
         let known = self.nodes.entry(node).or_default();
         if raft.term() < known.term && !raft.is_recovering() {
             // A node may lose a term, unless it has sent a vote in that term.
-            let told = known.votes.last_key_value().map_or(Term(0), |(term, _)| *term);
-            if raft.term() < told {
+            let voted_term = known.votes.last_key_value().map_or(Term(0), |(term, _)| *term);
+            if raft.term() < voted_term {
                 return Err(format!(
-                    "node {node} forgot its vote in term {told}: it restarted in term {}",
+                    "node {node} forgot its vote in term {voted_term}: it restarted in term {}",
                     raft.term()
                 ));
             }
@@ -83,7 +83,7 @@ impl Consensus {
         }
         // The commit index on disk is only a hint, so it may be lower after a restart.
         (known.term, known.commit, known.applied) = (raft.term(), raft.commit_index(), raft.applied_index());
-        known.leads = false;
+        known.is_leader = false;
         known.conf = raft.conf_state().clone();
         Ok(())
     }
@@ -93,11 +93,11 @@ impl Consensus {
     /// # Errors
     ///
     /// Returns a violation if the node voted for two different candidates in one term.
-    pub fn sent(&mut self, node: usize, message: &Message) -> Result<(), String> {
+    pub fn on_send(&mut self, node: usize, message: &Message) -> Result<(), String> {
         let Message::Raft(message) = message else { return Ok(()) };
         match message.payload {
-            Payload::VoteReply { granted: true, .. } => self.promised(node, message.term, message.to),
-            Payload::Vote { .. } => self.promised(node, message.term, message.from),
+            Payload::VoteReply { granted: true, .. } => self.record_vote(node, message.term, message.to),
+            Payload::Vote { .. } => self.record_vote(node, message.term, message.from),
             Payload::AppendReply { outcome: AppendOutcome::Matched { index }, counting, .. } => {
                 if counting {
                     let counted = self.counted.entry((node, message.term)).or_default();
@@ -115,7 +115,7 @@ impl Consensus {
         }
     }
 
-    fn promised(&mut self, node: usize, term: Term, to: MemberId) -> Result<(), String> {
+    fn record_vote(&mut self, node: usize, term: Term, to: MemberId) -> Result<(), String> {
         let votes = &mut self.nodes.entry(node).or_default().votes;
         match *votes.entry(term).or_insert(to) {
             before if before == to => Ok(()),
@@ -147,19 +147,20 @@ impl Consensus {
                 raft.last_index()
             ));
         }
-        let begins = raft.is_leader() && !known.leads;
+        let became_leader = raft.is_leader() && !known.is_leader;
         let before = known.conf.clone();
         known.conf.clone_from(raft.conf_state());
-        let commits = raft.is_leader() && known.leads && now.0 == known.term && now.1 > known.commit;
-        if commits && raft.term_at(now.1) != Some(now.0) {
+        let advanced_commit =
+            raft.is_leader() && known.is_leader && now.0 == known.term && now.1 > known.commit;
+        if advanced_commit && raft.term_at(now.1) != Some(now.0) {
             return Err(format!(
                 "node {node}, the leader in term {}, committed entry {}, which is not of its own term",
                 now.0, now.1
             ));
         }
         if matches!(raft.role(), Role::Candidate | Role::Leader) {
-            self.begun.insert(now.0);
-        } else if now.0 > known.term && !self.begun.contains(&now.0) {
+            self.campaign_terms.insert(now.0);
+        } else if now.0 > known.term && !self.campaign_terms.contains(&now.0) {
             return Err(format!(
                 "node {node} moved to term {}, in which no node has been a candidate",
                 now.0
@@ -175,31 +176,31 @@ impl Consensus {
                 raft.last_index()
             ));
         }
-        let unchanged = (known.term, known.commit) == (now.0, now.1) && !begins;
+        let unchanged = (known.term, known.commit) == (now.0, now.1) && !became_leader;
         (known.term, known.commit, known.applied) = now;
-        known.leads = raft.is_leader();
+        known.is_leader = raft.is_leader();
         if unchanged {
             return Ok(None);
         }
-        if begins {
-            self.begins(node, raft)?;
+        if became_leader {
+            self.check_new_leader(node, raft)?;
             let voted = |voter: usize| {
                 let votes = self.nodes.get(&voter).map(|known| &known.votes);
                 votes.and_then(|votes| votes.get(&raft.term())) == Some(&id_of(node))
             };
-            quorum("was elected", node, &[&before, raft.conf_state()], |voter| {
+            check_quorum("was elected", node, &[&before, raft.conf_state()], |voter| {
                 voter == node || voted(voter)
             })?;
         }
-        if commits {
+        if advanced_commit {
             let stable = raft.status().stable_index;
-            quorum("committed an entry", node, &[&before, raft.conf_state()], |voter| {
+            check_quorum("committed an entry", node, &[&before, raft.conf_state()], |voter| {
                 let counted = self.counted.get(&(voter, raft.term()));
                 if voter == node { stable >= now.1 } else { counted.is_some_and(|index| *index >= now.1) }
             })?;
         }
         self.record_commit(node, raft)?;
-        Ok(commits.then_some(before))
+        Ok(advanced_commit.then_some(before))
     }
 
     /// Checks the configuration in effect at `node`, which the entry at `index` created.
@@ -209,10 +210,10 @@ impl Consensus {
     /// Returns a violation if another node derived a different configuration from the same entry. Also
     /// returns one if the configuration differs from the previous or next one by more than one voter, because
     /// their majorities might then not overlap.
-    pub fn configured(&mut self, node: usize, index: u64, raft: &Raft) -> Result<(), String> {
+    pub fn check_configuration(&mut self, node: usize, index: u64, raft: &Raft) -> Result<(), String> {
         let conf = raft.conf_state();
         // A joining member applies the entries that add the initial members one at a time.
-        if index <= self.founders {
+        if index <= self.initial_member_count {
             return Ok(());
         }
         match self.configurations.get(&index) {
@@ -226,14 +227,14 @@ impl Consensus {
         }
         let before = self.configurations.range(..index).next_back();
         let after = self.configurations.range(index..).next();
-        for (other, beside) in before.into_iter().chain(after) {
-            let apart = |one: &ConfState, two: &ConfState| {
+        for (other, adjacent) in before.into_iter().chain(after) {
+            let voters_only_in_first = |one: &ConfState, two: &ConfState| {
                 one.voters.iter().filter(|voter| !two.is_voter(**voter)).count()
             };
-            if apart(conf, beside) + apart(beside, conf) > 1 {
+            if voters_only_in_first(conf, adjacent) + voters_only_in_first(adjacent, conf) > 1 {
                 return Err(format!(
                     "configurations differ by more than one voter: {conf:?} at entry {index} and \
-                     {beside:?} at entry {other}"
+                     {adjacent:?} at entry {other}"
                 ));
             }
         }
@@ -243,7 +244,7 @@ impl Consensus {
 
     /// Checks a new leader for election safety (one leader per term) and leader completeness (it has every
     /// entry that was committed in an earlier term).
-    fn begins(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
+    fn check_new_leader(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
         let term = raft.term();
         match *self.leaders.entry(term).or_insert(node) {
             before if before != node => {
@@ -262,7 +263,7 @@ impl Consensus {
             ));
         }
         for index in raft.first_index().0..=before as u64 {
-            self.compare(node, raft, LogIndex(index))?;
+            self.check_entry_term(node, raft, LogIndex(index))?;
         }
         Ok(())
     }
@@ -274,11 +275,11 @@ impl Consensus {
         for index in self.committed.len() as u64 + 1..=commit {
             self.committed.push(raft.term_at(LogIndex(index)).unwrap_or_default());
         }
-        self.compare(node, raft, LogIndex(commit))
+        self.check_entry_term(node, raft, LogIndex(commit))
     }
 
     /// Checks that the node's entry at `index` has the same term as the committed entry, if both are known.
-    fn compare(&self, node: usize, raft: &Raft, index: LogIndex) -> Result<(), String> {
+    fn check_entry_term(&self, node: usize, raft: &Raft, index: LogIndex) -> Result<(), String> {
         let Some(&committed) = (index.0 as usize).checked_sub(1).and_then(|nth| self.committed.get(nth))
         else {
             return Ok(());
@@ -294,24 +295,24 @@ impl Consensus {
 }
 
 fn id_of(node: usize) -> MemberId {
-    MemberId(MEMBER + node as u64)
+    MemberId(FIRST_MEMBER_ID + node as u64)
 }
 
 /// Checks that `is_for` holds for a majority of the voters in at least one of `configurations`. Callers pass
 /// the configurations from before and after the event.
-fn quorum(
-    what: &str,
+fn check_quorum(
+    action: &str,
     node: usize,
     configurations: &[&ConfState],
     is_for: impl Fn(usize) -> bool,
 ) -> Result<(), String> {
     let has_majority = |conf: &&&ConfState| {
-        let count = conf.voters.iter().filter(|voter| is_for((voter.0 - MEMBER) as usize)).count();
+        let count = conf.voters.iter().filter(|voter| is_for((voter.0 - FIRST_MEMBER_ID) as usize)).count();
         count > conf.voters.len() / 2
     };
     match configurations.iter().find(has_majority) {
         Some(_) => Ok(()),
-        None => Err(format!("node {node} {what} without a majority of {configurations:?}")),
+        None => Err(format!("node {node} {action} without a majority of {configurations:?}")),
     }
 }
 
@@ -319,7 +320,7 @@ fn quorum(
 ///
 /// This must be true for a majority, because members keep the entries that they have acknowledged. A member
 /// is assumed to have the entry if it has compacted its log beyond it or is about to install a snapshot.
-pub fn holds(member: &Raft, leader: &Raft) -> bool {
+pub fn has_committed_entry(member: &Raft, leader: &Raft) -> bool {
     let index = leader.commit_index();
     if member.first_index() > index || member.first_index().prev() > member.applied_index() {
         return true;

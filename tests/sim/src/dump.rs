@@ -13,16 +13,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use engine::membership::Roster;
+use engine::membership::ClusterMembers;
 use engine::membership::record::Row;
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::mvcc::history::record::Record;
 use engine::mvcc::index::table::Table;
 use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::types::{LeaseId, Seq};
 
-use crate::checker::kv_of;
+use crate::checker::to_kv;
 use crate::model::{Change, Model};
 
 /// The complete contents of a store.
@@ -40,7 +40,7 @@ pub struct Dump {
 
 /// Builds a [`Dump`] record by record. Reading can be suspended at a cache miss and resumed later.
 #[derive(Debug)]
-pub struct Reader<'a> {
+pub struct DumpReader<'a> {
     dump: Dump,
     /// The history that earlier dumps contained.
     model: &'a Model,
@@ -59,26 +59,26 @@ pub struct Reader<'a> {
 
 /// The reason why [`DumpReader::advance`] returned before the dump was complete.
 #[derive(Debug)]
-pub enum Pause {
+pub enum DumpError {
     /// Some data is not in memory. The caller must load it and call `advance` again.
-    Cold(Cold),
+    CacheMiss(CacheMiss),
     /// The stored data violates an invariant.
-    Wrong(String),
+    Violation(String),
 }
 
-impl From<Cold> for Pause {
-    fn from(cold: Cold) -> Pause {
-        Pause::Cold(cold)
+impl From<CacheMiss> for DumpError {
+    fn from(miss: CacheMiss) -> DumpError {
+        DumpError::CacheMiss(miss)
     }
 }
 
-impl<'a> Reader<'a> {
+impl<'a> DumpReader<'a> {
     /// Creates a reader. `model` holds the history that earlier dumps contained.
-    pub fn new(model: &'a Model) -> Reader<'a> {
+    pub fn new(model: &'a Model) -> DumpReader<'a> {
         let changes = |revision| model.changes(revision).iter().map(move |change| (revision, change));
         let known = (2..=model.revision()).flat_map(changes).collect();
         let (dump, keys, newest) = (Dump::default(), Vec::new(), BTreeMap::new());
-        Reader { dump, model, known, missing: 0, keys, newest, compared: 0 }
+        DumpReader { dump, model, known, missing: 0, keys, newest, compared: 0 }
     }
 
     /// Returns the number of records that were absent because they had been reclaimed.
@@ -98,7 +98,7 @@ impl<'a> Reader<'a> {
     ///
     /// Returns [`DumpError::CacheMiss`] if data must be loaded first, or [`DumpError::Violation`] if a check
     /// fails.
-    pub fn advance(&mut self, replica: &Replica) -> Result<(), Pause> {
+    pub fn advance(&mut self, replica: &Replica) -> Result<(), DumpError> {
         let view = replica.view();
         (self.dump.revision, self.dump.compacted) = (view.revision.0, view.compacted.0);
         self.dump.alarms = replica.store().alarms().collect();
@@ -106,15 +106,15 @@ impl<'a> Reader<'a> {
         while (self.keys.len() as u64) < last.0 {
             let seq = Seq(self.keys.len() as u64 + 1);
             match view.history.record(seq)? {
-                Some(record) => self.record(seq, &record).map_err(Pause::Wrong)?,
-                None => self.gone(seq).map_err(Pause::Wrong)?,
+                Some(record) => self.add_record(seq, &record).map_err(DumpError::Violation)?,
+                None => self.add_reclaimed(seq).map_err(DumpError::Violation)?,
             }
         }
         while let Some((key, (seq, live, main))) = self.newest.iter().nth(self.compared) {
-            let entry = view.index.get(key).map_err(Cold::from)?;
-            let forgotten = entry.is_none() && !live && *main < self.dump.compacted;
-            if !forgotten && entry.is_none_or(|entry| entry.seq != *seq) {
-                return Err(Pause::Wrong(format!(
+            let entry = view.index.get(key).map_err(CacheMiss::from)?;
+            let is_reclaimed = entry.is_none() && !live && *main < self.dump.compacted;
+            if !is_reclaimed && entry.is_none_or(|entry| entry.seq != *seq) {
+                return Err(DumpError::Violation(format!(
                     "the index entry of {key:?} is {entry:?}, but the key's newest record is {seq}"
                 )));
             }
@@ -122,11 +122,11 @@ impl<'a> Reader<'a> {
         }
         let attached = self.check_leases(replica)?;
         let members = check_members(replica)?;
-        let report = view.index.check().map_err(Cold::from)?;
+        let report = view.index.check().map_err(CacheMiss::from)?;
         let rows = report.entries.saturating_sub(self.newest.len() as u64);
         let live = self.newest.values().filter(|(_, live, _)| *live).count() as u64;
         if report.live != live {
-            return Err(Pause::Wrong(format!(
+            return Err(DumpError::Violation(format!(
                 "the tree counts {} live keys, but the history has {live}",
                 report.live
             )));
@@ -134,12 +134,12 @@ impl<'a> Reader<'a> {
         // The metadata tables have three fixed rows (the format, the Raft configuration and the reclaim
         // state). They also have rows for members, alarms, users, roles, leases and the keys attached to
         // leases, and one row for each finished history chunk.
-        let leases = replica.lessor().by_due().len() as u64 + attached;
+        let leases = replica.lessor().ids_by_expiry().len() as u64 + attached;
         let others = self.dump.alarms.len() + replica.auth().rows().len() + view.history.chunks().count();
         let expected = 3 + members + leases + others as u64;
-        let settled = replica.store().is_published() && replica.is_reclaimed(view.compacted);
-        if rows > expected && settled {
-            return Err(Pause::Wrong(format!(
+        let is_idle = replica.store().is_published() && replica.is_reclaimed(view.compacted);
+        if rows > expected && is_idle {
+            return Err(DumpError::Violation(format!(
                 "the metadata tables have {rows} rows; expected at most {expected}"
             )));
         }
@@ -148,22 +148,25 @@ impl<'a> Reader<'a> {
 
     /// Checks that every lease is stored, and that its key list holds exactly the keys attached to it.
     /// Returns the number of attached keys.
-    fn check_leases(&self, replica: &Replica) -> Result<u64, Pause> {
+    fn check_leases(&self, replica: &Replica) -> Result<u64, DumpError> {
         let view = replica.view();
         let mut listed = BTreeMap::new();
-        for id in replica.lessor().by_due() {
+        for id in replica.lessor().ids_by_expiry() {
             if view.lease(id)?.is_none() {
-                return Err(Pause::Wrong(format!("lease {} exists in memory but is not stored", id.0)));
+                return Err(DumpError::Violation(format!(
+                    "lease {} exists in memory but is not stored",
+                    id.0
+                )));
             }
             view.lease_keys(id, None, |key| listed.insert(Bytes::copy_from_slice(key), id).is_none())?;
         }
         let mut attached = BTreeMap::new();
         for key in self.newest.keys() {
-            let entry = view.index.get(key).map_err(Cold::from)?;
+            let entry = view.index.get(key).map_err(CacheMiss::from)?;
             attached.extend(entry.filter(|e| e.lease != LeaseId::NONE).map(|e| (key.clone(), e.lease)));
         }
         if listed != attached {
-            return Err(Pause::Wrong(format!(
+            return Err(DumpError::Violation(format!(
                 "the lease key lists contain {listed:?}, but the attached keys are {attached:?}"
             )));
         }
@@ -171,57 +174,58 @@ impl<'a> Reader<'a> {
     }
 
     /// Checks one record against the records before it and adds it to the dump.
-    fn record(&mut self, seq: Seq, record: &Record<'_>) -> Result<(), String> {
+    fn add_record(&mut self, seq: Seq, record: &Record<'_>) -> Result<(), String> {
         let fields = record.fields();
-        let kv = kv_of(&fields);
+        let kv = to_kv(&fields);
         let main = record.main().0;
-        let wrong = |what: &str| Err(format!("record {seq} at revision {main}: {what} ({record:?})"));
+        let violation =
+            |message: &str| Err(format!("record {seq} at revision {main}: {message} ({record:?})"));
         if record.seq() != seq {
-            return wrong("the record has a different sequence number");
+            return violation("the record has a different sequence number");
         }
         let changes = self.dump.changes.entry(main).or_default();
         if record.sub() as usize != changes.len() || record.is_first() != changes.is_empty() {
-            return wrong("the record is at the wrong position in its transaction");
+            return violation("the record is at the wrong position in its transaction");
         }
         if kv.modified != main {
-            return wrong("the mod revision of the key-value pair differs from the record's revision");
+            return violation("the mod revision of the key-value pair differs from the record's revision");
         }
         let before = self.newest.get(&kv.key);
-        let forgotten = before.is_some_and(|(_, live, main)| !live && *main < self.dump.compacted);
-        if record.prev() != before.map(|(seq, ..)| *seq) && !(forgotten && record.prev().is_none()) {
-            return wrong("the record does not link to the previous version of its key");
+        let is_reclaimed = before.is_some_and(|(_, live, main)| !live && *main < self.dump.compacted);
+        if record.prev() != before.map(|(seq, ..)| *seq) && !(is_reclaimed && record.prev().is_none()) {
+            return violation("the record does not link to the previous version of its key");
         }
-        let jumps_astray = |jump: Seq| jump >= seq || self.keys[jump.0 as usize - 1] != kv.key;
-        if record.jump().is_some_and(jumps_astray) {
-            return wrong("the jump pointer does not lead to an earlier version of the same key");
+        let is_bad_jump = |jump: Seq| jump >= seq || self.keys[jump.0 as usize - 1] != kv.key;
+        if record.jump().is_some_and(is_bad_jump) {
+            return violation("the jump pointer does not lead to an earlier version of the same key");
         }
         let key = kv.key.clone();
-        self.note(seq, main, Change { key, kv: (!record.is_tombstone()).then_some(kv) });
+        self.add_change(seq, main, Change { key, kv: (!record.is_tombstone()).then_some(kv) });
         let before = self.dump.changes.range(..main).next_back();
         if before.is_some_and(|(before, _)| *before != main - 1) {
-            return wrong("there is a gap in the revisions before the record");
+            return violation("there is a gap in the revisions before the record");
         }
         Ok(())
     }
 
     /// Checks that an absent record was allowed to be reclaimed, and adds the model's copy of it to the dump.
-    fn gone(&mut self, seq: Seq) -> Result<(), String> {
+    fn add_reclaimed(&mut self, seq: Seq) -> Result<(), String> {
         let Some(&(main, change)) = self.known.get(seq.0 as usize - 1) else {
             return Err(format!("record {seq} is missing, but no earlier dump contained it"));
         };
-        let floor = self.dump.compacted.min(self.model.revision());
-        if !self.model.is_dead(change, main, floor) {
+        let watermark = self.dump.compacted.min(self.model.revision());
+        if !self.model.is_obsolete(change, main, watermark) {
             return Err(format!(
                 "record {seq} at revision {main} is missing, but it is not obsolete at \
-                 revision {floor}: {change:?}"
+                 revision {watermark}: {change:?}"
             ));
         }
         self.missing += 1;
-        self.note(seq, main, change.clone());
+        self.add_change(seq, main, change.clone());
         Ok(())
     }
 
-    fn note(&mut self, seq: Seq, main: i64, change: Change) {
+    fn add_change(&mut self, seq: Seq, main: i64, change: Change) {
         self.newest.insert(change.key.clone(), (seq, change.kv.is_some(), main));
         self.keys.push(change.key.clone());
         self.dump.changes.entry(main).or_default().push(change);
@@ -230,22 +234,22 @@ impl<'a> Reader<'a> {
 
 /// Checks that the stored membership equals the replica's membership in memory. Returns the number of rows in
 /// the member table.
-fn check_members(replica: &Replica) -> Result<u64, Pause> {
+fn check_members(replica: &Replica) -> Result<u64, DumpError> {
     let view = replica.view();
     let mut rows = Vec::new();
     let mut found = view.index.rows(Table::Member, &[]);
-    while let Some((key, value)) = found.next().map_err(Cold::from)? {
+    while let Some((key, value)) = found.next().map_err(CacheMiss::from)? {
         let row = Row::parse(key, &value);
         rows.push(row.ok_or_else(|| {
-            Pause::Wrong(format!("the member row with key {key:?} is malformed: {value:?}"))
+            DumpError::Violation(format!("the member row with key {key:?} is malformed: {value:?}"))
         })?);
     }
     let count = rows.len() as u64;
-    let stored = Roster::of_rows(rows);
-    if replica.store().is_published() && stored != *replica.roster() {
-        return Err(Pause::Wrong(format!(
+    let stored = ClusterMembers::from_rows(rows);
+    if replica.store().is_published() && stored != *replica.members() {
+        return Err(DumpError::Violation(format!(
             "the stored membership is {stored:?}, but the replica has {:?}",
-            replica.roster()
+            replica.members()
         )));
     }
     Ok(count)

@@ -20,68 +20,69 @@ const TICK: Duration = Duration::from_millis(100);
 const ELECTION_TICKS: u32 = 10;
 
 /// A follower must ignore vote requests for this long after a message from its leader.
-const LOYAL: Duration = TICK.saturating_mul(ELECTION_TICKS - 2);
+const STICKY_TIME: Duration = TICK.saturating_mul(ELECTION_TICKS - 2);
 
 /// The longest time that a leader may go without messages from a majority. It checks for a quorum once per
 /// election timeout, so it may need two timeouts to notice.
-const UNHEARD_MAX: Duration = TICK.saturating_mul(2 * ELECTION_TICKS + 3);
+const NO_QUORUM_TIME_MAX: Duration = TICK.saturating_mul(2 * ELECTION_TICKS + 3);
 
 /// The messages that one node has received since its process started.
 #[derive(Clone, Debug, Default)]
-struct Ears {
+struct Contacts {
     /// The term and arrival time of the last append or heartbeat from the leader.
     leader: Option<(Term, Duration)>,
     /// The arrival time of the last message from each other member.
     members: BTreeMap<MemberId, Duration>,
     /// If the node is the leader: its term, the voters, and the time at which either last changed.
-    leads: Option<(Term, Vec<MemberId>, Duration)>,
+    leadership: Option<(Term, Vec<MemberId>, Duration)>,
     /// The end of the node's last pause, plus one tick. Earlier times are ignored, because a paused node does
     /// not count ticks.
-    deaf_until: Duration,
+    paused_until: Duration,
     /// Vote requests by candidate, term, and whether they are real votes (not pre-votes). The value is true
     /// if the node was required to ignore every copy of the request.
-    asked: BTreeMap<(MemberId, Term, bool), bool>,
+    vote_requests: BTreeMap<(MemberId, Term, bool), bool>,
 }
 
 /// Tracks the messages that all nodes receive, and checks leader stickiness and check quorum.
 #[derive(Clone, Debug, Default)]
-pub struct Loyalty {
-    nodes: BTreeMap<usize, Ears>,
+pub struct StickinessChecker {
+    nodes: BTreeMap<usize, Contacts>,
 }
 
-impl Loyalty {
+impl StickinessChecker {
     /// Records that a new process has started on `node`.
-    pub fn opened(&mut self, node: usize) {
-        self.nodes.insert(node, Ears::default());
+    pub fn on_start(&mut self, node: usize) {
+        self.nodes.insert(node, Contacts::default());
     }
 
     /// Records that `node` is paused until its clock reads `until`.
-    pub fn paused(&mut self, node: usize, until: Duration) {
-        self.nodes.entry(node).or_default().deaf_until = until + TICK;
+    pub fn on_pause(&mut self, node: usize, until: Duration) {
+        self.nodes.entry(node).or_default().paused_until = until + TICK;
     }
 
     /// Records that `node` is about to receive `message`. `raft` is its state before it handles the message.
-    pub fn heard(&mut self, node: usize, now: Duration, message: &Message, raft: &Raft) {
-        let ears = self.nodes.entry(node).or_default();
+    pub fn on_receive(&mut self, node: usize, now: Duration, message: &Message, raft: &Raft) {
+        let contacts = self.nodes.entry(node).or_default();
         let Message::Raft(message) = message else { return };
         // Members ignore messages from senders that are not in their configuration.
         if !raft.conf_state().members().any(|member| member == message.from) {
             return;
         }
-        ears.members.insert(message.from, now);
+        contacts.members.insert(message.from, now);
         // Granting a delayed request that the current leader sent before its election is harmless.
-        let is_loyal = ears.is_loyal(now, raft) && raft.leader() != Some(message.from);
-        let mut asks = |earnest: bool, ignored: bool| {
-            let asked = ears.asked.entry((message.from, message.term, earnest)).or_insert(true);
-            *asked &= ignored;
+        let has_recent_leader = contacts.has_recent_leader(now, raft) && raft.leader() != Some(message.from);
+        let mut record_request = |is_real_vote: bool, ignored: bool| {
+            let must_ignore =
+                contacts.vote_requests.entry((message.from, message.term, is_real_vote)).or_insert(true);
+            *must_ignore &= ignored;
         };
         match message.payload {
-            Payload::PreVote { .. } => asks(false, is_loyal),
-            Payload::Vote { transfer, .. } => asks(true, is_loyal && !transfer),
+            Payload::PreVote { .. } => record_request(false, has_recent_leader),
+            Payload::Vote { transfer, .. } => record_request(true, has_recent_leader && !transfer),
             Payload::Append { .. } | Payload::Heartbeat { .. }
                 if (raft.leader(), raft.term()) == (Some(message.from), message.term) =>
             {
-                ears.leader = Some((message.term, now));
+                contacts.leader = Some((message.term, now));
             }
             _ => {}
         }
@@ -92,19 +93,19 @@ impl Loyalty {
     /// # Errors
     ///
     /// Returns a violation if the message grants a vote or pre-vote that the node should have ignored.
-    pub fn sent(&mut self, node: usize, message: &Message) -> Result<(), String> {
-        let ears = self.nodes.entry(node).or_default();
+    pub fn on_send(&mut self, node: usize, message: &Message) -> Result<(), String> {
+        let contacts = self.nodes.entry(node).or_default();
         let Message::Raft(raft::Message { to, term, payload, .. }) = message else { return Ok(()) };
-        let earnest = match payload {
+        let is_real_vote = match payload {
             Payload::PreVoteReply { granted: true, .. } => false,
             Payload::VoteReply { granted: true, .. } => true,
             _ => return Ok(()),
         };
-        match ears.asked.get(&(*to, *term, earnest)) {
+        match contacts.vote_requests.get(&(*to, *term, is_real_vote)) {
             Some(true) => Err(format!(
                 "node {node} granted a vote or pre-vote to {to} for term {term} while in contact with its \
                  leader: {:?}",
-                ears.leader
+                contacts.leader
             )),
             _ => Ok(()),
         }
@@ -116,25 +117,26 @@ impl Loyalty {
     ///
     /// Returns a violation if the node is still the leader after too long without messages from a majority.
     pub fn check(&mut self, node: usize, now: Duration, raft: &Raft) -> Result<(), String> {
-        let ears = self.nodes.entry(node).or_default();
+        let contacts = self.nodes.entry(node).or_default();
         if !raft.is_leader() {
-            ears.leads = None;
+            contacts.leadership = None;
             return Ok(());
         }
         let voters = &raft.conf_state().voters;
-        let since = match &ears.leads {
+        let since = match &contacts.leadership {
             Some((term, led, since)) if *term == raft.term() && led == voters => *since,
-            _ => ears.leads.insert((raft.term(), voters.clone(), now)).2,
+            _ => contacts.leadership.insert((raft.term(), voters.clone(), now)).2,
         };
         let others = voters.iter().filter(|voter| raft.leader() != Some(**voter));
-        let mut heard: Vec<Duration> = others.filter_map(|voter| ears.members.get(voter).copied()).collect();
-        heard.sort_unstable_by(|a, b| b.cmp(a));
+        let mut last_contact: Vec<Duration> =
+            others.filter_map(|voter| contacts.members.get(voter).copied()).collect();
+        last_contact.sort_unstable_by(|a, b| b.cmp(a));
         // The leader is part of its own majority of n/2 + 1, so it needs n/2 other voters.
         let last = match (voters.len() / 2).checked_sub(1) {
             None => now,
-            Some(nth) => heard.get(nth).copied().unwrap_or_default(),
+            Some(index) => last_contact.get(index).copied().unwrap_or_default(),
         };
-        if now > last.max(since).max(ears.deaf_until) + UNHEARD_MAX {
+        if now > last.max(since).max(contacts.paused_until) + NO_QUORUM_TIME_MAX {
             return Err(format!(
                 "node {node} is still leader in term {} with no messages from a majority since {last:?}",
                 raft.term()
@@ -144,9 +146,11 @@ impl Loyalty {
     }
 }
 
-impl Ears {
-    fn is_loyal(&self, now: Duration, raft: &Raft) -> bool {
-        let heard = self.leader.filter(|(term, at)| *term == raft.term() && *at >= self.deaf_until);
-        !raft.is_leader() && raft.leader().is_some() && heard.is_some_and(|(_, at)| now <= at + LOYAL)
+impl Contacts {
+    fn has_recent_leader(&self, now: Duration, raft: &Raft) -> bool {
+        let last_contact = self.leader.filter(|(term, at)| *term == raft.term() && *at >= self.paused_until);
+        !raft.is_leader()
+            && raft.leader().is_some()
+            && last_contact.is_some_and(|(_, at)| now <= at + STICKY_TIME)
     }
 }

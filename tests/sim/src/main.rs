@@ -8,11 +8,11 @@ use clap::Parser;
 use sim::cluster;
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::faults;
-use sim::outcome::{Outcome, Row};
+use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
-use sim::seeds::{self, Passed};
-use sim::trace::brief;
-use sim::world::{Stop, World};
+use sim::seeds::{self, RunReport};
+use sim::trace::abbreviate;
+use sim::world::{RunError, World};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -93,12 +93,12 @@ fn parse_seed_selection(text: &str) -> Result<SeedSelection, &'static str> {
 }
 
 /// Runs `scenario` in `world` and prints the trace, the settings and any failure. Returns whether it passed.
-fn print_trace(mut world: World, seed: u64, scenario: fn(&mut World) -> Result<(), Stop>) -> bool {
+fn print_trace(mut world: World, seed: u64, scenario: fn(&mut World) -> Result<(), RunError>) -> bool {
     world.trace.lines = Some(Vec::new());
-    let outcome = Outcome::of_sound(|| scenario(&mut world)).into_result();
-    world.trace.lines.iter().flatten().for_each(|line| print!("{}", brief(line)));
+    let outcome = Outcome::run_strict(|| scenario(&mut world)).into_result();
+    world.trace.lines.iter().flatten().for_each(|line| print!("{}", abbreviate(line)));
     println!("{:?}\ntrace {:016x}", world.settings(), world.trace.hash());
-    outcome.map_err(|error| println!("seed {seed}: {}", brief(&error))).is_ok()
+    outcome.map_err(|error| println!("seed {seed}: {}", abbreviate(&error))).is_ok()
 }
 
 fn run_seeds(seeds: Range<u64>) -> bool {
@@ -116,7 +116,7 @@ fn run_cluster_selection(selection: SeedSelection, disk_faults: bool) -> bool {
 /// is long enough, reached every required coverage point.
 fn run_clusters(seeds: Range<u64>, disk_faults: bool) -> bool {
     let is_long = seeds.end.saturating_sub(seeds.start) >= COVERAGE_SEEDS_MIN;
-    let run = if disk_faults { cluster::run_rough } else { cluster::run };
+    let run = if disk_faults { cluster::run_with_disk_faults } else { cluster::run };
     let Some(coverage) = run_each("cluster", seeds, run) else { return false };
     println!("sim: coverage: {coverage}");
     let mut missed = coverage.missed();
@@ -128,17 +128,17 @@ fn run_clusters(seeds: Range<u64>, disk_faults: bool) -> bool {
 }
 
 /// Runs each seed twice and prints the failures. Returns the combined coverage, or `None` if any seed failed.
-fn run_each(label: &str, seeds: Range<u64>, run: fn(u64) -> Result<Passed, String>) -> Option<Coverage> {
+fn run_each(label: &str, seeds: Range<u64>, run: fn(u64) -> Result<RunReport, String>) -> Option<Coverage> {
     let start = Instant::now();
     let (mut coverage, mut failed) = (Coverage::default(), 0);
-    let on_result = |seed, outcome: Result<Passed, String>| match outcome {
+    let on_result = |seed, outcome: Result<RunReport, String>| match outcome {
         Ok(report) => coverage.add(report.coverage),
         Err(error) => {
-            println!("{label} {seed}: {}", brief(&error));
+            println!("{label} {seed}: {}", abbreviate(&error));
             failed += 1;
         }
     };
-    run_all(seeds.clone(), |seed| seeds::twice(seed, run), on_result);
+    run_all(seeds.clone(), |seed| seeds::check_deterministic(seed, run), on_result);
     println!("sim: ran {} {label}s twice each, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
     (failed == 0).then_some(coverage)
 }
@@ -146,7 +146,7 @@ fn run_each(label: &str, seeds: Range<u64>, run: fn(u64) -> Result<Passed, Strin
 /// Runs every fault campaign with `points` injection points, or with its default number.
 fn run_faults(points: Option<u64>) -> bool {
     let mut success = true;
-    for (default_points, run) in faults::ROWS {
+    for (default_points, run) in faults::CAMPAIGNS {
         let start = Instant::now();
         let summaries = run(points.unwrap_or(*default_points));
         summaries.iter().for_each(|summary| success &= print_summary(summary));
@@ -156,10 +156,14 @@ fn run_faults(points: Option<u64>) -> bool {
 }
 
 /// Prints a summary and its first failures. Returns whether it has no failures.
-fn print_summary(summary: &Row) -> bool {
+fn print_summary(summary: &Summary) -> bool {
     println!("{summary}");
-    summary.wrong.iter().take(PRINTED_FAILURES_MAX).for_each(|failure| println!("  {}", brief(failure)));
-    summary.wrong.is_empty()
+    summary
+        .failures
+        .iter()
+        .take(PRINTED_FAILURES_MAX)
+        .for_each(|failure| println!("  {}", abbreviate(failure)));
+    summary.failures.is_empty()
 }
 
 /// Searches for the selected seeded bugs and prints a Markdown table. Returns whether all were found.
@@ -187,7 +191,7 @@ fn find_bugs(names: Option<&str>) -> bool {
             Some(detection) => {
                 println!("| {} | {} | {} |", bug.name(), detection.failed_check(), detection.case);
                 if names == Some(bug.name().as_str()) {
-                    println!("{}", brief(&detection.message));
+                    println!("{}", abbreviate(&detection.message));
                 }
             }
             None => {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use engine::error::ApiError;
 use engine::request::{AlarmAction, AlarmKind, CompareResult, SortOrder, SortTarget};
 
-use crate::call::{Compare, Keys, Kv, MEMBER, Op, Range, Reply, Request, Target, Txn};
+use crate::call::{Compare, CompareTarget, FIRST_MEMBER_ID, Keys, Kv, Op, Range, Reply, Request, Txn};
 
 /// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Model {
 
 /// The state of the store in which a request is executed.
 #[derive(Clone, Debug)]
-pub struct At {
+pub struct RequestContext {
     /// The revision of the store before the request.
     pub revision: i64,
     /// The compaction revision, or -1 if there has been no compaction.
@@ -41,7 +41,7 @@ pub struct At {
     /// Whether the NOSPACE alarm is active.
     pub no_space: bool,
     /// Whether the lease that the request refers to exists.
-    pub lease: bool,
+    pub lease_exists: bool,
 }
 
 impl Model {
@@ -52,8 +52,8 @@ impl Model {
 
     /// Returns the changes that `revision` made, or an empty slice if there is no such revision.
     pub fn changes(&self, revision: i64) -> &[Change] {
-        let nth = usize::try_from(revision - 2).ok();
-        nth.and_then(|nth| self.changes.get(nth)).map_or(&[], Vec::as_slice)
+        let index = usize::try_from(revision - 2).ok();
+        index.and_then(|index| self.changes.get(index)).map_or(&[], Vec::as_slice)
     }
 
     /// Appends the next revision.
@@ -74,7 +74,7 @@ impl Model {
 
     /// Returns the changes that revoking `lease` would make at `revision`: it deletes the attached keys in
     /// key order.
-    pub fn revoked(&self, lease: i64, revision: i64) -> Vec<Change> {
+    pub fn revocation_changes(&self, lease: i64, revision: i64) -> Vec<Change> {
         let attached =
             self.keys.keys().filter(|key| self.get(key, revision).is_some_and(|kv| kv.lease == lease));
         attached.map(|key| Change { key: key.clone(), kv: None }).collect()
@@ -83,14 +83,14 @@ impl Model {
     /// Returns whether `change`, made at `revision`, is invisible to all readers at `watermark` or later and
     /// may therefore be reclaimed. A deletion exactly at `watermark` is not obsolete, because watchers must
     /// still receive it.
-    pub fn is_dead(&self, change: &Change, revision: i64, floor: i64) -> bool {
+    pub fn is_obsolete(&self, change: &Change, revision: i64, watermark: i64) -> bool {
         let Some(versions) = self.keys.get(&change.key) else { return false };
         // Match the contents too, because one transaction may put a key and then delete it.
         let at = versions.iter().position(|(at, kv)| *at == revision && *kv == change.kv);
         let later = &versions[at.map_or(versions.len(), |at| at + 1)..];
         match &change.kv {
-            Some(_) => later.first().is_some_and(|(later, _)| *later <= floor),
-            None => revision < floor,
+            Some(_) => later.first().is_some_and(|(later, _)| *later <= watermark),
+            None => revision < watermark,
         }
     }
 
@@ -99,10 +99,10 @@ impl Model {
     /// # Panics
     ///
     /// Panics if `request` is a lease renewal, which has no position in the order of revisions.
-    pub fn execute(&self, request: &Request, context: &At) -> (Reply, Vec<Change>) {
-        let mut open = Open { model: self, context, overlay: BTreeMap::new(), changes: Vec::new() };
+    pub fn execute(&self, request: &Request, context: &RequestContext) -> (Reply, Vec<Change>) {
+        let mut execution = Execution { model: self, context, overlay: BTreeMap::new(), changes: Vec::new() };
         let reply = match request {
-            Request::Op(op) => open.request(op),
+            Request::Op(op) => execution.request(op),
             Request::Compact(revision) => match *revision {
                 revision if revision <= context.compacted => Err(ApiError::Compacted),
                 revision if revision > context.revision => Err(ApiError::FutureRevision),
@@ -110,36 +110,36 @@ impl Model {
             },
             Request::Alarm(action, kind) => Ok(alarm(context, *action, *kind)),
             Request::Grant { .. } if context.no_space => Err(ApiError::NoSpace),
-            Request::Grant { .. } if context.lease => Err(ApiError::LeaseExists),
+            Request::Grant { .. } if context.lease_exists => Err(ApiError::LeaseExists),
             Request::Grant { .. } => Ok(Reply::Granted { revision: context.revision }),
-            Request::Revoke(_) if !context.lease => Err(ApiError::LeaseNotFound),
-            Request::Revoke(id) => Ok(open.revoke(*id)),
+            Request::Revoke(_) if !context.lease_exists => Err(ApiError::LeaseNotFound),
+            Request::Revoke(id) => Ok(execution.revoke(*id)),
             Request::Renew(_) => unreachable!("the model does not execute lease renewals"),
         };
-        (reply.unwrap_or_else(Reply::Refused), open.changes)
+        (reply.unwrap_or_else(Reply::Error), execution.changes)
     }
 }
 
-fn alarm(context: &At, action: AlarmAction, kind: AlarmKind) -> Reply {
+fn alarm(context: &RequestContext, action: AlarmAction, kind: AlarmKind) -> Reply {
     let raised = context.no_space && matches!(kind, AlarmKind::None | AlarmKind::NoSpace);
     let listed = match action {
         AlarmAction::Get => raised,
         AlarmAction::Activate => true,
         AlarmAction::Deactivate => raised,
     };
-    let alarms = if listed { vec![(MEMBER, AlarmKind::NoSpace)] } else { Vec::new() };
+    let alarms = if listed { vec![(FIRST_MEMBER_ID, AlarmKind::NoSpace)] } else { Vec::new() };
     Reply::Alarm { revision: context.revision, alarms }
 }
 
 /// A request being executed. Its changes are kept in an overlay on top of the model.
-struct Open<'a> {
+struct Execution<'a> {
     model: &'a Model,
-    context: &'a At,
+    context: &'a RequestContext,
     overlay: BTreeMap<Bytes, Option<Kv>>,
     changes: Vec<Change>,
 }
 
-impl Open<'_> {
+impl Execution<'_> {
     fn request(&mut self, op: &Op) -> Result<Reply, ApiError> {
         if let Op::Range(range) = op {
             self.check_range(range)?;
@@ -152,86 +152,86 @@ impl Open<'_> {
             // etcd checks the lease first for a single put, but the key first for a put in a transaction.
             self.check_lease(*lease)?;
         }
-        self.check(op, &mut Vec::new())?;
-        let path = self.decide(op);
+        self.validate(op, &mut Vec::new())?;
+        let path = self.choose_branches(op);
         let mut reply = self.op(op, &mut path.into_iter());
-        self.settle(&mut reply);
+        self.set_txn_revisions(&mut reply);
         Ok(reply)
     }
 
     fn check_lease(&self, lease: i64) -> Result<(), ApiError> {
-        if lease == 0 || self.context.lease { Ok(()) } else { Err(ApiError::LeaseNotFound) }
+        if lease == 0 || self.context.lease_exists { Ok(()) } else { Err(ApiError::LeaseNotFound) }
     }
 
     fn revoke(&mut self, lease: i64) -> Reply {
-        self.changes = self.model.revoked(lease, self.context.revision);
-        Reply::Revoked { revision: self.seen() }
+        self.changes = self.model.revocation_changes(lease, self.context.revision);
+        Reply::Revoked { revision: self.header_revision() }
     }
 
     /// Returns the revision for a response header, which includes the changes made so far.
-    fn seen(&self) -> i64 {
+    fn header_revision(&self) -> i64 {
         self.context.revision + i64::from(!self.changes.is_empty())
     }
 
     /// Sets the header of every transaction reply, at any depth, to the revision after the whole request.
-    fn settle(&self, reply: &mut Reply) {
+    fn set_txn_revisions(&self, reply: &mut Reply) {
         if let Reply::Txn { revision, ops, .. } = reply {
-            *revision = self.seen();
-            ops.iter_mut().for_each(|op| self.settle(op));
+            *revision = self.header_revision();
+            ops.iter_mut().for_each(|op| self.set_txn_revisions(op));
         }
     }
 
     /// Returns which branch each executed transaction takes, in execution order. All conditions, including
     /// nested ones, are evaluated against the state before the request.
-    fn decide(&self, op: &Op) -> Vec<bool> {
+    fn choose_branches(&self, op: &Op) -> Vec<bool> {
         let Op::Txn(txn) = op else { return Vec::new() };
-        let mut path = vec![self.holds(txn)];
+        let mut path = vec![self.conditions_hold(txn)];
         for op in self.branch(txn) {
-            path.extend(self.decide(op));
+            path.extend(self.choose_branches(op));
         }
         path
     }
 
     fn branch<'t>(&self, txn: &'t Txn) -> &'t [Op] {
-        if self.holds(txn) { &txn.success } else { &txn.failure }
+        if self.conditions_hold(txn) { &txn.success } else { &txn.failure }
     }
 
-    fn holds(&self, txn: &Txn) -> bool {
+    fn conditions_hold(&self, txn: &Txn) -> bool {
         txn.compare.iter().all(|compare| self.compare(compare))
     }
 
     fn compare(&self, compare: &Compare) -> bool {
-        let found = self.before(&compare.keys, self.context.revision);
+        let found = self.versions_at(&compare.keys, self.context.revision);
         if found.is_empty() {
-            return holds(compare, None);
+            return compare_holds(compare, None);
         }
-        found.iter().all(|kv| holds(compare, Some(kv)))
+        found.iter().all(|kv| compare_holds(compare, Some(kv)))
     }
 
     /// Validates all operations on the chosen branches before any of them is executed. Revisions must be
     /// readable, and the keys and leases that operations depend on must exist.
-    fn check<'t>(&self, op: &'t Op, deleted: &mut Vec<&'t Keys>) -> Result<(), ApiError> {
+    fn validate<'t>(&self, op: &'t Op, deleted: &mut Vec<&'t Keys>) -> Result<(), ApiError> {
         match op {
             Op::Range(range) => self.check_range(range),
             Op::Put { key, ignore_value, lease, .. } => {
-                let there = self.model.get(key, self.context.revision).is_some();
+                let exists = self.model.get(key, self.context.revision).is_some();
                 let stays = !deleted.iter().any(|keys| keys.contains(key));
-                let kept = !ignore_value || there && stays;
+                let kept = !ignore_value || exists && stays;
                 if kept { self.check_lease(*lease) } else { Err(ApiError::KeyNotFound) }
             }
             Op::Delete { keys, .. } => {
                 deleted.push(keys);
                 Ok(())
             }
-            Op::Txn(txn) => self.branch(txn).iter().try_for_each(|op| self.check(op, deleted)),
+            Op::Txn(txn) => self.branch(txn).iter().try_for_each(|op| self.validate(op, deleted)),
         }
     }
 
     fn check_range(&self, range: &Range) -> Result<(), ApiError> {
         match range.revision {
             0 => Ok(()),
-            asked if asked > self.context.revision => Err(ApiError::FutureRevision),
-            asked if asked < self.context.compacted => Err(ApiError::Compacted),
+            requested if requested > self.context.revision => Err(ApiError::FutureRevision),
+            requested if requested < self.context.compacted => Err(ApiError::Compacted),
             _ => Ok(()),
         }
     }
@@ -240,7 +240,7 @@ impl Open<'_> {
         match op {
             Op::Range(range) => self.range(range),
             Op::Put { key, value, prev_kv, ignore_value, lease } => {
-                let before = self.now(key);
+                let before = self.get(key);
                 let modified = self.context.revision + 1;
                 let kept = before.as_ref().filter(|_| *ignore_value).map(|kv| kv.value.clone());
                 let kv = Kv {
@@ -252,14 +252,14 @@ impl Open<'_> {
                     lease: *lease,
                 };
                 self.change(key.clone(), Some(kv));
-                Reply::Put { revision: self.seen(), prev: before.filter(|_| *prev_kv) }
+                Reply::Put { revision: self.header_revision(), prev: before.filter(|_| *prev_kv) }
             }
             Op::Delete { keys, prev_kv } => {
-                let found = self.present(keys);
+                let found = self.current_versions(keys);
                 found.iter().for_each(|kv| self.change(kv.key.clone(), None));
                 let deleted = found.len() as i64;
                 Reply::Delete {
-                    revision: self.seen(),
+                    revision: self.header_revision(),
                     deleted,
                     prev: if *prev_kv { found } else { Vec::new() },
                 }
@@ -279,7 +279,7 @@ impl Open<'_> {
     }
 
     /// Returns the version of `key` that the request sees, including its own changes.
-    fn now(&self, key: &Bytes) -> Option<Kv> {
+    fn get(&self, key: &Bytes) -> Option<Kv> {
         match self.overlay.get(key) {
             Some(kv) => kv.clone(),
             None => self.model.get(key, self.context.revision).cloned(),
@@ -287,25 +287,25 @@ impl Open<'_> {
     }
 
     /// Returns the versions of `keys` that the request sees, including its own changes, in key order.
-    fn present(&self, keys: &Keys) -> Vec<Kv> {
-        let names = self.model.keys.keys().chain(self.overlay.keys());
-        let mut names: Vec<&Bytes> = names.filter(|key| keys.contains(key)).collect();
-        names.sort();
-        names.dedup();
-        names.into_iter().filter_map(|key| self.now(key)).collect()
+    fn current_versions(&self, keys: &Keys) -> Vec<Kv> {
+        let keys_in_range = self.model.keys.keys().chain(self.overlay.keys());
+        let mut keys_in_range: Vec<&Bytes> = keys_in_range.filter(|key| keys.contains(key)).collect();
+        keys_in_range.sort();
+        keys_in_range.dedup();
+        keys_in_range.into_iter().filter_map(|key| self.get(key)).collect()
     }
 
     /// Returns the versions of `keys` at `revision`, in key order.
-    fn before(&self, keys: &Keys, revision: i64) -> Vec<Kv> {
-        let names = self.model.keys.keys().filter(|key| keys.contains(key));
-        names.filter_map(|key| self.model.get(key, revision).cloned()).collect()
+    fn versions_at(&self, keys: &Keys, revision: i64) -> Vec<Kv> {
+        let keys_in_range = self.model.keys.keys().filter(|key| keys.contains(key));
+        keys_in_range.filter_map(|key| self.model.get(key, revision).cloned()).collect()
     }
 
     /// Executes a range request in the same steps as etcd: fetch, filter, sort and truncate.
     fn range(&self, range: &Range) -> Reply {
         let mut kvs = match range.revision {
-            0 => self.present(&range.keys),
-            revision => self.before(&range.keys, revision),
+            0 => self.current_versions(&range.keys),
+            revision => self.versions_at(&range.keys, revision),
         };
         let count = kvs.len() as i64;
         let limit = usize::try_from(range.limit).unwrap_or(0);
@@ -326,7 +326,7 @@ impl Open<'_> {
         if range.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
-        Reply::Range { revision: self.seen(), kvs, more, count }
+        Reply::Range { revision: self.header_revision(), kvs, more, count }
     }
 }
 
@@ -352,13 +352,13 @@ fn sort(kvs: &mut [Kv], order: SortOrder, target: SortTarget) {
     }
 }
 
-fn holds(compare: &Compare, kv: Option<&Kv>) -> bool {
+fn compare_holds(compare: &Compare, kv: Option<&Kv>) -> bool {
     let order = match &compare.target {
-        Target::Version(given) => kv.map_or(0, |kv| kv.version).cmp(given),
-        Target::Create(given) => kv.map_or(0, |kv| kv.created).cmp(given),
-        Target::Mod(given) => kv.map_or(0, |kv| kv.modified).cmp(given),
-        Target::Value(given) => match kv {
-            Some(kv) => kv.value.cmp(given),
+        CompareTarget::Version(operand) => kv.map_or(0, |kv| kv.version).cmp(operand),
+        CompareTarget::Create(operand) => kv.map_or(0, |kv| kv.created).cmp(operand),
+        CompareTarget::Mod(operand) => kv.map_or(0, |kv| kv.modified).cmp(operand),
+        CompareTarget::Value(operand) => match kv {
+            Some(kv) => kv.value.cmp(operand),
             None => return false,
         },
     };

@@ -10,38 +10,38 @@ use raft::Payload;
 
 /// The latency and fault rates of the network.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct NetworkProfile {
     /// The mean latency in microseconds. Each message takes between 0.5 and 1.5 times this long.
     pub delay_us: u64,
     /// One in this many messages is dropped. 0 disables drops.
     pub lost_one_in: u64,
     /// One in this many messages is delivered twice. 0 disables duplicates.
-    pub twice_one_in: u64,
+    pub duplicate_one_in: u64,
     /// The maximum delay between a message and its duplicate, in microseconds.
-    pub again_us: u64,
+    pub duplicate_delay_us_max: u64,
     /// One in this many messages takes 100 times as long. 0 disables these delays.
     pub late_one_in: u64,
     /// Whether each link delivers messages in order, like a TCP stream. Duplicates may still arrive later.
     pub in_order: bool,
 }
 
-impl Weather {
+impl NetworkProfile {
     /// Returns a random profile.
-    pub fn any(pcg: &mut Pcg) -> Weather {
-        let rarely = |pcg: &mut Pcg, often: u64| [0, often * 10, often][pcg.below(3) as usize];
-        Weather {
+    pub fn random(pcg: &mut Pcg) -> NetworkProfile {
+        let random_rate = |pcg: &mut Pcg, often: u64| [0, often * 10, often][pcg.below(3) as usize];
+        NetworkProfile {
             delay_us: [20, 300, 5_000][pcg.below(3) as usize],
-            lost_one_in: rarely(pcg, 5),
-            twice_one_in: rarely(pcg, 5),
-            again_us: [1_000_000, 8_000_000][pcg.below(2) as usize],
-            late_one_in: rarely(pcg, 20),
+            lost_one_in: random_rate(pcg, 5),
+            duplicate_one_in: random_rate(pcg, 5),
+            duplicate_delay_us_max: [1_000_000, 8_000_000][pcg.below(2) as usize],
+            late_one_in: random_rate(pcg, 20),
             in_order: pcg.one_in(3),
         }
     }
 
     /// Returns a profile with low latency and no faults.
-    pub fn fair() -> Weather {
-        Weather { delay_us: 100, in_order: true, ..Weather::default() }
+    pub fn reliable() -> NetworkProfile {
+        NetworkProfile { delay_us: 100, in_order: true, ..NetworkProfile::default() }
     }
 }
 
@@ -49,14 +49,14 @@ impl Weather {
 #[derive(Clone, Debug, Default)]
 pub struct Network {
     /// The profile that applies to newly sent messages.
-    pub weather: Weather,
+    pub profile: NetworkProfile,
     /// The messages in flight with their receivers, by delivery number.
-    mail: BTreeMap<u64, (usize, Message)>,
-    posted: u64,
+    in_flight: BTreeMap<u64, (usize, Message)>,
+    last_number: u64,
     /// The links that drop all messages, as (sender, receiver).
     cuts: BTreeSet<(usize, usize)>,
     /// The arrival time of the last message on each link, which is used to deliver in order.
-    last: BTreeMap<(usize, usize), Duration>,
+    last_arrival: BTreeMap<(usize, usize), Duration>,
 }
 
 impl Network {
@@ -64,7 +64,7 @@ impl Network {
     ///
     /// The result is empty if the message is dropped. The caller must call [`Network::deliver`] for each copy
     /// after its delay.
-    pub fn post(
+    pub fn send(
         &mut self,
         pcg: &mut Pcg,
         now: Duration,
@@ -72,7 +72,14 @@ impl Network {
         to: usize,
         message: Message,
     ) -> Vec<(u64, Duration)> {
-        let Weather { delay_us, lost_one_in, twice_one_in, again_us, late_one_in, in_order } = self.weather;
+        let NetworkProfile {
+            delay_us,
+            lost_one_in,
+            duplicate_one_in,
+            duplicate_delay_us_max,
+            late_one_in,
+            in_order,
+        } = self.profile;
         let happens = |pcg: &mut Pcg, one_in: u64| one_in > 0 && pcg.one_in(one_in);
         if self.cuts.contains(&(from, to)) || happens(pcg, lost_one_in) {
             return Vec::new();
@@ -80,41 +87,41 @@ impl Network {
         let late = if happens(pcg, late_one_in) { 100 } else { 1 };
         let mut after = Duration::from_micros((delay_us / 2 + pcg.below(delay_us + 1)) * late + 1);
         if in_order {
-            let last = self.last.entry((from, to)).or_default();
+            let last = self.last_arrival.entry((from, to)).or_default();
             *last = (*last + Duration::from_nanos(1)).max(now + after);
             after = *last - now;
         }
-        let mut arrivals = vec![(self.number(to, message.clone()), after)];
-        if happens(pcg, twice_one_in) {
-            let again = after + Duration::from_micros(pcg.below(again_us));
-            arrivals.push((self.number(to, message), again));
+        let mut arrivals = vec![(self.enqueue(to, message.clone()), after)];
+        if happens(pcg, duplicate_one_in) {
+            let duplicate_delay = after + Duration::from_micros(pcg.below(duplicate_delay_us_max));
+            arrivals.push((self.enqueue(to, message), duplicate_delay));
         }
         arrivals
     }
 
-    fn number(&mut self, to: usize, message: Message) -> u64 {
-        self.posted += 1;
-        self.mail.insert(self.posted, (to, message));
-        self.posted
+    fn enqueue(&mut self, to: usize, message: Message) -> u64 {
+        self.last_number += 1;
+        self.in_flight.insert(self.last_number, (to, message));
+        self.last_number
     }
 
     /// Returns the receiver of a message in flight.
     pub fn receiver(&self, number: u64) -> Option<usize> {
-        self.mail.get(&number).map(|(to, _)| *to)
+        self.in_flight.get(&number).map(|(to, _)| *to)
     }
 
     /// Removes a message from the network and returns it.
-    pub fn arrive(&mut self, number: u64) -> Option<Message> {
-        self.mail.remove(&number).map(|(_, message)| message)
+    pub fn deliver(&mut self, number: u64) -> Option<Message> {
+        self.in_flight.remove(&number).map(|(_, message)| message)
     }
 
     /// Returns whether a write that a follower forwarded is still in flight. Such a write can arrive long
     /// after the follower has crashed.
-    pub fn brings_writes(&self) -> bool {
+    pub fn has_writes_in_flight(&self) -> bool {
         let is_write = |message: &Message| {
             matches!(message, Message::Raft(raft::Message { payload: Payload::Propose { .. }, .. }))
         };
-        self.mail.values().any(|(_, message)| is_write(message))
+        self.in_flight.values().any(|(_, message)| is_write(message))
     }
 
     /// Drops all future messages from `from` to `to`. The opposite direction is not affected.
@@ -123,7 +130,7 @@ impl Network {
     }
 
     /// Restores all links that were cut.
-    pub fn mend(&mut self) {
+    pub fn heal(&mut self) {
         self.cuts.clear();
     }
 }

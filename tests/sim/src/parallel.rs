@@ -12,7 +12,7 @@ use std::thread;
 /// # Panics
 ///
 /// Panics if `run` or `report` panics.
-pub fn run_all<T: Send>(numbers: Range<u64>, run: impl Fn(u64) -> T + Sync, mut tell: impl FnMut(u64, T)) {
+pub fn run_all<T: Send>(numbers: Range<u64>, run: impl Fn(u64) -> T + Sync, mut report: impl FnMut(u64, T)) {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let (next, (done, outcomes)) = (AtomicU64::new(numbers.start), mpsc::channel());
     thread::scope(|scope| {
@@ -28,12 +28,12 @@ pub fn run_all<T: Send>(numbers: Range<u64>, run: impl Fn(u64) -> T + Sync, mut 
             });
         }
         drop(done);
-        let (mut early, mut due) = (BTreeMap::new(), numbers.start);
+        let (mut out_of_order, mut next_to_report) = (BTreeMap::new(), numbers.start);
         for (number, outcome) in outcomes {
-            early.insert(number, outcome);
-            while let Some(outcome) = early.remove(&due) {
-                tell(due, outcome);
-                due += 1;
+            out_of_order.insert(number, outcome);
+            while let Some(outcome) = out_of_order.remove(&next_to_report) {
+                report(next_to_report, outcome);
+                next_to_report += 1;
             }
         }
     });
@@ -45,8 +45,8 @@ mod tests {
 
     #[test]
     fn results_are_reported_in_order() {
-        let mut told = Vec::new();
-        run_all(3..50, |number| number * 2, |number, outcome| told.push((number, outcome)));
-        assert_eq!(told, (3..50).map(|number| (number, number * 2)).collect::<Vec<_>>());
+        let mut reported = Vec::new();
+        run_all(3..50, |number| number * 2, |number, outcome| reported.push((number, outcome)));
+        assert_eq!(reported, (3..50).map(|number| (number, number * 2)).collect::<Vec<_>>());
     }
 }

@@ -4,31 +4,31 @@
 
 use engine::disk::mem::Fault;
 
-use crate::checker::Tally;
+use crate::checker::CheckStats;
 use crate::coverage::Coverage;
 use crate::outcome::Outcome;
-use crate::world::{Stop, World};
+use crate::world::{RunError, World};
 
 /// The result of a run in which all checks passed. Two runs of the same seed must produce equal reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Passed {
+pub struct RunReport {
     /// The hash of the run's trace. See [`crate::trace::Trace::hash`].
     pub trace: u64,
     /// Counts of what was checked.
-    pub tally: Tally,
+    pub stats: CheckStats,
     /// The coverage points that the run reached.
     pub coverage: Coverage,
 }
 
-impl Passed {
+impl RunReport {
     /// Collects the report of a finished run.
-    pub fn of(world: &World) -> Passed {
-        Passed { trace: world.trace.hash(), tally: world.judge.tally, coverage: world.coverage() }
+    pub fn from_world(world: &World) -> RunReport {
+        RunReport { trace: world.trace.hash(), stats: world.checker.stats, coverage: world.coverage() }
     }
 }
 
 /// The maximum number of times that the process is stopped or crashed in the main loop of a run.
-const LIVES_MAX: u64 = 8;
+const RESTARTS_MAX: u64 = 8;
 
 /// The maximum number of client calls between two restarts.
 const CALLS_MAX: u64 = 120;
@@ -38,10 +38,10 @@ const CALLS_MAX: u64 = 120;
 /// # Errors
 ///
 /// Returns the failure message if a check fails, the replica reports an error, or the code panics.
-pub fn run(seed: u64) -> Result<Passed, String> {
+pub fn run(seed: u64) -> Result<RunReport, String> {
     let mut world = World::new(seed);
-    Outcome::of_sound(|| run_in(&mut world)).into_result()?;
-    Ok(Passed::of(&world))
+    Outcome::run_strict(|| run_in(&mut world)).into_result()?;
+    Ok(RunReport::from_world(&world))
 }
 
 /// Runs the single-member scenario twice to check that it is deterministic, which is what makes failures
@@ -50,8 +50,8 @@ pub fn run(seed: u64) -> Result<Passed, String> {
 /// # Errors
 ///
 /// Returns a message if a run fails or the two runs differ.
-pub fn run_twice(seed: u64) -> Result<Passed, String> {
-    twice(seed, run)
+pub fn run_twice(seed: u64) -> Result<RunReport, String> {
+    check_deterministic(seed, run)
 }
 
 /// Calls `run` twice with `seed` and checks that both reports are equal.
@@ -59,13 +59,16 @@ pub fn run_twice(seed: u64) -> Result<Passed, String> {
 /// # Errors
 ///
 /// Returns a message if a run fails or the two runs differ.
-pub fn twice(seed: u64, run: fn(u64) -> Result<Passed, String>) -> Result<Passed, String> {
+pub fn check_deterministic(
+    seed: u64,
+    run: fn(u64) -> Result<RunReport, String>,
+) -> Result<RunReport, String> {
     let first = run(seed)?;
-    let again = run(seed)?;
-    if first == again {
+    let second = run(seed)?;
+    if first == second {
         return Ok(first);
     }
-    Err(format!("the run is not deterministic: the first result was {first:?}, the second {again:?}"))
+    Err(format!("the run is not deterministic: the first result was {first:?}, the second {second:?}"))
 }
 
 /// Runs the single-member scenario in `world`, so that the caller can examine the trace afterwards.
@@ -73,13 +76,13 @@ pub fn twice(seed: u64, run: fn(u64) -> Result<Passed, String>) -> Result<Passed
 /// # Errors
 ///
 /// Returns the first violation or replica error.
-pub fn run_in(world: &mut World) -> Result<(), Stop> {
+pub fn run_in(world: &mut World) -> Result<(), RunError> {
     world.open()?;
-    let lives = 2 + world.pcg.below(LIVES_MAX - 1);
-    for _ in 0..lives {
+    let restarts = 2 + world.pcg.below(RESTARTS_MAX - 1);
+    for _ in 0..restarts {
         let calls = 1 + world.pcg.below(CALLS_MAX);
-        world.let_clients(calls);
-        end_life(world, calls)?;
+        world.allow_calls(calls);
+        end_process(world, calls)?;
         reopen(world)?;
         if world.pcg.one_in(2) {
             world.inspect()?;
@@ -92,21 +95,21 @@ pub fn run_in(world: &mut World) -> Result<(), Stop> {
     world.inspect()?;
     world.wait_for_reclaim()?;
     world.inspect()?;
-    world.stop()?;
+    world.shut_down()?;
     world.open()?;
     world.inspect()
 }
 
 /// Runs some events and then ends the process by a graceful shutdown, a kill or a power cut.
-fn end_life(world: &mut World, calls: u64) -> Result<(), Stop> {
+fn end_process(world: &mut World, calls: u64) -> Result<(), RunError> {
     if world.pcg.one_in(6) {
-        return world.stop();
+        return world.shut_down();
     }
     // A call takes about five events, so most crashes happen while calls are in flight.
     for _ in 0..world.pcg.below(7 * calls) {
         if world.pcg.one_in(50) {
             let events = world.pcg.below(40);
-            world.hold_version(events)?;
+            world.check_pinned_version(events)?;
         }
         world.step()?;
     }
@@ -119,14 +122,14 @@ fn end_life(world: &mut World, calls: u64) -> Result<(), Stop> {
 }
 
 /// Restarts the process, sometimes with one or more power cuts during recovery.
-fn reopen(world: &mut World) -> Result<(), Stop> {
+fn reopen(world: &mut World) -> Result<(), RunError> {
     while world.pcg.one_in(4) {
         let at = world.disk().operations() + world.pcg.below(30);
         world.disk_mut().inject(at, Fault::PowerCut);
         match world.open() {
             Ok(()) => {}
-            Err(Stop::Refused(_)) if world.disk().operations() > at => {}
-            Err(stop) => return Err(stop),
+            Err(RunError::Open(_)) if world.disk().operations() > at => {}
+            Err(error) => return Err(error),
         }
         world.cut_power();
     }

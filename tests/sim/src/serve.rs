@@ -9,35 +9,35 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use engine::apply::read_txn::ReadTxn;
-use engine::auth::By;
+use engine::auth::Principal;
 use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::mvcc::range::{self, Progress, RangeTask};
 use engine::mvcc::scan::Budget;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
-use engine::response::{KvList, Kvs, OpAnswer, RangeAnswer, Response};
+use engine::response::{KvList, Kvs, OpResponse, RangeResponse, Response};
 use engine::types::{LeaseId, Revision, Seq};
 
 use crate::call::{Kv, Op, Reply, Request};
-use crate::checker::kv_of;
+use crate::checker::to_kv;
 
 /// The call ID that the simulator uses for its own reads when it inspects a store.
-pub const PROBE: CallId = CallId(u64::MAX >> 1);
+pub const INSPECTION_CALL: CallId = CallId(u64::MAX >> 1);
 
 /// The number of keys that a read processes in one step. It is small so that writes interleave with reads.
-const SLICE: Budget = Budget(20);
+const READ_BUDGET: Budget = Budget(20);
 
 /// The calls in flight on one thread of a process.
 #[derive(Debug, Default)]
-pub struct Serving {
+pub struct CallTable {
     calls: BTreeMap<u64, Stage>,
     /// Set when the [`INSPECTION_CALL`] may resume.
-    pub probe_may_go: bool,
+    pub inspection_resumed: bool,
     /// Set when the [`INSPECTION_CALL`] has failed and must be retried, for example because a delayed message
     /// caused a leader change.
-    pub probe_refused: bool,
+    pub inspection_failed: bool,
 }
 
 /// The progress of one call.
@@ -71,16 +71,16 @@ impl Stage {
 
 /// The state of a call after it has been advanced as far as possible.
 #[derive(Debug)]
-pub enum Served {
+pub enum CallStatus {
     /// The call is waiting for an event from the replica.
     Waiting,
     /// The call has used up its budget. The caller must schedule another [`CallTable::advance`].
-    Again,
+    Yielded,
     /// The call has completed with this reply.
     Done(Reply),
 }
 
-impl Serving {
+impl CallTable {
     /// Returns the oldest revision that any call in flight needs.
     pub fn oldest_pin(&self) -> Option<Revision> {
         self.calls.values().filter_map(Stage::pinned).min()
@@ -97,14 +97,14 @@ impl Serving {
         call: u64,
         request: &Request,
         replica: &mut Replica,
-    ) -> Result<Served, Fatal> {
+    ) -> Result<CallStatus, Fatal> {
         if let Some(write) = request.as_write() {
             return Ok(match replica.propose(now, CallId(call), &write, message_len(request)) {
                 Ok(()) => {
                     self.calls.insert(call, Stage::Write);
-                    Served::Waiting
+                    CallStatus::Waiting
                 }
-                Err(error) => Served::Done(Reply::Refused(error)),
+                Err(error) => CallStatus::Done(Reply::Error(error)),
             });
         }
         if let Request::Renew(id) = request {
@@ -123,23 +123,23 @@ impl Serving {
         now: Instant,
         call: u64,
         request: &Request,
-        backend: &mut impl Backend,
-    ) -> Result<Served, Fatal> {
+        backend: &mut impl ReadStore,
+    ) -> Result<CallStatus, Fatal> {
         self.calls.insert(call, Stage::Begin);
         if request.is_serializable() || backend.read_index(now, CallId(call)) == ReadStart::Ready {
             return self.advance(call, request, backend);
         }
-        Ok(Served::Waiting)
+        Ok(CallStatus::Waiting)
     }
 
-    fn renew(&mut self, now: Instant, call: u64, id: i64, replica: &mut Replica) -> Served {
+    fn renew(&mut self, now: Instant, call: u64, id: i64, replica: &mut Replica) -> CallStatus {
         match replica.lease_renew(now, LeaseId(id)) {
-            Renewal::Renewed(ttl) => Served::Done(Reply::Renewed(ttl)),
-            Renewal::Gone => Served::Done(Reply::Renewed(0)),
-            Renewal::Later(later) => {
-                replica.lease_wait(now, LeaseId(id), later, CallId(call));
+            Renewal::Renewed(ttl) => CallStatus::Done(Reply::Renewed(ttl)),
+            Renewal::NotFound => CallStatus::Done(Reply::Renewed(0)),
+            Renewal::Blocked(blocker) => {
+                replica.lease_wait(now, LeaseId(id), blocker, CallId(call));
                 self.calls.insert(call, Stage::Renew);
-                Served::Waiting
+                CallStatus::Waiting
             }
         }
     }
@@ -157,43 +157,43 @@ impl Serving {
         event: Event,
         request: impl Fn(u64) -> Request,
         replica: &mut Replica,
-    ) -> Result<(u64, Served), Fatal> {
+    ) -> Result<(u64, CallStatus), Fatal> {
         match event {
-            Event::Go { call: PROBE } => {
-                self.probe_may_go = true;
-                Ok((PROBE.0, Served::Waiting))
+            Event::Resume { call: INSPECTION_CALL } => {
+                self.inspection_resumed = true;
+                Ok((INSPECTION_CALL.0, CallStatus::Waiting))
             }
-            Event::Refused { call: PROBE, .. } => {
-                self.probe_refused = true;
-                Ok((PROBE.0, Served::Waiting))
+            Event::Failed { call: INSPECTION_CALL, .. } => {
+                self.inspection_failed = true;
+                Ok((INSPECTION_CALL.0, CallStatus::Waiting))
             }
-            Event::Answer { call, answer, .. } => match answer {
+            Event::Applied { call, result, .. } => match result {
                 Ok(response) => {
-                    self.calls.insert(call.0, Stage::Copy(Box::new(response), replica.floor()));
+                    self.calls.insert(call.0, Stage::Copy(Box::new(response), replica.reclaim_watermark()));
                     Ok((call.0, self.advance(call.0, &request(call.0), replica)?))
                 }
-                Err(error) => Ok((call.0, self.refuse(call.0, error))),
+                Err(error) => Ok((call.0, self.fail(call.0, error))),
             },
-            Event::Go { call } if matches!(self.calls.get(&call.0), Some(Stage::Renew)) => {
+            Event::Resume { call } if matches!(self.calls.get(&call.0), Some(Stage::Renew)) => {
                 self.calls.remove(&call.0);
                 let Request::Renew(id) = request(call.0) else {
                     unreachable!("a call in the Renew stage is a renewal")
                 };
                 Ok((call.0, self.renew(now, call.0, id, replica)))
             }
-            Event::Go { call } => Ok((call.0, self.advance(call.0, &request(call.0), replica)?)),
+            Event::Resume { call } => Ok((call.0, self.advance(call.0, &request(call.0), replica)?)),
             Event::Lease { call, times } => {
                 self.calls.remove(&call.0);
-                Ok((call.0, Served::Done(Reply::Renewed(times.map_or(0, |times| times.granted)))))
+                Ok((call.0, CallStatus::Done(Reply::Renewed(times.map_or(0, |times| times.granted_ttl)))))
             }
-            Event::Refused { call, error } => Ok((call.0, self.refuse(call.0, error))),
+            Event::Failed { call, error } => Ok((call.0, self.fail(call.0, error))),
         }
     }
 
     /// Ends a call with `error`.
-    pub fn refuse(&mut self, call: u64, error: ApiError) -> Served {
+    pub fn fail(&mut self, call: u64, error: ApiError) -> CallStatus {
         self.calls.remove(&call);
-        Served::Done(Reply::Refused(error))
+        CallStatus::Done(Reply::Error(error))
     }
 
     /// Advances a call until it completes, uses up its budget, or has a cache miss. After a cache miss this
@@ -210,21 +210,21 @@ impl Serving {
         &mut self,
         call: u64,
         request: &Request,
-        backend: &mut impl Backend,
-    ) -> Result<Served, Fatal> {
+        backend: &mut impl ReadStore,
+    ) -> Result<CallStatus, Fatal> {
         let mut stage = self.calls.remove(&call).expect("the call is in flight");
         loop {
             match step(&mut stage, request, backend) {
-                Ok(Step::To(next)) => stage = next,
-                Ok(Step::Done(reply)) => return Ok(Served::Done(reply)),
-                Ok(Step::More) => {
+                Ok(Transition::To(next)) => stage = next,
+                Ok(Transition::Done(reply)) => return Ok(CallStatus::Done(reply)),
+                Ok(Transition::More) => {
                     self.calls.insert(call, stage);
-                    return Ok(Served::Again);
+                    return Ok(CallStatus::Yielded);
                 }
-                Err(cold) => {
+                Err(miss) => {
                     self.calls.insert(call, stage);
-                    backend.fetch(&cold, CallId(call))?;
-                    return Ok(Served::Waiting);
+                    backend.fetch(&miss, CallId(call))?;
+                    return Ok(CallStatus::Waiting);
                 }
             }
         }
@@ -232,52 +232,54 @@ impl Serving {
 }
 
 /// The result of one step of a call.
-enum Step {
+enum Transition {
     To(Stage),
     More,
     Done(Reply),
 }
 
-fn step(stage: &mut Stage, request: &Request, backend: &impl Backend) -> Result<Step, Cold> {
+fn step(stage: &mut Stage, request: &Request, backend: &impl ReadStore) -> Result<Transition, CacheMiss> {
     let view = backend.view();
-    let refused = |error| Ok(Step::Done(Reply::Refused(error)));
+    let fail = |error| Ok(Transition::Done(Reply::Error(error)));
     match stage {
         Stage::Renew => unreachable!("a waiting renewal cannot be advanced: {request:?}"),
         Stage::Write => unreachable!("a write cannot be advanced before it is applied: {request:?}"),
         Stage::Begin => match request {
-            Request::Op(Op::Range(asked)) => {
-                let asked = asked.as_engine();
-                if range::is_single(&asked) {
-                    return match range::read_one(&view, &asked)? {
-                        Ok(answer) => {
-                            let read_at = answer.read_at;
-                            Ok(Step::To(Stage::Copy(Box::new(Response::Range(answer)), read_at)))
+            Request::Op(Op::Range(range_request)) => {
+                let range_request = range_request.to_engine();
+                if range::is_single(&range_request) {
+                    return match range::read_one(&view, &range_request)? {
+                        Ok(result) => {
+                            let read_at = result.read_at;
+                            Ok(Transition::To(Stage::Copy(Box::new(Response::Range(result)), read_at)))
                         }
-                        Err(error) => refused(error),
+                        Err(error) => fail(error),
                     };
                 }
-                match RangeTask::new(&view, &asked)? {
-                    Ok(task) => Ok(Step::To(Stage::Range(Box::new(task)))),
-                    Err(error) => refused(error),
+                match RangeTask::new(&view, &range_request)? {
+                    Ok(task) => Ok(Transition::To(Stage::Range(Box::new(task)))),
+                    Err(error) => fail(error),
                 }
             }
             Request::Op(Op::Txn(txn)) => {
-                Ok(Step::To(Stage::Txn(Box::new(ReadTxn::new(&view, &txn.as_engine())))))
+                Ok(Transition::To(Stage::Txn(Box::new(ReadTxn::new(&view, &txn.to_engine())))))
             }
             other => unreachable!("{other:?} is not a read"),
         },
-        Stage::Range(task) => Ok(match task.advance(&view, &mut SLICE.clone())? {
-            Progress::Done(answer) => Step::To(Stage::Copy(Box::new(Response::Range(answer)), task.pinned())),
-            Progress::More => Step::More,
-        }),
-        Stage::Txn(task) => match task.advance(&view, &mut SLICE.clone())? {
-            Progress::Done(Ok(answer)) => {
-                Ok(Step::To(Stage::Copy(Box::new(Response::Txn(answer)), task.pinned())))
+        Stage::Range(task) => Ok(match task.advance(&view, &mut READ_BUDGET.clone())? {
+            Progress::Done(result) => {
+                Transition::To(Stage::Copy(Box::new(Response::Range(result)), task.pinned()))
             }
-            Progress::Done(Err(error)) => refused(error),
-            Progress::More => Ok(Step::More),
+            Progress::More => Transition::More,
+        }),
+        Stage::Txn(task) => match task.advance(&view, &mut READ_BUDGET.clone())? {
+            Progress::Done(Ok(result)) => {
+                Ok(Transition::To(Stage::Copy(Box::new(Response::Txn(result)), task.pinned())))
+            }
+            Progress::Done(Err(error)) => fail(error),
+            Progress::More => Ok(Transition::More),
         },
-        Stage::Copy(response, _) => Ok(Step::Done(copy(response, backend)?)),
+        Stage::Copy(response, _) => Ok(Transition::Done(copy(response, backend)?)),
     }
 }
 
@@ -286,7 +288,7 @@ fn step(stage: &mut Stage, request: &Request, backend: &impl Backend) -> Result<
 fn message_len(request: &Request) -> usize {
     let mut bytes = Vec::new();
     if let Some(write) = request.as_write() {
-        engine::command::encode(&mut bytes, engine::command::RequestId(0), By::Nobody, &write);
+        engine::command::encode(&mut bytes, engine::command::RequestId(0), Principal::Anonymous, &write);
     }
     bytes.len()
 }
@@ -301,12 +303,12 @@ fn message_len(request: &Request) -> usize {
 ///
 /// Panics if a record does not exist, if the response's precomputed encoded length is wrong, or if simulated
 /// clients never cause this kind of response.
-pub fn copy(response: &Response, backend: &impl Backend) -> Result<Reply, Cold> {
+pub fn copy(response: &Response, backend: &impl ReadStore) -> Result<Reply, CacheMiss> {
     let op = match response {
-        Response::Range(answer) => return copy_range(answer, backend),
-        Response::Put(answer) => OpAnswer::Put(*answer),
-        Response::DeleteRange(answer) => OpAnswer::DeleteRange(answer.clone()),
-        Response::Txn(answer) => OpAnswer::Txn(answer.clone()),
+        Response::Range(result) => return copy_range(result, backend),
+        Response::Put(result) => OpResponse::Put(*result),
+        Response::DeleteRange(result) => OpResponse::DeleteRange(result.clone()),
+        Response::Txn(result) => OpResponse::Txn(result.clone()),
         Response::Compact { revision } => return Ok(Reply::Compact { revision: revision.0 }),
         Response::LeaseGrant { revision, .. } => return Ok(Reply::Granted { revision: revision.0 }),
         Response::LeaseRevoke { revision, .. } => return Ok(Reply::Revoked { revision: revision.0 }),
@@ -320,19 +322,19 @@ pub fn copy(response: &Response, backend: &impl Backend) -> Result<Reply, Cold> 
     copy_op(&op, backend)
 }
 
-fn copy_op(op: &OpAnswer, backend: &impl Backend) -> Result<Reply, Cold> {
+fn copy_op(op: &OpResponse, backend: &impl ReadStore) -> Result<Reply, CacheMiss> {
     Ok(match op {
-        OpAnswer::Range(answer) => copy_range(answer, backend)?,
-        OpAnswer::Put(put) => {
+        OpResponse::Range(result) => copy_range(result, backend)?,
+        OpResponse::Put(put) => {
             let prev = put.prev.map(|prev| copy_record(prev.seq, false, backend)).transpose()?;
             Reply::Put { revision: put.revision.0, prev }
         }
-        OpAnswer::DeleteRange(delete) => Reply::Delete {
+        OpResponse::DeleteRange(delete) => Reply::Delete {
             revision: delete.revision.0,
             deleted: delete.deleted,
             prev: copy_list(&delete.prev, backend)?,
         },
-        OpAnswer::Txn(txn) => Reply::Txn {
+        OpResponse::Txn(txn) => Reply::Txn {
             revision: txn.revision.0,
             succeeded: txn.succeeded,
             ops: txn.ops.iter().map(|op| copy_op(op, backend)).collect::<Result<_, _>>()?,
@@ -340,15 +342,15 @@ fn copy_op(op: &OpAnswer, backend: &impl Backend) -> Result<Reply, Cold> {
     })
 }
 
-fn copy_range(answer: &RangeAnswer, backend: &impl Backend) -> Result<Reply, Cold> {
-    let kvs = match &answer.kvs {
+fn copy_range(result: &RangeResponse, backend: &impl ReadStore) -> Result<Reply, CacheMiss> {
+    let kvs = match &result.kvs {
         Kvs::List(list) => copy_list(list, backend)?,
-        Kvs::Walk(_) => unreachable!("simulated ranges are too small to be streamed"),
+        Kvs::Scan(_) => unreachable!("simulated ranges are too small to be streamed"),
     };
-    Ok(Reply::Range { revision: answer.revision.0, kvs, more: answer.more, count: answer.count })
+    Ok(Reply::Range { revision: result.revision.0, kvs, more: result.more, count: result.count })
 }
 
-fn copy_list(list: &KvList, backend: &impl Backend) -> Result<Vec<Kv>, Cold> {
+fn copy_list(list: &KvList, backend: &impl ReadStore) -> Result<Vec<Kv>, CacheMiss> {
     let kvs: Vec<Kv> =
         list.seqs.iter().map(|seq| copy_record(*seq, list.keys_only, backend)).collect::<Result<_, _>>()?;
     let encoded: usize = kvs.iter().map(encoded_len).sum();
@@ -356,10 +358,10 @@ fn copy_list(list: &KvList, backend: &impl Backend) -> Result<Vec<Kv>, Cold> {
     Ok(kvs)
 }
 
-fn copy_record(seq: Seq, key_only: bool, backend: &impl Backend) -> Result<Kv, Cold> {
+fn copy_record(seq: Seq, key_only: bool, backend: &impl ReadStore) -> Result<Kv, CacheMiss> {
     let record = backend.view().history.record(seq)?;
     let record = record.unwrap_or_else(|| panic!("a response refers to record {seq}, which does not exist"));
-    let mut kv = kv_of(&record.fields());
+    let mut kv = to_kv(&record.fields());
     if key_only {
         kv.value.clear();
     }

@@ -9,11 +9,11 @@ use engine::disk::Op;
 use engine::disk::pcg::Pcg;
 use engine::mvcc::history;
 use engine::mvcc::scan::Budget;
-use engine::replica::maintenance::corruption_check::Schedule;
-use engine::replica::{Config, Pace};
+use engine::replica::maintenance::corruption_check::CheckSchedule;
+use engine::replica::{Config, ReclaimRate};
 use engine::{pager, wal};
 
-use crate::call::MEMBER;
+use crate::call::FIRST_MEMBER_ID;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -23,13 +23,13 @@ pub struct Settings {
     /// The maximum time that a client normally waits between two calls, in microseconds.
     pub think_us_max: u64,
     /// Whether clients occasionally stay idle for long enough that leases expire.
-    pub rests: bool,
+    pub idle_periods: bool,
     /// Whether the disks of cluster members also fail, fill up and suffer bit rot.
-    pub rough: bool,
+    pub disk_faults: bool,
     /// Whether each member has a frontend thread, which serves all watchers and half of the reads.
-    pub elsewhere: bool,
+    pub has_frontend: bool,
     /// How long a client waits for a reply. With `None` it waits until the member responds or exits.
-    pub patience: Option<Duration>,
+    pub client_timeout: Option<Duration>,
     /// The mean latency of a disk operation, in microseconds.
     disk_us: u64,
     /// One in this many disk operations takes 100 times as long.
@@ -40,11 +40,11 @@ pub struct Settings {
     checkpoint_idle: Duration,
     history: history::Config,
     apply_slice: Budget,
-    reclaim: Pace,
+    reclaim: ReclaimRate,
     append_bytes_max: Option<u64>,
     inflight_count_max: Option<usize>,
     kept_entries_max: Option<u64>,
-    comparisons: Schedule,
+    corruption_checks: CheckSchedule,
 }
 
 /// The maximum size of a request, in bytes.
@@ -54,7 +54,7 @@ const REQUEST_BYTES_MAX: usize = 48 << 10;
 ///
 /// It is short enough that many leases get a checkpoint. It is long enough that a checkpoint that wrongly
 /// survives a renewal shortens the lease by more than a new leader extends it, so that the checker notices.
-const LEASE_NOTES: Duration = Duration::from_secs(2);
+const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Settings {
     /// Draws the settings for a single-member run.
@@ -64,10 +64,10 @@ impl Settings {
         Settings {
             clients: 1 + pcg.below(6) as usize,
             think_us_max: [2, 200, 2_000][pcg.below(3) as usize],
-            rests: pcg.one_in(2),
-            rough: false,
-            elsewhere: pcg.clone().one_in(2),
-            patience: None,
+            idle_periods: pcg.one_in(2),
+            disk_faults: false,
+            has_frontend: pcg.clone().one_in(2),
+            client_timeout: None,
             disk_us: [20, 100, 1_000][pcg.below(3) as usize],
             stall_one_in: 10 + pcg.below(200),
             mode,
@@ -80,7 +80,7 @@ impl Settings {
                 resident_bytes: [0, 256 << 10, 64 << 20][pcg.below(3) as usize],
             },
             apply_slice: [Budget(1), Budget(5), Budget::SLICE][pcg.below(3) as usize],
-            reclaim: Pace {
+            reclaim: ReclaimRate {
                 bytes_per_second: [1 << 20, 64 << 20][pcg.below(2) as usize],
                 records_per_second: 250_000,
                 steps: [1, 7, 64][pcg.below(3) as usize],
@@ -88,17 +88,17 @@ impl Settings {
             append_bytes_max: None,
             inflight_count_max: None,
             kept_entries_max: None,
-            comparisons: Schedule::default(),
+            corruption_checks: CheckSchedule::default(),
         }
     }
 
     /// Draws the settings for a cluster run. These also vary how much a leader sends at once, how many
     /// entries it retains for followers, and whether corruption checks run.
-    pub fn of_group(pcg: &mut Pcg, rough: bool) -> Settings {
+    pub fn for_cluster(pcg: &mut Pcg, disk_faults: bool) -> Settings {
         let mut settings = Settings::new(pcg);
-        settings.rough = rough;
-        if rough {
-            settings.patience =
+        settings.disk_faults = disk_faults;
+        if disk_faults {
+            settings.client_timeout =
                 [None, Some(30), Some(1_500)][pcg.below(3) as usize].map(Duration::from_millis);
         }
         settings.append_bytes_max = [Some(1), Some(400), None][pcg.below(3) as usize];
@@ -106,28 +106,29 @@ impl Settings {
         settings.kept_entries_max = [Some(0), Some(20), None][pcg.below(3) as usize];
         // Corruption checks must never find a difference. If one raised an alarm, the checker would report
         // it, because no client requested it.
-        let mut own = pcg.clone();
-        if own.one_in(4) {
-            let mut every = || Some(Duration::from_millis(200 + own.below(3_000)));
-            settings.comparisons = Schedule { current_every: every(), compactions_every: every() };
+        let mut forked_pcg = pcg.clone();
+        if forked_pcg.one_in(4) {
+            let mut every = || Some(Duration::from_millis(200 + forked_pcg.below(3_000)));
+            settings.corruption_checks =
+                CheckSchedule { revision_interval: every(), compaction_interval: every() };
         }
         settings
     }
 
     /// Makes every process write a checkpoint as soon as it has applied one entry.
-    pub fn checkpoint_at_once(&mut self) {
+    pub fn checkpoint_every_entry(&mut self) {
         self.checkpoint_entries = 1;
     }
 
     /// Makes members retain no log entries for followers, so that a follower that falls behind needs a
     /// snapshot.
-    pub fn keep_no_log(&mut self) {
+    pub fn retain_no_entries(&mut self) {
         self.kept_entries_max = Some(0);
     }
 
     /// Returns the replica configuration for these settings.
-    pub fn replica(&self) -> Config {
-        let mut config = Config::new(0xc1, MEMBER, 1);
+    pub fn replica_config(&self) -> Config {
+        let mut config = Config::new(0xc1, FIRST_MEMBER_ID, 1);
         config.request_bytes_max = REQUEST_BYTES_MAX;
         config.wal = wal::Config {
             mode: self.mode,
@@ -136,36 +137,37 @@ impl Settings {
             entry_bytes_max: REQUEST_BYTES_MAX + 4096,
             segment_bytes: 128 << 10,
             segment_bytes_first: 64 << 10,
-            ahead_bytes_min: 64 << 10,
+            preallocated_bytes_min: 64 << 10,
             seal_after: self.seal_after,
         };
         config.raft.append_bytes_max = self.append_bytes_max.unwrap_or(config.raft.append_bytes_max);
         config.raft.inflight_count_max = self.inflight_count_max.unwrap_or(config.raft.inflight_count_max);
         config.raft.kept_entries_max = self.kept_entries_max.unwrap_or(config.raft.kept_entries_max);
-        config.comparisons = self.comparisons;
+        config.corruption_checks = self.corruption_checks;
         config.history = self.history;
-        config.apply_slice = self.apply_slice;
+        config.apply_budget = self.apply_slice;
         config.reclaim = self.reclaim;
         // The data directory is opened thousands of times, each time with a new memory mapping, so keep the
         // mappings small.
-        config.map = pager::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
+        config.index_limits = pager::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
         config.reserve_bytes = 32 << 10;
         config.checkpoint_entries = self.checkpoint_entries;
         config.checkpoint_log_bytes = 64 << 10;
         config.checkpoint_idle = self.checkpoint_idle;
-        config.sweep_interval = self.checkpoint_idle;
-        config.lease_notes = self.clients.is_multiple_of(2).then_some(LEASE_NOTES);
+        config.trim_interval = self.checkpoint_idle;
+        config.lease_checkpoint_interval =
+            self.clients.is_multiple_of(2).then_some(LEASE_CHECKPOINT_INTERVAL);
         config
     }
 
     /// Draws the latency of one disk operation.
     pub fn latency(&self, pcg: &mut Pcg, op: &Op) -> Duration {
-        let usual = match op {
+        let mean_us = match op {
             Op::Read { .. } => self.disk_us / 2,
             Op::Create { .. } => self.disk_us * 4,
             _ => self.disk_us,
         };
         let stalled = if pcg.one_in(self.stall_one_in) { 100 } else { 1 };
-        Duration::from_micros((usual / 2 + pcg.below(usual + 1)) * stalled + 1)
+        Duration::from_micros((mean_us / 2 + pcg.below(mean_us + 1)) * stalled + 1)
     }
 }

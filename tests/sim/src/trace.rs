@@ -8,21 +8,21 @@ pub struct Trace {
     pub lines: Option<Vec<String>>,
 }
 
-const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
-const PRIME: u64 = 0x0000_0100_0000_01b3;
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
 impl Default for Trace {
     fn default() -> Trace {
-        Trace { hash: OFFSET, lines: None }
+        Trace { hash: FNV_OFFSET_BASIS, lines: None }
     }
 }
 
 impl Trace {
     /// Appends `line`, which should end with a newline.
-    pub fn note(&mut self, what: std::fmt::Arguments<'_>) {
-        let _ = std::fmt::write(self, what);
+    pub fn record(&mut self, line: std::fmt::Arguments<'_>) {
+        let _ = std::fmt::write(self, line);
         if let Some(lines) = &mut self.lines {
-            lines.push(what.to_string());
+            lines.push(line.to_string());
         }
     }
 
@@ -35,7 +35,7 @@ impl Trace {
 impl std::fmt::Write for Trace {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
         for byte in text.bytes() {
-            self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(PRIME);
+            self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
         }
         Ok(())
     }
@@ -43,7 +43,7 @@ impl std::fmt::Write for Trace {
 
 /// Abbreviates each run of more than ten equal characters, for example to `x*700`. The workload's long keys
 /// and values consist of such runs.
-pub fn brief(text: &str) -> String {
+pub fn abbreviate(text: &str) -> String {
     let mut out = String::new();
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {

@@ -22,7 +22,7 @@ use crate::model::{Change, Model};
 
 /// An event that a watcher received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct WatchEvent {
     /// The revision of the event.
     pub revision: i64,
     /// The put or delete that the event reports.
@@ -48,16 +48,16 @@ pub struct Watcher {
     /// The first revision that has not been verified yet.
     first: i64,
     /// The events received since the last verification.
-    told: Vec<Told>,
+    received: Vec<WatchEvent>,
     /// The highest revision in a progress notification. All events up to it must have been received.
-    complete: i64,
+    progress_revision: i64,
     /// The compaction revision when the watcher was last created or resumed. As in etcd, the watcher may miss
     /// a change that was overwritten within that same revision.
     pub compacted: i64,
     /// Whether the watcher was created below the compaction revision, so that the server must cancel it.
-    pub doomed: bool,
+    pub must_be_cancelled: bool,
     /// Whether the server has cancelled the watcher.
-    pub over: bool,
+    pub is_cancelled: bool,
 }
 
 impl Watcher {
@@ -76,16 +76,16 @@ impl Watcher {
             progress_notify: pcg.one_in(2),
             next,
             first: next,
-            told: Vec::new(),
-            complete: 0,
+            received: Vec::new(),
+            progress_revision: 0,
             compacted: -1,
-            doomed: false,
-            over: false,
+            must_be_cancelled: false,
+            is_cancelled: false,
         }
     }
 
     /// Records that the server confirmed the watcher's creation at revision `current`.
-    pub fn created(&mut self, current: i64) {
+    pub fn on_created(&mut self, current: i64) {
         if self.next == 0 {
             self.next = current + 1;
         }
@@ -100,7 +100,7 @@ impl Watcher {
     ///
     /// Returns a violation if there are no events, or if they are repeated, out of order or newer than the
     /// header.
-    pub fn hear(&mut self, header: i64, events: Vec<Told>) -> Result<(), String> {
+    pub fn on_events(&mut self, header: i64, events: Vec<WatchEvent>) -> Result<(), String> {
         let (Some(first), Some(last)) = (events.first(), events.last()) else {
             return Err("received a watch response without events".into());
         };
@@ -117,17 +117,17 @@ impl Watcher {
             ));
         }
         self.next = last.revision + 1;
-        self.told.extend(events);
+        self.received.extend(events);
         Ok(())
     }
 
     /// Records a progress notification. A notification for the whole stream does not apply to a cancelled
     /// watcher.
-    pub fn progress(&mut self, revision: i64) {
-        if self.over {
+    pub fn on_progress(&mut self, revision: i64) {
+        if self.is_cancelled {
             return;
         }
-        self.complete = self.complete.max(revision);
+        self.progress_revision = self.progress_revision.max(revision);
         self.next = self.next.max(revision + 1);
     }
 
@@ -136,8 +136,8 @@ impl Watcher {
     /// # Errors
     ///
     /// Returns a violation if the watcher did not need any compacted revision.
-    pub fn cancelled(&mut self, compacted: i64) -> Result<(), String> {
-        self.over = true;
+    pub fn on_compacted(&mut self, compacted: i64) -> Result<(), String> {
+        self.is_cancelled = true;
         if self.next < compacted {
             return Ok(());
         }
@@ -156,75 +156,76 @@ impl Watcher {
     ///
     /// Returns a violation if an event is missing, unexpected or wrong, or if a required cancellation is
     /// missing.
-    pub fn settle(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
-        if self.doomed && !self.over && all {
+    pub fn verify(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
+        if self.must_be_cancelled && !self.is_cancelled && all {
             return Err(format!("a watcher from compacted revision {} was not cancelled", self.first));
         }
         if self.first == 0 {
             return Ok(());
         }
-        let told_up_to = self.told.last().map_or(0, |told| told.revision);
-        let up_to = match all && !self.over {
+        let received_up_to = self.received.last().map_or(0, |received| received.revision);
+        let up_to = match all && !self.is_cancelled {
             true => model.revision(),
-            false => told_up_to.max(self.complete).min(model.revision()),
+            false => received_up_to.max(self.progress_revision).min(model.revision()),
         };
-        if told_up_to > model.revision() {
+        if received_up_to > model.revision() {
             return Err(format!(
-                "a watcher received revision {told_up_to}, but the store ends at {}",
+                "a watcher received revision {received_up_to}, but the store ends at {}",
                 model.revision()
             ));
         }
-        let mut told = self.told.iter().peekable();
+        let mut received = self.received.iter().peekable();
         for revision in self.first..=up_to {
             let changes = model.changes(revision);
-            for (nth, change) in changes.iter().enumerate().filter(|(_, change)| self.wants(change)) {
-                let same = |told: &&Told| told.revision == revision && told.change == *change;
-                let Some(found) = told.next_if(same) else {
-                    let overwritten = changes[nth + 1..].iter().any(|later| later.key == change.key);
+            for (index, change) in changes.iter().enumerate().filter(|(_, change)| self.matches(change)) {
+                let same =
+                    |received: &&WatchEvent| received.revision == revision && received.change == *change;
+                let Some(found) = received.next_if(same) else {
+                    let overwritten = changes[index + 1..].iter().any(|later| later.key == change.key);
                     if overwritten && revision <= self.compacted {
                         continue;
                     }
                     return Err(format!(
                         "a watcher from revision {} of {:?} missed {change:?} at revision {revision}; it \
                          received {:?} and progress up to {}, and was last resumed after compaction {}",
-                        self.first, self.keys, self.told, self.complete, self.compacted
+                        self.first, self.keys, self.received, self.progress_revision, self.compacted
                     ));
                 };
                 self.check_prev(found, model, compacted)?;
             }
         }
-        if let Some(more) = told.next() {
+        if let Some(unexpected) = received.next() {
             return Err(format!(
-                "a watcher of {:?} received {more:?}, which matches no expected event",
+                "a watcher of {:?} received {unexpected:?}, which matches no expected event",
                 self.keys
             ));
         }
         // The next verification continues after the revisions that were just checked.
         self.first = self.first.max(up_to + 1);
-        self.told.clear();
+        self.received.clear();
         Ok(())
     }
 
-    fn wants(&self, change: &Change) -> bool {
+    fn matches(&self, change: &Change) -> bool {
         let filtered = self.filters[usize::from(change.kv.is_none())];
         !filtered && self.keys.contains(&change.key)
     }
 
     /// Checks the previous value in an event. It may be absent if the preceding revision has been compacted.
-    fn check_prev(&self, told: &Told, model: &Model, compacted: i64) -> Result<(), String> {
-        let before = told.revision - 1;
-        let created = told.change.kv.as_ref().is_some_and(|kv| kv.created == told.revision);
-        let right = model.get(&told.change.key, before).filter(|_| self.prev_kv && !created);
-        let may_lack = before < compacted && told.prev.is_none();
-        if told.prev.as_ref() == right || may_lack {
+    fn check_prev(&self, received: &WatchEvent, model: &Model, compacted: i64) -> Result<(), String> {
+        let before = received.revision - 1;
+        let created = received.change.kv.as_ref().is_some_and(|kv| kv.created == received.revision);
+        let expected = model.get(&received.change.key, before).filter(|_| self.prev_kv && !created);
+        let may_lack = before < compacted && received.prev.is_none();
+        if received.prev.as_ref() == expected || may_lack {
             return Ok(());
         }
-        Err(format!("the previous value of {told:?} should be {right:?}"))
+        Err(format!("the previous value of {received:?} should be {expected:?}"))
     }
 }
 
 /// Returns a random key or key range within the workload's key space.
-pub fn any_keys(pcg: &mut Pcg) -> Keys {
+pub fn random_keys(pcg: &mut Pcg) -> Keys {
     let key = |pcg: &mut Pcg| Bytes::from(format!("k{:03}", pcg.below(9)));
     match pcg.below(5) {
         0 => Keys::all(),

@@ -7,28 +7,28 @@
 use std::time::{Duration, Instant};
 
 use engine::disk::pcg::Pcg;
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::types::Revision;
-use engine::watch::{self, Batch, Create, Filter, Message, Next, Options, Poll, StreamId, Watchers};
+use engine::watch::{self, Batch, CreateRequest, Filter, Message, Next, Options, Poll, StreamId, Watchers};
 
-use crate::checker::kv_of;
+use crate::checker::to_kv;
 use crate::model::{Change, Model};
-use crate::watchers::{Told, Watcher, any_keys};
+use crate::watchers::{WatchEvent, Watcher, random_keys};
 use bytes::Bytes;
 
 /// The call ID under which watchers load data after a cache miss. Its resume events are ignored, because
 /// watchers are polled in every iteration anyway.
-pub const COLD: CallId = CallId((u64::MAX >> 1) - 1);
+pub const WATCH_LOAD_CALL: CallId = CallId((u64::MAX >> 1) - 1);
 
 const STREAMS: usize = 3;
 const WATCHERS_MAX: usize = 12;
 
 /// The watch clients of one node. They outlive the node's processes.
 #[derive(Clone, Debug)]
-pub struct Watching {
+pub struct WatchClients {
     pcg: Pcg,
     clients: Vec<Client>,
     config: watch::Config,
@@ -36,17 +36,17 @@ pub struct Watching {
 
 /// The server-side state of the watch streams, which is lost when the process exits.
 #[derive(Debug)]
-pub struct Serving {
-    core: Watchers,
+pub struct WatchServer {
+    watchers: Watchers,
     streams: Vec<StreamId>,
     /// For each stream, the batch that is being read and the events read from it so far.
-    batches: Vec<Option<(Batch, Vec<Told>)>>,
+    batches: Vec<Option<(Batch, Vec<WatchEvent>)>>,
 }
 
-impl Serving {
+impl WatchServer {
     /// Returns the oldest revision that any watcher needs, which must not be reclaimed.
-    pub fn oldest(&mut self, now: Instant) -> Option<Revision> {
-        self.core.oldest(now)
+    pub fn oldest_pin(&mut self, now: Instant) -> Option<Revision> {
+        self.watchers.oldest(now)
     }
 }
 
@@ -54,40 +54,40 @@ impl Serving {
 #[derive(Clone, Debug, Default)]
 struct Client {
     /// Whether the client is currently reading from its stream.
-    reads: bool,
+    is_reading: bool,
     /// Watchers whose creation the current process has not confirmed yet, in request order.
-    asked: Vec<Watcher>,
+    pending: Vec<Watcher>,
     /// Confirmed watchers with their watch IDs.
     watchers: Vec<(i64, Watcher)>,
 }
 
-impl Watching {
+impl WatchClients {
     /// Creates the clients and draws the server's watch configuration from `seed`.
-    pub fn new(seed: u64) -> Watching {
+    pub fn new(seed: u64) -> WatchClients {
         let mut pcg = Pcg::new(seed ^ 0x3a7c);
         let config = watch::Config {
             progress_interval: Duration::from_millis(1 + pcg.below(20)),
             queue_max: 1 + pcg.below(12) as usize,
             batch_revisions_max: 1 + pcg.below(5) as u32,
             // Simulated clients stall for longer than the production limit allows, so raise the limit.
-            lag: watch::Limits { time_max: Duration::from_secs(3600), ..watch::Limits::default() },
+            lag: watch::LagLimits { time_max: Duration::from_secs(3600), ..watch::LagLimits::default() },
         };
-        Watching { pcg, clients: vec![Client { reads: true, ..Client::default() }; STREAMS], config }
+        WatchClients { pcg, clients: vec![Client { is_reading: true, ..Client::default() }; STREAMS], config }
     }
 
     /// Connects to a process that has just started. Each client opens a stream and resumes its watchers.
-    pub fn serve(&mut self, now: Instant, backend: &impl Backend) -> Serving {
-        let mut core = Watchers::new(self.config);
-        let streams: Vec<StreamId> = (0..STREAMS as u64).map(|n| core.open(now, n)).collect();
+    pub fn connect(&mut self, now: Instant, backend: &impl ReadStore) -> WatchServer {
+        let mut watchers = Watchers::new(self.config);
+        let streams: Vec<StreamId> = (0..STREAMS as u64).map(|n| watchers.open(now, n)).collect();
         for (client, &stream) in self.clients.iter_mut().zip(&streams) {
-            let again = client.watchers.drain(..).map(|(_, watcher)| watcher);
-            let asked: Vec<Watcher> =
-                client.asked.drain(..).chain(again).filter(|watcher| !watcher.over).collect();
-            for watcher in asked {
-                ask(&mut core, stream, client, watcher, backend);
+            let resumed = client.watchers.drain(..).map(|(_, watcher)| watcher);
+            let pending: Vec<Watcher> =
+                client.pending.drain(..).chain(resumed).filter(|watcher| !watcher.is_cancelled).collect();
+            for watcher in pending {
+                request_watch(&mut watchers, stream, client, watcher, backend);
             }
         }
-        Serving { core, streams, batches: vec![None; STREAMS] }
+        WatchServer { watchers, streams, batches: vec![None; STREAMS] }
     }
 
     /// Runs one event-loop iteration. The server matches new revisions, one client may take a random action,
@@ -96,34 +96,34 @@ impl Watching {
     /// # Errors
     ///
     /// The outer error means that the store is corrupt. The inner error is a violation of a watch guarantee.
-    pub fn turn(
+    pub fn run_once(
         &mut self,
         now: Instant,
-        serving: &mut Serving,
-        backend: &mut impl Backend,
+        server: &mut WatchServer,
+        backend: &mut impl ReadStore,
     ) -> Result<Result<(), String>, Fatal> {
         let mut budget = Budget(1 + self.pcg.below(30) as u32);
-        match serving.core.on_published(now, &backend.view(), &mut budget) {
+        match server.watchers.on_published(now, &backend.view(), &mut budget) {
             Ok(_) => {}
-            Err(cold) => backend.fetch(&cold, COLD)?,
+            Err(miss) => backend.fetch(&miss, WATCH_LOAD_CALL)?,
         }
-        serving.core.handle_timeout(now);
-        let nth = self.pcg.below(STREAMS as u64) as usize;
+        server.watchers.handle_timeout(now);
+        let index = self.pcg.below(STREAMS as u64) as usize;
         match self.pcg.below(24) {
-            0 => self.create(nth, serving, backend),
-            1 if self.pcg.one_in(3) => self.cancel(nth, serving, backend),
-            2 => serving.core.request_progress(serving.streams[nth], backend.view().revision),
-            3 => self.clients[nth].reads = self.pcg.one_in(2),
+            0 => self.create(index, server, backend),
+            1 if self.pcg.one_in(3) => self.cancel(index, server, backend),
+            2 => server.watchers.request_progress(server.streams[index], backend.view().revision),
+            3 => self.clients[index].is_reading = self.pcg.one_in(2),
             _ => {}
         }
-        for nth in 0..STREAMS {
-            if self.clients[nth].reads && self.pcg.one_in(2) {
+        for index in 0..STREAMS {
+            if self.clients[index].is_reading && self.pcg.one_in(2) {
                 let max = self.pcg.below(4);
                 for _ in 0..max {
-                    match self.read(nth, serving, backend)? {
+                    match self.read(index, server, backend)? {
                         Ok(true) => {}
                         Ok(false) => break,
-                        Err(what) => return Ok(Err(what)),
+                        Err(message) => return Ok(Err(message)),
                     }
                 }
             }
@@ -131,43 +131,43 @@ impl Watching {
         Ok(Ok(()))
     }
 
-    fn create(&mut self, nth: usize, serving: &mut Serving, backend: &impl Backend) {
-        let client = &mut self.clients[nth];
-        if client.watchers.len() + client.asked.len() < WATCHERS_MAX {
-            let keys = any_keys(&mut self.pcg);
+    fn create(&mut self, index: usize, server: &mut WatchServer, backend: &impl ReadStore) {
+        let client = &mut self.clients[index];
+        if client.watchers.len() + client.pending.len() < WATCHERS_MAX {
+            let keys = random_keys(&mut self.pcg);
             let watcher = Watcher::new(&mut self.pcg, keys, backend.view().revision.0);
-            ask(&mut serving.core, serving.streams[nth], client, watcher, backend);
+            request_watch(&mut server.watchers, server.streams[index], client, watcher, backend);
         }
     }
 
     /// Cancels a random watcher. The client forgets it immediately and ignores its remaining responses.
-    fn cancel(&mut self, nth: usize, serving: &mut Serving, backend: &impl Backend) {
-        let client = &mut self.clients[nth];
+    fn cancel(&mut self, index: usize, server: &mut WatchServer, backend: &impl ReadStore) {
+        let client = &mut self.clients[index];
         if !client.watchers.is_empty() {
             let which = self.pcg.below(client.watchers.len() as u64) as usize;
             let (id, _) = client.watchers.remove(which);
-            serving.core.cancel(serving.streams[nth], id, backend.view().revision);
+            server.watchers.cancel(server.streams[index], id, backend.view().revision);
         }
     }
 
     /// Reads one message or one event from a stream. Returns `false` if nothing can be read now.
     fn read(
         &mut self,
-        nth: usize,
-        serving: &mut Serving,
-        backend: &mut impl Backend,
+        index: usize,
+        server: &mut WatchServer,
+        backend: &mut impl ReadStore,
     ) -> Result<Result<bool, String>, Fatal> {
         let mut budget = Budget(1 + self.pcg.below(30) as u32);
-        let step = match &mut serving.batches[nth] {
-            Some((batch, told)) => {
+        let step = match &mut server.batches[index] {
+            Some((batch, received)) => {
                 let mut events = batch.events.clone();
                 let next = events.next(&backend.view(), &mut budget).map(|next| match next {
                     Next::Event(event) => {
                         let record = event.record;
-                        let kv = (!record.is_tombstone()).then(|| kv_of(&record.fields()));
+                        let kv = (!record.is_tombstone()).then(|| to_kv(&record.fields()));
                         let change = Change { key: Bytes::copy_from_slice(record.key()), kv };
-                        let prev = event.prev.map(|prev| kv_of(&prev.fields()));
-                        told.push(Told { revision: record.main().0, change, prev });
+                        let prev = event.prev.map(|prev| to_kv(&prev.fields()));
+                        received.push(WatchEvent { revision: record.main().0, change, prev });
                         Ok(true)
                     }
                     Next::More => Ok(true),
@@ -180,59 +180,62 @@ impl Watching {
                         return Ok(Ok(true));
                     }
                     Ok(Ok(false)) => {
-                        let (batch, told) = serving.batches[nth].take().expect("the batch was just read");
-                        return Ok(self.hear(nth, &batch, told).map(|()| true));
+                        let (batch, received) =
+                            server.batches[index].take().expect("the batch was just read");
+                        return Ok(self.on_events(index, &batch, received).map(|()| true));
                     }
-                    Ok(Err(what)) => return Ok(Err(what)),
-                    Err(cold) => Err(cold),
+                    Ok(Err(message)) => return Ok(Err(message)),
+                    Err(miss) => Err(miss),
                 }
             }
-            None => serving.core.poll(serving.streams[nth], &backend.view(), &mut budget),
+            None => server.watchers.poll(server.streams[index], &backend.view(), &mut budget),
         };
         match step {
             Ok(Poll::Message(Message::Events(batch))) => {
-                serving.batches[nth] = Some((batch, Vec::new()));
+                server.batches[index] = Some((batch, Vec::new()));
                 Ok(Ok(true))
             }
-            Ok(Poll::Message(message)) => Ok(self.note(nth, &message).map(|()| true)),
+            Ok(Poll::Message(message)) => Ok(self.on_message(index, &message).map(|()| true)),
             Ok(Poll::More) => Ok(Ok(true)),
             Ok(Poll::Idle) => Ok(Ok(false)),
-            Err(cold) => self.wait(&cold, backend).map(Ok),
+            Err(miss) => self.start_load(&miss, backend).map(Ok),
         }
     }
 
-    fn wait(&mut self, cold: &Cold, backend: &mut impl Backend) -> Result<bool, Fatal> {
-        backend.fetch(cold, COLD)?;
+    fn start_load(&mut self, miss: &CacheMiss, backend: &mut impl ReadStore) -> Result<bool, Fatal> {
+        backend.fetch(miss, WATCH_LOAD_CALL)?;
         Ok(false)
     }
 
-    fn hear(&mut self, nth: usize, batch: &Batch, told: Vec<Told>) -> Result<(), String> {
-        match self.clients[nth].watchers.iter_mut().find(|(id, _)| *id == batch.id) {
-            Some((_, watcher)) => watcher.hear(batch.revision.0, told),
+    fn on_events(&mut self, index: usize, batch: &Batch, received: Vec<WatchEvent>) -> Result<(), String> {
+        match self.clients[index].watchers.iter_mut().find(|(id, _)| *id == batch.id) {
+            Some((_, watcher)) => watcher.on_events(batch.revision.0, received),
             None => Ok(()),
         }
     }
 
-    fn note(&mut self, nth: usize, message: &Message) -> Result<(), String> {
-        let client = &mut self.clients[nth];
+    fn on_message(&mut self, index: usize, message: &Message) -> Result<(), String> {
+        let client = &mut self.clients[index];
         match *message {
             Message::Created { id, revision } => {
-                let mut watcher = client.asked.remove(0);
-                watcher.created(revision.0);
+                let mut watcher = client.pending.remove(0);
+                watcher.on_created(revision.0);
                 client.watchers.push((id, watcher));
             }
             Message::Compacted { id, compacted } => {
                 if let Some((_, watcher)) = client.watchers.iter_mut().find(|(known, _)| *known == id) {
-                    watcher.cancelled(compacted.0)?;
+                    watcher.on_compacted(compacted.0)?;
                 }
             }
             Message::Progress { id, revision } => {
-                let concerned = |known: i64| id == watch::PROGRESS_OF_ALL || id == known;
-                let watchers = client.watchers.iter_mut().filter(|(known, _)| concerned(*known));
-                watchers.for_each(|(_, watcher)| watcher.progress(revision.0));
+                let applies_to = |known: i64| id == watch::ALL_WATCHERS_ID || id == known;
+                let watchers = client.watchers.iter_mut().filter(|(known, _)| applies_to(*known));
+                watchers.for_each(|(_, watcher)| watcher.on_progress(revision.0));
             }
             Message::Canceled { .. } => {}
-            Message::Refused { why, .. } => return Err(format!("the server rejected a watcher: {why:?}")),
+            Message::Rejected { reason, .. } => {
+                return Err(format!("the server rejected a watcher: {reason:?}"));
+            }
             Message::Events(_) => unreachable!("event batches are handled by the caller"),
         }
         Ok(())
@@ -247,22 +250,22 @@ impl Watching {
     pub fn drain(
         &mut self,
         now: Instant,
-        serving: &mut Serving,
-        backend: &mut impl Backend,
+        server: &mut WatchServer,
+        backend: &mut impl ReadStore,
     ) -> Result<Result<bool, String>, Fatal> {
-        let mut idle = match serving.core.on_published(now, &backend.view(), &mut Budget::SLICE.clone()) {
+        let mut idle = match server.watchers.on_published(now, &backend.view(), &mut Budget::SLICE.clone()) {
             Ok(more) => !more,
-            Err(cold) => self.wait(&cold, backend)?,
+            Err(miss) => self.start_load(&miss, backend)?,
         };
-        for nth in 0..STREAMS {
-            while match self.read(nth, serving, backend)? {
+        for index in 0..STREAMS {
+            while match self.read(index, server, backend)? {
                 Ok(more) => more,
-                Err(what) => return Ok(Err(what)),
+                Err(message) => return Ok(Err(message)),
             } {}
-            idle &= serving.batches[nth].is_none();
+            idle &= server.batches[index].is_none();
         }
-        let counts = serving.core.counts();
-        Ok(Ok(idle && counts.behind == 0 && counts.queued == 0))
+        let counts = server.watchers.counts();
+        Ok(Ok(idle && counts.unsynced == 0 && counts.queued == 0))
     }
 
     /// Verifies every watcher against `model` with [`Watcher::verify`], and then drops the cancelled ones.
@@ -270,24 +273,24 @@ impl Watching {
     /// # Errors
     ///
     /// Returns the first violation of a watch guarantee.
-    pub fn settle(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
+    pub fn verify(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
         for client in &mut self.clients {
             for (_, watcher) in &mut client.watchers {
-                watcher.settle(model, compacted, all)?;
+                watcher.verify(model, compacted, all)?;
             }
-            client.watchers.retain(|(_, watcher)| !watcher.over);
+            client.watchers.retain(|(_, watcher)| !watcher.is_cancelled);
         }
         Ok(())
     }
 }
 
 /// Sends the create request for a new or resumed watcher.
-fn ask(
-    core: &mut Watchers,
+fn request_watch(
+    watchers: &mut Watchers,
     stream: StreamId,
     client: &mut Client,
     mut watcher: Watcher,
-    backend: &impl Backend,
+    backend: &impl ReadStore,
 ) {
     let view = backend.view();
     let [no_put, no_delete] = watcher.filters;
@@ -297,9 +300,9 @@ fn ask(
         fragment: false,
         progress_notify: watcher.progress_notify,
     };
-    let keys = watcher.keys.as_engine();
-    core.create(stream, &Create { keys, start: watcher.next, id: 0, options }, &view);
+    let keys = watcher.keys.to_engine();
+    watchers.create(stream, &CreateRequest { keys, start: watcher.next, id: 0, options }, &view);
     watcher.compacted = view.compacted.0;
-    watcher.doomed = watcher.next > 0 && Revision(watcher.next) < view.compacted;
-    client.asked.push(watcher);
+    watcher.must_be_cancelled = watcher.next > 0 && Revision(watcher.next) < view.compacted;
+    client.pending.push(watcher);
 }

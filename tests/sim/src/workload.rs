@@ -8,7 +8,7 @@ use engine::disk::pcg::Pcg;
 use engine::request::{AlarmAction, AlarmKind, CompareResult, SortOrder, SortTarget};
 use engine::validate;
 
-use crate::call::{Compare, Keys, Op, Range, Request, Target, Txn};
+use crate::call::{Compare, CompareTarget, Keys, Op, Range, Request, Txn};
 
 /// The request generator of one run.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ impl Workload {
     /// Returns the next request. Revisions in the request are chosen relative to `revision`, which should be
     /// close to the store's current revision.
     pub fn next(&mut self, pcg: &mut Pcg, revision: i64) -> Request {
-        self.lease = if pcg.one_in(4) { self.some_lease(pcg) } else { 0 };
+        self.lease = if pcg.one_in(4) { self.recent_lease(pcg) } else { 0 };
         if pcg.one_in(8) {
             return self.lease_request(pcg);
         }
@@ -51,14 +51,14 @@ impl Workload {
             40..=49 => Request::Op(self.delete(pcg)),
             50..=69 => Request::Op(Op::Range(self.range(pcg, revision))),
             70..=91 => Request::Op(self.txn(pcg, revision)),
-            92..=95 => Request::Op(self.create_once(pcg)),
+            92..=95 => Request::Op(self.create_if_absent(pcg)),
             96..=98 => Request::Compact(self.revision(pcg, revision)),
             _ => self.alarm(pcg),
         }
     }
 
     /// Returns one of the three newest lease IDs, or 0 if there is none. The lease may no longer exist.
-    fn some_lease(&self, pcg: &mut Pcg) -> i64 {
+    fn recent_lease(&self, pcg: &mut Pcg) -> i64 {
         match self.leases {
             0 => 0,
             leases => self.first_lease + leases - 1 - pcg.below(leases.min(3) as u64) as i64,
@@ -66,7 +66,7 @@ impl Workload {
     }
 
     fn lease_request(&mut self, pcg: &mut Pcg) -> Request {
-        let id = self.some_lease(pcg);
+        let id = self.recent_lease(pcg);
         match pcg.below(10) {
             0 | 1 if id != 0 => Request::Revoke(id),
             2..=7 if id != 0 => Request::Renew(id),
@@ -125,8 +125,8 @@ impl Workload {
     }
 
     fn range(&self, pcg: &mut Pcg, revision: i64) -> Range {
-        let asked = if pcg.one_in(2) { 0 } else { self.revision(pcg, revision) };
-        let mut range = Range::of(self.keys(pcg), asked);
+        let read_revision = if pcg.one_in(2) { 0 } else { self.revision(pcg, revision) };
+        let mut range = Range::new(self.keys(pcg), read_revision);
         if pcg.one_in(3) {
             range.limit = 1 + pcg.below(6) as i64;
         }
@@ -147,7 +147,7 @@ impl Workload {
         }
         // Only reads of the current revision are serializable. Reads of past revisions depend on when
         // compactions took effect, which is checked only for linearizable reads.
-        range.serializable = asked == 0 && pcg.one_in(3);
+        range.serializable = read_revision == 0 && pcg.one_in(3);
         range
     }
 
@@ -156,25 +156,25 @@ impl Workload {
             [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual]
                 [pcg.below(4) as usize];
         let target = match pcg.below(4) {
-            0 => Target::Version(pcg.below(4) as i64),
-            1 => Target::Create(if pcg.one_in(2) { 0 } else { self.revision(pcg, revision) }),
-            2 => Target::Mod(self.revision(pcg, revision)),
-            _ => Target::Value(Bytes::from(format!("v{}", pcg.below(self.written + 1)))),
+            0 => CompareTarget::Version(pcg.below(4) as i64),
+            1 => CompareTarget::Create(if pcg.one_in(2) { 0 } else { self.revision(pcg, revision) }),
+            2 => CompareTarget::Mod(self.revision(pcg, revision)),
+            _ => CompareTarget::Value(Bytes::from(format!("v{}", pcg.below(self.written + 1)))),
         };
         Compare { keys: self.keys(pcg), result, target }
     }
 
     fn txn(&mut self, pcg: &mut Pcg, revision: i64) -> Op {
         loop {
-            let txn = self.txn_of(pcg, revision, 0);
+            let txn = self.unchecked_txn(pcg, revision, 0);
             // Generate only transactions that pass etcd's request validation.
-            if validate::check_txn(&txn.as_engine(), OPS_MAX).is_ok() {
+            if validate::check_txn(&txn.to_engine(), OPS_MAX).is_ok() {
                 return Op::Txn(txn);
             }
         }
     }
 
-    fn txn_of(&mut self, pcg: &mut Pcg, revision: i64, depth: u32) -> Txn {
+    fn unchecked_txn(&mut self, pcg: &mut Pcg, revision: i64, depth: u32) -> Txn {
         let compares = pcg.below(3);
         let compare = (0..compares).map(|_| self.compare(pcg, revision)).collect();
         let (success, failure) = (self.ops(pcg, revision, depth), self.ops(pcg, revision, depth));
@@ -186,7 +186,7 @@ impl Workload {
         let op = |_| match pcg.below(10) {
             0..=4 => self.put(pcg),
             5 | 6 => self.delete(pcg),
-            7 if depth < 2 => Op::Txn(self.txn_of(pcg, revision, depth + 1)),
+            7 if depth < 2 => Op::Txn(self.unchecked_txn(pcg, revision, depth + 1)),
             _ => Op::Range(self.range(pcg, revision)),
         };
         (0..count).map(op).collect()
@@ -194,10 +194,13 @@ impl Workload {
 
     /// Returns a transaction that creates a key if it is absent and reads it otherwise. Only one of several
     /// competing clients may succeed.
-    fn create_once(&mut self, pcg: &mut Pcg) -> Op {
+    fn create_if_absent(&mut self, pcg: &mut Pcg) -> Op {
         let key = self.key(pcg);
-        let absent =
-            Compare { keys: Keys::one(key.clone()), result: CompareResult::Equal, target: Target::Create(0) };
+        let absent = Compare {
+            keys: Keys::one(key.clone()),
+            result: CompareResult::Equal,
+            target: CompareTarget::Create(0),
+        };
         let create = Op::Put {
             key: key.clone(),
             value: self.value(pcg),
@@ -208,7 +211,7 @@ impl Workload {
         Op::Txn(Txn {
             compare: vec![absent],
             success: vec![create],
-            failure: vec![Op::Range(Range::of(Keys::one(key), 0))],
+            failure: vec![Op::Range(Range::new(Keys::one(key), 0))],
         })
     }
 

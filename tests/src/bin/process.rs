@@ -12,7 +12,7 @@ use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
-    Verdict, bootstrap, cgroup, cluster, copies, flags, floods, foreign_peers, h2spec, hostile, kill9,
+    CheckResult, bootstrap, cgroup, cluster, copies, flags, floods, foreign_peers, h2spec, hostile, kill9,
     kubernetes, leases, lists, memory, no_io_uring, peer_latency, ports, power, race, reclaim,
     resource_limits, snapshot, soak, stall, start, tls, watch,
 };
@@ -234,9 +234,9 @@ fn main() -> ExitCode {
 fn run_helper(arguments: &[String]) -> Option<ExitCode> {
     let (first, rest) = arguments.split_first()?;
     let error = match first.as_str() {
-        no_io_uring::LAUNCHER => Some(no_io_uring::refuse_and_exec(rest)),
-        memory::LAUNCHER => Some(memory::enter_and_exec(rest)),
-        lists::READERS => lists::read_apart(rest),
+        no_io_uring::LAUNCHER_ARG => Some(no_io_uring::restrict_and_exec(rest)),
+        memory::LAUNCHER_ARG => Some(memory::enter_and_exec(rest)),
+        lists::READERS_ARG => lists::run_readers(rest),
         _ => return None,
     };
     let Some(error) = error else { return Some(ExitCode::SUCCESS) };
@@ -244,17 +244,17 @@ fn run_helper(arguments: &[String]) -> Option<ExitCode> {
     Some(ExitCode::from(EXIT_USAGE))
 }
 
-fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> Verdict {
+fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResult {
     match args.check {
         Check::Bootstrap => bootstrap::run(subject),
-        Check::Cgroup => cgroup::run(subject, args.scale(cgroup::Size::SHORT, cgroup::Size::LONG)),
+        Check::Cgroup => cgroup::run(subject, args.scale(cgroup::Size::DEFAULT, cgroup::Size::FULL)),
         Check::Cluster => {
             let network = if args.entered { Network::bridge()? } else { Network::Loopback };
-            let options = cluster::Size {
-                time: Duration::from_secs(60 * args.minutes.unwrap_or(args.scale(0, 30))),
+            let options = cluster::Options {
+                duration: Duration::from_secs(60 * args.minutes.unwrap_or(args.scale(0, 30))),
                 seed: args.seed,
-                judges_time: !args.etcd,
-                judges_routine: !args.etcd,
+                has_failover_target: !args.etcd,
+                limits_retries: !args.etcd,
             };
             cluster::run(subject, network, args.only.as_deref(), options, targets)
         }
@@ -271,10 +271,10 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> Verdict {
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
-        Check::Lists => lists::run(subject, args.scale(lists::Size::SHORT, lists::Size::LONG), targets),
+        Check::Lists => lists::run(subject, args.scale(lists::Size::DEFAULT, lists::Size::FULL), targets),
         Check::NoIoUring => no_io_uring::run(subject),
         Check::PeerLatency => {
-            let size = args.scale(peer_latency::Size::SHORT, peer_latency::Size::LONG);
+            let size = args.scale(peer_latency::Size::DEFAULT, peer_latency::Size::FULL);
             peer_latency::run(subject, size, targets)
         }
         Check::Ports => ports::run(subject),
@@ -285,12 +285,16 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> Verdict {
         Check::Snapshot => snapshot::run(subject, args.count_or(20, 1024), targets),
         Check::Soak => {
             let minutes = args.minutes.unwrap_or(120);
-            soak::run(subject, &soak::Plan { minutes, rate: args.rate, table: args.table.clone() }, targets)
+            soak::run(
+                subject,
+                &soak::Options { minutes, rate: args.rate, table: args.table.clone() },
+                targets,
+            )
         }
         Check::Stall => stall::run(subject, targets),
         Check::Start => start::run(subject, targets),
         Check::Tls => tls::run(subject, args.full, args.etcd, targets),
-        Check::Watch => watch::run(subject, args.scale(watch::Size::SHORT, watch::Size::LONG), targets),
+        Check::Watch => watch::run(subject, args.scale(watch::Size::DEFAULT, watch::Size::FULL), targets),
     }
 }
 

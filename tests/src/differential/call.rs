@@ -12,9 +12,9 @@ use prost::Message;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::grpc::health::v1 as health;
 use crate::harness::proto::{v3electionpb as election, v3lockpb as lock};
-use crate::harness::wire::{Answer, End, Request, Status, messages};
+use crate::harness::wire::{Request, Status, StreamEnd, StreamResponse, messages};
 
-use super::ties::settle_ties;
+use super::ties::normalize_ties;
 
 /// A placeholder in a request for the ID of the member that receives the request.
 pub const OWN_ID: u64 = u64::MAX;
@@ -133,13 +133,13 @@ calls! {
 impl Call {
     /// Builds the HTTP/2 request for one server, replacing placeholders with that server's IDs and addresses
     /// and adding the current user's token.
-    pub fn request(&self, names: &Names) -> Request {
+    pub fn request(&self, normalizer: &Normalizer) -> Request {
         let id = |id: u64| match id {
-            OWN_ID => names.own,
-            ADDED_ID => names.added,
+            OWN_ID => normalizer.own_id,
+            ADDED_ID => normalizer.added_id,
             id => id,
         };
-        let urls = |urls: &[String]| urls.iter().map(|url| names.address(url)).collect();
+        let urls = |urls: &[String]| urls.iter().map(|url| normalizer.resolve_addresses(url)).collect();
         let mut call = self.clone();
         match &mut call {
             Call::Alarm(request) => request.member_id = id(request.member_id),
@@ -153,8 +153,10 @@ impl Call {
             _ => {}
         }
         let request = Request::grpc(self.path(), &call.encode());
-        match &names.speaker {
-            Some(user) => request.with("token", names.tokens.get(user).map_or("no token", String::as_str)),
+        match &normalizer.current_user {
+            Some(user) => {
+                request.with("token", normalizer.tokens.get(user).map_or("no token", String::as_str))
+            }
             None => request,
         }
     }
@@ -183,40 +185,37 @@ impl Outcome {
     ///
     /// If the response contains an auth token, the token is stored in `normalizer` and only its format is
     /// compared.
-    pub fn read(call: &Call, answer: &Answer, names: &mut Names) -> Outcome {
-        match Outcome::parse(call, answer) {
+    pub fn read(call: &Call, raw: &StreamResponse, normalizer: &mut Normalizer) -> Outcome {
+        match Outcome::parse(call, raw) {
             Ok((mut reply, canonical)) => {
                 if let (Call::Authenticate(request), Reply::Authenticate(reply)) = (call, &mut reply) {
                     let shape =
                         reply.token.split_once('.').map(|(letters, _)| format!("{} letters", letters.len()));
                     let token = std::mem::replace(&mut reply.token, shape.unwrap_or_default());
-                    names.tokens.insert(request.name.clone(), token);
+                    normalizer.tokens.insert(request.name.clone(), token);
                 }
-                names.apply(&mut reply);
-                settle_ties(call, &mut reply);
+                normalizer.normalize(&mut reply);
+                normalize_ties(call, &mut reply);
                 Outcome::Reply { reply: Box::new(reply), canonical }
             }
             Err(outcome) => outcome,
         }
     }
 
-    fn parse(call: &Call, answer: &Answer) -> Result<(Reply, bool), Outcome> {
+    fn parse(call: &Call, raw: &StreamResponse) -> Result<(Reply, bool), Outcome> {
         let broken = |text: String| Outcome::Broken(text);
-        if answer.end != End::Stream {
-            return Err(broken(format!("{:?} after {}", answer.end, answer.shape)));
+        if raw.end != StreamEnd::Stream {
+            return Err(broken(format!("{:?} after {}", raw.end, raw.shape)));
         }
-        let status = answer.status().ok_or_else(|| broken(format!("no grpc-status: {:?}", answer.blocks)))?;
+        let status = raw.status().ok_or_else(|| broken(format!("no grpc-status: {:?}", raw.blocks)))?;
         let shape = if status.code == 0 { "HEADERS DATA HEADERS+END" } else { "HEADERS+END" };
-        if answer.shape != shape {
-            return Err(broken(format!(
-                "expected the frames {shape}, got {}, with {status:?}",
-                answer.shape
-            )));
+        if raw.shape != shape {
+            return Err(broken(format!("expected the frames {shape}, got {}, with {status:?}", raw.shape)));
         }
         if status.code != 0 {
             return Err(Outcome::Error(status));
         }
-        let messages = answer.messages().map_err(|error| broken(error.to_string()))?;
+        let messages = raw.messages().map_err(|error| broken(error.to_string()))?;
         let [message] = messages.as_slice() else {
             return Err(broken(format!("expected one message, got {}", messages.len())));
         };
@@ -226,11 +225,11 @@ impl Outcome {
     }
 
     /// Decodes and normalizes one message of a streaming response to `call`.
-    pub fn of_message(call: &Call, bytes: &[u8], names: &mut Names) -> Outcome {
+    pub fn from_stream_message(call: &Call, bytes: &[u8], normalizer: &mut Normalizer) -> Outcome {
         match call.decode(bytes) {
             Ok(mut reply) => {
                 let canonical = reply.encode() == bytes;
-                names.apply(&mut reply);
+                normalizer.normalize(&mut reply);
                 Outcome::Reply { reply: Box::new(reply), canonical }
             }
             Err(error) => Outcome::Broken(error.to_string()),
@@ -310,7 +309,7 @@ pub struct RawOutcome {
     /// The sequence of frame types, such as `HEADERS DATA HEADERS+END`.
     pub shape: String,
     /// The way in which the stream ended.
-    pub end: End,
+    pub end: StreamEnd,
     /// The header blocks. The fields of each are sorted, because their order is not significant (RFC 9110
     /// §5.3). Sorting keeps pseudo-headers first.
     pub blocks: Vec<Vec<(String, String)>>,
@@ -329,18 +328,18 @@ pub enum RawBody {
 
 impl RawOutcome {
     /// Decodes and normalizes the response to a request for `path`.
-    pub fn read(path: &str, answer: Answer, names: &mut Names) -> RawOutcome {
-        let Answer { mut blocks, shape, end, .. } = answer;
-        let replies = messages(&answer.body).ok().and_then(|messages| {
+    pub fn read(path: &str, raw: StreamResponse, normalizer: &mut Normalizer) -> RawOutcome {
+        let StreamResponse { mut blocks, shape, end, .. } = raw;
+        let replies = messages(&raw.body).ok().and_then(|messages| {
             let reply = |message: crate::harness::wire::Message| {
                 let mut reply = Reply::decode_for_path(path, &message.bytes)?;
-                names.apply(&mut reply);
+                normalizer.normalize(&mut reply);
                 Some((message.compressed, reply))
             };
             messages.into_iter().map(reply).collect()
         });
         blocks.iter_mut().for_each(|block| block.sort());
-        let body = replies.map_or_else(|| RawBody::Bytes(answer.body.into()), RawBody::Replies);
+        let body = replies.map_or_else(|| RawBody::Bytes(raw.body.into()), RawBody::Replies);
         RawOutcome { shape, end, blocks, body }
     }
 }
@@ -350,26 +349,26 @@ impl RawOutcome {
 /// IDs and terms are numbered in order of first appearance, and addresses become names such as `PEER`. Two
 /// servers therefore compare equal if they use their own values in the same places.
 #[derive(Clone, Debug, Default)]
-pub struct Names {
+pub struct Normalizer {
     ids: BTreeMap<u64, u64>,
     terms: BTreeMap<u64, u64>,
     addresses: Vec<(String, &'static str)>,
-    own: u64,
-    added: u64,
+    own_id: u64,
+    added_id: u64,
     /// The most recent auth token of each user.
     tokens: BTreeMap<String, String>,
     /// The user whose token is sent with each call, or `None` to send no token.
-    pub speaker: Option<String>,
+    pub current_user: Option<String>,
     /// Whether the remaining TTL of a lease is compared exactly. If not, all values between one second and
     /// the granted TTL are equivalent, because the exact value depends on how quickly the calls were made.
     pub exact_ttls: bool,
 }
 
-impl Names {
+impl Normalizer {
     /// Creates a normalizer for a server with these client and peer addresses.
-    pub fn new(client: SocketAddr, peer: SocketAddr) -> Names {
+    pub fn new(client: SocketAddr, peer: SocketAddr) -> Normalizer {
         let addresses = vec![(client.to_string(), "CLIENT"), (peer.to_string(), "PEER")];
-        Names { addresses, ..Names::default() }
+        Normalizer { addresses, ..Normalizer::default() }
     }
 
     /// Registers the addresses of a second member that has joined the server's cluster.
@@ -378,118 +377,118 @@ impl Names {
     }
 
     /// Replaces the address placeholders in `text` with the server's real addresses.
-    fn address(&self, text: &str) -> String {
+    fn resolve_addresses(&self, text: &str) -> String {
         self.addresses.iter().fold(text.to_owned(), |text, (address, name)| text.replace(name, address))
     }
 
     /// Replaces the server's addresses and IDs in `text` with their placeholders.
-    pub fn text(&self, text: &str) -> String {
+    pub fn normalize_text(&self, text: &str) -> String {
         let named =
             self.addresses.iter().fold(text.to_owned(), |text, (address, name)| text.replace(address, name));
         self.ids.iter().fold(named, |text, (id, name)| text.replace(&id.to_string(), &format!("ID{name}")))
     }
 
-    fn apply(&mut self, reply: &mut Reply) {
+    fn normalize(&mut self, reply: &mut Reply) {
         match reply {
-            Reply::Range(r) => self.header(&mut r.header),
-            Reply::Put(r) => self.header(&mut r.header),
-            Reply::Delete(r) => self.header(&mut r.header),
-            Reply::Txn(r) => self.txn(r),
-            Reply::Compact(r) => self.header(&mut r.header),
-            Reply::Watch(r) => self.header(&mut r.header),
+            Reply::Range(r) => self.normalize_header(&mut r.header),
+            Reply::Put(r) => self.normalize_header(&mut r.header),
+            Reply::Delete(r) => self.normalize_header(&mut r.header),
+            Reply::Txn(r) => self.normalize_txn(r),
+            Reply::Compact(r) => self.normalize_header(&mut r.header),
+            Reply::Watch(r) => self.normalize_header(&mut r.header),
             Reply::LeaseGrant(r) => {
-                self.header(&mut r.header);
+                self.normalize_header(&mut r.header);
                 // The server chose this ID. The IDs that the cases choose are all smaller.
                 if r.id > 1 << 40 {
                     r.id = 1 << 40;
                 }
             }
-            Reply::LeaseRevoke(r) => self.header(&mut r.header),
-            Reply::LeaseKeepAlive(r) => self.header(&mut r.header),
+            Reply::LeaseRevoke(r) => self.normalize_header(&mut r.header),
+            Reply::LeaseKeepAlive(r) => self.normalize_header(&mut r.header),
             Reply::LeaseTimeToLive(r) => {
-                self.header(&mut r.header);
+                self.normalize_header(&mut r.header);
                 // etcd returns the keys in map iteration order.
                 r.keys.sort();
                 if !self.exact_ttls && (1..=r.granted_ttl).contains(&r.ttl) {
                     r.ttl = r.granted_ttl;
                 }
             }
-            Reply::LeaseLeases(r) => self.header(&mut r.header),
+            Reply::LeaseLeases(r) => self.normalize_header(&mut r.header),
             Reply::Alarm(r) => {
-                self.header(&mut r.header);
-                r.alarms.iter_mut().for_each(|alarm| self.id(&mut alarm.member_id));
+                self.normalize_header(&mut r.header);
+                r.alarms.iter_mut().for_each(|alarm| self.normalize_id(&mut alarm.member_id));
                 // etcd returns the alarms in map iteration order.
                 r.alarms.sort_by_key(|alarm| (alarm.member_id, alarm.alarm));
             }
-            Reply::Status(r) => self.status(r),
-            Reply::HashKv(r) => self.header(&mut r.header),
-            Reply::Defragment(r) => self.header(&mut r.header),
-            Reply::MoveLeader(r) => self.header(&mut r.header),
+            Reply::Status(r) => self.normalize_status(r),
+            Reply::HashKv(r) => self.normalize_header(&mut r.header),
+            Reply::Defragment(r) => self.normalize_header(&mut r.header),
+            Reply::MoveLeader(r) => self.normalize_header(&mut r.header),
             Reply::MemberAdd(r) => {
-                self.header(&mut r.header);
+                self.normalize_header(&mut r.header);
                 if let Some(member) = &mut r.member {
-                    self.added = member.id;
-                    self.member(member);
+                    self.added_id = member.id;
+                    self.normalize_member(member);
                 }
-                self.members(&mut r.members);
+                self.normalize_members(&mut r.members);
             }
             Reply::MemberRemove(pb::MemberRemoveResponse { header, members })
             | Reply::MemberUpdate(pb::MemberUpdateResponse { header, members })
             | Reply::MemberPromote(pb::MemberPromoteResponse { header, members })
             | Reply::MemberList(pb::MemberListResponse { header, members }) => {
-                self.header(header);
-                self.members(members);
+                self.normalize_header(header);
+                self.normalize_members(members);
             }
-            Reply::Authenticate(r) => self.header(&mut r.header),
-            Reply::AuthEnable(r) => self.header(&mut r.header),
-            Reply::AuthDisable(r) => self.header(&mut r.header),
-            Reply::AuthStatus(r) => self.header(&mut r.header),
-            Reply::UserAdd(r) => self.header(&mut r.header),
-            Reply::UserGet(r) => self.header(&mut r.header),
-            Reply::UserList(r) => self.header(&mut r.header),
-            Reply::UserDelete(r) => self.header(&mut r.header),
-            Reply::UserChangePassword(r) => self.header(&mut r.header),
-            Reply::UserGrantRole(r) => self.header(&mut r.header),
-            Reply::UserRevokeRole(r) => self.header(&mut r.header),
-            Reply::RoleAdd(r) => self.header(&mut r.header),
-            Reply::RoleGet(r) => self.header(&mut r.header),
-            Reply::RoleList(r) => self.header(&mut r.header),
-            Reply::RoleDelete(r) => self.header(&mut r.header),
-            Reply::RoleGrantPermission(r) => self.header(&mut r.header),
-            Reply::RoleRevokePermission(r) => self.header(&mut r.header),
-            Reply::Lock(r) => self.header(&mut r.header),
-            Reply::Unlock(r) => self.header(&mut r.header),
-            Reply::Campaign(r) => self.header(&mut r.header),
-            Reply::Proclaim(r) => self.header(&mut r.header),
-            Reply::Leader(r) => self.header(&mut r.header),
-            Reply::Resign(r) => self.header(&mut r.header),
+            Reply::Authenticate(r) => self.normalize_header(&mut r.header),
+            Reply::AuthEnable(r) => self.normalize_header(&mut r.header),
+            Reply::AuthDisable(r) => self.normalize_header(&mut r.header),
+            Reply::AuthStatus(r) => self.normalize_header(&mut r.header),
+            Reply::UserAdd(r) => self.normalize_header(&mut r.header),
+            Reply::UserGet(r) => self.normalize_header(&mut r.header),
+            Reply::UserList(r) => self.normalize_header(&mut r.header),
+            Reply::UserDelete(r) => self.normalize_header(&mut r.header),
+            Reply::UserChangePassword(r) => self.normalize_header(&mut r.header),
+            Reply::UserGrantRole(r) => self.normalize_header(&mut r.header),
+            Reply::UserRevokeRole(r) => self.normalize_header(&mut r.header),
+            Reply::RoleAdd(r) => self.normalize_header(&mut r.header),
+            Reply::RoleGet(r) => self.normalize_header(&mut r.header),
+            Reply::RoleList(r) => self.normalize_header(&mut r.header),
+            Reply::RoleDelete(r) => self.normalize_header(&mut r.header),
+            Reply::RoleGrantPermission(r) => self.normalize_header(&mut r.header),
+            Reply::RoleRevokePermission(r) => self.normalize_header(&mut r.header),
+            Reply::Lock(r) => self.normalize_header(&mut r.header),
+            Reply::Unlock(r) => self.normalize_header(&mut r.header),
+            Reply::Campaign(r) => self.normalize_header(&mut r.header),
+            Reply::Proclaim(r) => self.normalize_header(&mut r.header),
+            Reply::Leader(r) => self.normalize_header(&mut r.header),
+            Reply::Resign(r) => self.normalize_header(&mut r.header),
             Reply::Health(_) => {}
         }
     }
 
-    fn header(&mut self, header: &mut Option<pb::ResponseHeader>) {
+    fn normalize_header(&mut self, header: &mut Option<pb::ResponseHeader>) {
         let Some(header) = header else { return };
         if header.member_id != 0 {
-            self.own = header.member_id;
+            self.own_id = header.member_id;
         }
-        self.id(&mut header.cluster_id);
-        self.id(&mut header.member_id);
+        self.normalize_id(&mut header.cluster_id);
+        self.normalize_id(&mut header.member_id);
         renumber(&mut self.terms, &mut header.raft_term);
     }
 
-    fn id(&mut self, id: &mut u64) {
+    fn normalize_id(&mut self, id: &mut u64) {
         renumber(&mut self.ids, id);
     }
 
-    fn txn(&mut self, response: &mut pb::TxnResponse) {
+    fn normalize_txn(&mut self, response: &mut pb::TxnResponse) {
         use pb::response_op::Response;
-        self.header(&mut response.header);
+        self.normalize_header(&mut response.header);
         for op in &mut response.responses {
             match &mut op.response {
-                Some(Response::ResponseRange(r)) => self.header(&mut r.header),
-                Some(Response::ResponsePut(r)) => self.header(&mut r.header),
-                Some(Response::ResponseDeleteRange(r)) => self.header(&mut r.header),
-                Some(Response::ResponseTxn(r)) => self.txn(r),
+                Some(Response::ResponseRange(r)) => self.normalize_header(&mut r.header),
+                Some(Response::ResponsePut(r)) => self.normalize_header(&mut r.header),
+                Some(Response::ResponseDeleteRange(r)) => self.normalize_header(&mut r.header),
+                Some(Response::ResponseTxn(r)) => self.normalize_txn(r),
                 None => {}
             }
         }
@@ -497,9 +496,9 @@ impl Names {
 
     /// Normalizes a status response. Database sizes and Raft indexes differ between servers, so the
     /// comparison only checks whether they are zero.
-    fn status(&mut self, response: &mut pb::StatusResponse) {
-        self.header(&mut response.header);
-        self.id(&mut response.leader);
+    fn normalize_status(&mut self, response: &mut pb::StatusResponse) {
+        self.normalize_header(&mut response.header);
+        self.normalize_id(&mut response.leader);
         renumber(&mut self.terms, &mut response.raft_term);
         for size in [&mut response.db_size, &mut response.db_size_in_use] {
             *size = (*size).min(1);
@@ -507,24 +506,24 @@ impl Names {
         for index in [&mut response.raft_index, &mut response.raft_applied_index] {
             *index = (*index).min(1);
         }
-        response.errors = response.errors.iter().map(|text| self.text(text)).collect();
+        response.errors = response.errors.iter().map(|text| self.normalize_text(text)).collect();
         response.errors.sort();
     }
 
     /// Normalizes a member list. Servers sort it by their own IDs, so it is re-sorted by placeholder. A list
     /// that was not sorted is left in its order, so that the mistake can show up as a difference.
-    fn members(&mut self, members: &mut [pb::Member]) {
+    fn normalize_members(&mut self, members: &mut [pb::Member]) {
         let in_order = members.is_sorted_by_key(|member| member.id);
-        members.iter_mut().for_each(|member| self.member(member));
+        members.iter_mut().for_each(|member| self.normalize_member(member));
         if in_order {
             members.sort_by_key(|member| member.id);
         }
     }
 
-    fn member(&mut self, member: &mut pb::Member) {
-        self.id(&mut member.id);
+    fn normalize_member(&mut self, member: &mut pb::Member) {
+        self.normalize_id(&mut member.id);
         for url in member.peer_ur_ls.iter_mut().chain(&mut member.client_ur_ls) {
-            *url = self.text(url);
+            *url = self.normalize_text(url);
         }
     }
 }
@@ -545,11 +544,11 @@ mod tests {
     #[test]
     fn ids_are_compared_by_order_of_appearance() {
         let replies = |ids: [u64; 3]| {
-            let mut names = Names::default();
+            let mut normalizer = Normalizer::default();
             ids.map(|member_id| {
                 let header = pb::ResponseHeader { member_id, cluster_id: 99, revision: 5, raft_term: 2 };
                 let mut reply = Reply::Put(pb::PutResponse { header: Some(header), prev_kv: None });
-                names.apply(&mut reply);
+                normalizer.normalize(&mut reply);
                 reply
             })
         };

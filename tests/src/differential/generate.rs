@@ -106,13 +106,13 @@ pub struct Generator {
     compacted: i64,
     /// Selects one of two operation mixes for the transaction being generated. It is drawn once per top-level
     /// transaction and also applies to the nested ones.
-    keeping: bool,
+    extended_mix: bool,
 }
 
 impl Generator {
     /// Creates a generator. The same seed and the same observed outcomes produce the same calls.
     pub fn new(seed: u64) -> Generator {
-        Generator { random: Random::new(seed), revision: 1, compacted: 0, keeping: true }
+        Generator { random: Random::new(seed), revision: 1, compacted: 0, extended_mix: true }
     }
 
     /// Returns the next call and its category.
@@ -128,8 +128,8 @@ impl Generator {
             Kind::OldRange => RangeRequest { revision: self.old_revision(), ..self.range_option() }.into(),
             Kind::Delete => DeleteRangeRequest { prev_kv: self.random.percent(50), ..del(self.key()) }.into(),
             Kind::DeleteRange => self.delete_range().into(),
-            Kind::Txn => self.whole_txn(0).into(),
-            Kind::NestedTxn => self.whole_txn(2).into(),
+            Kind::Txn => self.top_level_txn(0).into(),
+            Kind::NestedTxn => self.top_level_txn(2).into(),
             Kind::Compact => self.compaction().into(),
             Kind::Hash => hash_kv(self.hash_revision()).into(),
             Kind::Invalid => self.invalid(),
@@ -156,7 +156,7 @@ impl Generator {
             0 => Vec::new(),
             1 => vec![b'v'; 5_000],
             2 => self.key(),
-            few => vec![b'v', b'0' + few as u8],
+            digit => vec![b'v', b'0' + digit as u8],
         }
     }
 
@@ -255,8 +255,8 @@ impl Generator {
         DeleteRangeRequest { prev_kv: self.random.percent(50), ..del_range(key, range_end) }
     }
 
-    fn whole_txn(&mut self, depth: u32) -> TxnRequest {
-        self.keeping = self.random.percent(50);
+    fn top_level_txn(&mut self, depth: u32) -> TxnRequest {
+        self.extended_mix = self.random.percent(50);
         self.txn(depth)
     }
 
@@ -277,11 +277,11 @@ impl Generator {
         }
         match self.random.below(10) {
             0..3 => op(put(self.key(), self.value())),
-            3 if self.keeping => op(self.put_option()),
+            3 if self.extended_mix => op(self.put_option()),
             3 => op(PutRequest { prev_kv: true, ..put(self.key(), self.value()) }),
             4 => op(DeleteRangeRequest { prev_kv: self.random.percent(50), ..del(self.key()) }),
             5 => match self.delete_range() {
-                request if self.keeping && request.range_end == "\0" => op(del(request.key)),
+                request if self.extended_mix && request.range_end == "\0" => op(del(request.key)),
                 request => op(request),
             },
             6 => op(RangeRequest { revision: self.old_revision(), ..self.range_option() }),

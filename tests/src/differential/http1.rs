@@ -3,11 +3,11 @@
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::harness::wire::ANSWER_MAX;
+use crate::harness::wire::RESPONSE_TIMEOUT;
 
 /// An HTTP/1.1 response, without the parts that may differ between correct servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HttpAnswer {
+pub struct HttpResponse {
     /// The status line, such as `HTTP/1.1 200 OK`.
     pub status: String,
     /// The header fields, sorted and with lowercase names. `date`, `content-length` and `transfer-encoding`
@@ -27,8 +27,8 @@ pub fn http1(
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
-) -> io::Result<HttpAnswer> {
-    http1_with(address, method, path, headers, "")
+) -> io::Result<HttpResponse> {
+    http1_with_body(address, method, path, headers, "")
 }
 
 /// Sends a request with `body` and returns the response.
@@ -36,15 +36,15 @@ pub fn http1(
 /// # Errors
 ///
 /// Fails on an I/O error or timeout, or if the response is not valid HTTP/1.1.
-pub fn http1_with(
+pub fn http1_with_body(
     address: SocketAddr,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &str,
-) -> io::Result<HttpAnswer> {
+) -> io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut text = format!("{method} {path} HTTP/1.1\r\nConnection: close\r\n");
     if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
         text += &format!("Host: {address}\r\n");
@@ -64,7 +64,7 @@ pub fn http1_with(
     })
 }
 
-fn parse(bytes: &[u8]) -> Option<HttpAnswer> {
+fn parse(bytes: &[u8]) -> Option<HttpResponse> {
     let split = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
     let head = std::str::from_utf8(&bytes[..split]).ok()?;
     let body = &bytes[split + 4..];
@@ -79,7 +79,7 @@ fn parse(bytes: &[u8]) -> Option<HttpAnswer> {
     let body = String::from_utf8_lossy(&body).into_owned();
     headers.retain(|(name, _)| !["date", "content-length", "transfer-encoding"].contains(&name.as_str()));
     headers.sort();
-    Some(HttpAnswer { status: status.to_owned(), headers, body })
+    Some(HttpResponse { status: status.to_owned(), headers, body })
 }
 
 fn dechunk(mut rest: &[u8]) -> Option<Vec<u8>> {
@@ -102,10 +102,10 @@ mod tests {
 
     #[test]
     fn parse_normalizes_headers_and_decodes_chunks() {
-        let answer = parse(b"HTTP/1.1 200 OK\r\nB: 2\r\nDate: now\r\nA: 1\r\n\r\nbody").unwrap();
-        assert_eq!(answer.status, "HTTP/1.1 200 OK");
-        assert_eq!(answer.headers, [("a".into(), "1".into()), ("b".into(), "2".into())]);
-        assert_eq!(answer.body, "body");
+        let response = parse(b"HTTP/1.1 200 OK\r\nB: 2\r\nDate: now\r\nA: 1\r\n\r\nbody").unwrap();
+        assert_eq!(response.status, "HTTP/1.1 200 OK");
+        assert_eq!(response.headers, [("a".into(), "1".into()), ("b".into(), "2".into())]);
+        assert_eq!(response.body, "body");
         let chunked =
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n";
         assert_eq!(parse(chunked).unwrap().body, "abcde");

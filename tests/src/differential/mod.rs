@@ -25,7 +25,7 @@ mod watch_pair;
 
 pub use cases::{Suite, run_cases};
 pub use generate::{Generator, Kind};
-pub use http1::{HttpAnswer, http1};
+pub use http1::{HttpResponse, http1};
 pub use pair::{Finding, Pair};
 pub use report::{CaseReport, GeneratedReport};
 pub use rows::Rows;

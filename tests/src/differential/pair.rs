@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use crate::harness::proto::etcdserverpb::MemberAddRequest;
 use crate::harness::server::{Binary, Server, Site, StartError};
-use crate::harness::wire::{Answer, Conn, Request};
+use crate::harness::wire::{Conn, Request, StreamResponse};
 
-use super::call::{Call, Names, Outcome, RawOutcome};
-use super::http1::{HttpAnswer, http1, http1_with};
+use super::call::{Call, Normalizer, Outcome, RawOutcome};
+use super::http1::{HttpResponse, http1, http1_with_body};
 use super::terse::terse;
 
 /// A difference between the two servers, or an expectation of a case that the reference does not meet.
@@ -44,11 +44,11 @@ struct Side {
     /// A second member that has joined this server's cluster.
     second: Option<Server>,
     /// Whether calls go to the second member.
-    turned: bool,
+    uses_second: bool,
     conn: Conn,
-    names: Names,
+    normalizer: Normalizer,
     /// Whether a call of the current case has timed out. If so, its remaining calls fail immediately.
-    hung: bool,
+    timed_out: bool,
 }
 
 impl Side {
@@ -57,11 +57,11 @@ impl Side {
         binary.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
         let server = Server::start(&binary, &[])?;
         let conn = Conn::open(server.client())?;
-        let names = Names::new(server.client(), server.site().peer());
-        Ok(Side { binary, server, second: None, turned: false, conn, names, hung: false })
+        let normalizer = Normalizer::new(server.client(), server.site().peer());
+        Ok(Side { binary, server, second: None, uses_second: false, conn, normalizer, timed_out: false })
     }
 
-    fn join(&mut self) -> Result<(), StartError> {
+    fn add_learner(&mut self) -> Result<(), StartError> {
         let site = Site::new(&self.binary.name)?;
         let urls = [self.server.site().peer(), site.peer()].map(|peer| format!("http://{peer}"));
         let add = MemberAddRequest { peer_ur_ls: vec![urls[1].clone()], is_learner: true };
@@ -72,21 +72,21 @@ impl Side {
         let initial = format!("--initial-cluster=m0={},m1={}", urls[0], urls[1]);
         let flags = ["--name=m1", &initial, "--initial-cluster-state=existing"];
         let second = Server::start_at(&self.binary, site, &flags).map_err(|(error, _)| error)?;
-        self.names.add_server(second.client(), second.site().peer());
+        self.normalizer.add_server(second.client(), second.site().peer());
         self.second = Some(second);
-        self.turn(true)?;
+        self.use_second_member(true)?;
         Ok(())
     }
 
-    fn turn(&mut self, to_second: bool) -> io::Result<()> {
-        self.turned = to_second;
+    fn use_second_member(&mut self, to_second: bool) -> io::Result<()> {
+        self.uses_second = to_second;
         self.conn = Conn::open(self.client())?;
         Ok(())
     }
 
     /// Returns the address to which calls currently go.
     fn client(&self) -> SocketAddr {
-        self.second.as_ref().filter(|_| self.turned).unwrap_or(&self.server).client()
+        self.second.as_ref().filter(|_| self.uses_second).unwrap_or(&self.server).client()
     }
 
     fn restart(&mut self) -> Result<(), StartError> {
@@ -97,21 +97,24 @@ impl Side {
         Ok(())
     }
 
-    fn is_settled(&self) -> io::Result<bool> {
-        let answer = http1(self.client(), "GET", "/version", &[])?;
-        let versions = serde_json::from_str::<serde_json::Value>(&answer.body).unwrap_or_default();
+    fn has_storage_version(&self) -> io::Result<bool> {
+        let response = http1(self.client(), "GET", "/version", &[])?;
+        let versions = serde_json::from_str::<serde_json::Value>(&response.body).unwrap_or_default();
         Ok(versions["storage"].is_string() && versions["storage"] == versions["etcdcluster"])
     }
 
-    fn exchange(&mut self, request: &Request) -> io::Result<Answer> {
-        if self.hung {
+    fn exchange(&mut self, request: &Request) -> io::Result<StreamResponse> {
+        if self.timed_out {
             return Err(io::Error::other("not sent, because an earlier call of this case timed out"));
         }
         let result = self.conn.exchange(request);
-        self.hung = matches!(&result, Err(error) if is_timeout(error.kind()));
+        self.timed_out = matches!(&result, Err(error) if is_timeout(error.kind()));
         if !matches!(
             &result,
-            Ok(Answer { end: crate::harness::wire::End::Stream | crate::harness::wire::End::Reset(_), .. })
+            Ok(StreamResponse {
+                end: crate::harness::wire::StreamEnd::Stream | crate::harness::wire::StreamEnd::Reset(_),
+                ..
+            })
         ) {
             // The connection may be unusable, so open a new one for the next call.
             self.conn = Conn::open(self.client())?;
@@ -120,8 +123,8 @@ impl Side {
     }
 
     fn call(&mut self, call: &Call) -> Outcome {
-        match self.exchange(&call.request(&self.names)) {
-            Ok(answer) => Outcome::read(call, &answer, &mut self.names),
+        match self.exchange(&call.request(&self.normalizer)) {
+            Ok(response) => Outcome::read(call, &response, &mut self.normalizer),
             Err(error) => Outcome::Broken(error.to_string()),
         }
     }
@@ -160,7 +163,7 @@ impl Pair {
     /// remaining lease TTLs.
     pub fn enable_timing_checks(&mut self) {
         self.checks_timing = true;
-        self.sides.iter_mut().for_each(|side| side.names.exact_ttls = true);
+        self.sides.iter_mut().for_each(|side| side.normalizer.exact_ttls = true);
     }
 
     /// Returns whether a case may run checks whose result depends on the speed of the machine.
@@ -176,10 +179,10 @@ impl Pair {
     /// # Errors
     ///
     /// Fails if a request for `/version` fails.
-    pub fn settle(&self) -> io::Result<()> {
+    pub fn wait_for_storage_version(&self) -> io::Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         for side in &self.sides {
-            while !side.is_settled()? && Instant::now() < deadline {
+            while !side.has_storage_version()? && Instant::now() < deadline {
                 thread::sleep(POLL_INTERVAL);
             }
         }
@@ -191,66 +194,68 @@ impl Pair {
         self.step += 1;
         for index in 0..2 {
             if let Err(error) = self.sides[index].restart() {
-                self.note("restart", format!("{}: {error}", self.sides[index].binary.name));
+                self.record("restart", format!("{}: {error}", self.sides[index].binary.name));
             }
         }
     }
 
     /// Adds a learner to each server's cluster and starts it. Later calls go to the learners.
-    pub fn join(&mut self) {
+    pub fn add_learners(&mut self) {
         self.step += 1;
         for index in 0..2 {
-            if let Err(error) = self.sides[index].join() {
-                self.note("add learner", format!("{}: {error}", self.sides[index].binary.name));
+            if let Err(error) = self.sides[index].add_learner() {
+                self.record("add learner", format!("{}: {error}", self.sides[index].binary.name));
             }
         }
-        if let Err(error) = self.settle() {
-            self.note("add learner", error.to_string());
+        if let Err(error) = self.wait_for_storage_version() {
+            self.record("add learner", error.to_string());
         }
     }
 
     /// Sends later calls to the member added by [`Pair::add_learners`], or to the first member again.
-    pub fn turn(&mut self, to_second: bool) {
+    pub fn use_second_member(&mut self, to_second: bool) {
         for index in 0..2 {
-            if let Err(error) = self.sides[index].turn(to_second) {
-                self.note("switch member", format!("{}: {error}", self.sides[index].binary.name));
+            if let Err(error) = self.sides[index].use_second_member(to_second) {
+                self.record("switch member", format!("{}: {error}", self.sides[index].binary.name));
             }
         }
     }
 
     /// Records a finding for each server that has exited unexpectedly, with the end of its log, and restarts
     /// it. The remaining cases can then still run.
-    pub fn revive(&mut self) {
+    pub fn restart_exited(&mut self) {
         for index in 0..2 {
             let Side { binary, server, .. } = &mut self.sides[index];
             if server.is_running() {
                 continue;
             }
             let log = server.log();
-            let words = log[log.len().saturating_sub(LAST_WORDS)..].join("\n");
+            let log_tail = log[log.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
             let name = binary.name.clone();
-            let revived = server.kill_and_restart(binary).map_err(|error| error.to_string());
-            let revived = revived.and_then(|()| {
+            let restarted = server.kill_and_restart(binary).map_err(|error| error.to_string());
+            let restarted = restarted.and_then(|()| {
                 self.sides[index].conn =
                     Conn::open(self.sides[index].server.client()).map_err(|e| e.to_string())?;
                 Ok(())
             });
-            self.note(
+            self.record(
                 "",
-                format!("{name} exited unexpectedly (restart: {revived:?}). Its log ends with:\n{words}"),
+                format!(
+                    "{name} exited unexpectedly (restart: {restarted:?}). Its log ends with:\n{log_tail}"
+                ),
             );
         }
     }
 
     /// Sends the most recent token of `user` with later calls, or no token if `user` is `None`. A user that
     /// has never authenticated gets an invalid token.
-    pub fn speak_as(&mut self, user: Option<&str>) {
-        self.sides.iter_mut().for_each(|side| side.names.speaker = user.map(str::to_owned));
+    pub fn set_user(&mut self, user: Option<&str>) {
+        self.sides.iter_mut().for_each(|side| side.normalizer.current_user = user.map(str::to_owned));
     }
 
     /// Starts a new case. Later findings are attributed to `rows`.
-    pub fn begin(&mut self, rows: &[&str]) {
-        self.sides.iter_mut().for_each(|side| side.hung = false);
+    pub fn begin_case(&mut self, rows: &[&str]) {
+        self.sides.iter_mut().for_each(|side| side.timed_out = false);
         self.rows = rows.iter().map(|&row| row.to_owned()).collect();
         self.step = 0;
     }
@@ -273,7 +278,7 @@ impl Pair {
         self.compare(&terse(&call), &expected, &found);
         if let Outcome::Broken(text) = &expected {
             // A transport failure is a finding even if both servers fail in the same way.
-            self.note(&terse(&call), format!("reference: {text}"));
+            self.record(&terse(&call), format!("reference: {text}"));
         }
         expected
     }
@@ -283,7 +288,7 @@ impl Pair {
         let call = call.into();
         let outcome = self.call(call.clone());
         if !matches!(outcome, Outcome::Reply { .. }) {
-            self.note(&terse(&call), format!("reference: expected success, got {outcome:?}"));
+            self.record(&terse(&call), format!("reference: expected success, got {outcome:?}"));
         }
         outcome
     }
@@ -293,7 +298,7 @@ impl Pair {
         let call = call.into();
         let outcome = self.call(call.clone());
         if !outcome.is_error(code, message) {
-            self.note(&terse(&call), format!("reference: expected {code} {message:?}, got {outcome:?}"));
+            self.record(&terse(&call), format!("reference: expected {code} {message:?}, got {outcome:?}"));
         }
     }
 
@@ -301,18 +306,18 @@ impl Pair {
     ///
     /// Use it where the servers' states legitimately differ, for example after each has been filled to its
     /// quota.
-    pub fn succeeds_loosely(&mut self, call: impl Into<Call>) {
+    pub fn succeeds_uncompared(&mut self, call: impl Into<Call>) {
         let call = call.into();
         self.step += 1;
         let outcomes = self.sides.each_mut().map(|side| side.call(&call));
         if !outcomes.iter().all(|outcome| matches!(outcome, Outcome::Reply { .. })) {
-            self.note(&terse(&call), format!("expected two successes, got {outcomes:?}"));
+            self.record(&terse(&call), format!("expected two successes, got {outcomes:?}"));
         }
     }
 
     /// Sends `call` to each server, followed by the calls that `follow` derives from that server's outcome.
     /// Nothing is compared.
-    pub fn each(&mut self, call: Call, follow: impl Fn(Outcome) -> Vec<Call>) {
+    pub fn call_each(&mut self, call: Call, follow: impl Fn(Outcome) -> Vec<Call>) {
         self.step += 1;
         for side in &mut self.sides {
             for next in follow(side.call(&call)) {
@@ -354,7 +359,7 @@ impl Pair {
         let reached = self.sides.each_mut().map(|side| {
             let deadline = Instant::now() + WAIT_TIMEOUT;
             while !attempt(&mut |call| side.call(&call)) {
-                if side.hung || Instant::now() >= deadline {
+                if side.timed_out || Instant::now() >= deadline {
                     return false;
                 }
                 thread::sleep(POLL_INTERVAL);
@@ -362,7 +367,7 @@ impl Pair {
             true
         });
         if reached != [true; 2] {
-            self.note(what, format!("timed out; condition met by [reference, subject]: {reached:?}"));
+            self.record(what, format!("timed out; condition met by [reference, subject]: {reached:?}"));
         }
     }
 
@@ -396,14 +401,14 @@ impl Pair {
     pub fn raw_with(
         &mut self,
         request: &Request,
-        forgive: impl Fn(&mut RawOutcome),
+        normalize: impl Fn(&mut RawOutcome),
     ) -> Result<RawOutcome, String> {
         self.step += 1;
         let path = request.headers.iter().find(|(name, _)| name == ":path").map_or("", |(_, path)| path);
         let mut outcomes = self.sides.each_mut().map(|side| {
-            let answer = side.exchange(request).map_err(|error| error.kind().to_string())?;
-            let mut outcome = RawOutcome::read(path, answer, &mut side.names);
-            forgive(&mut outcome);
+            let response = side.exchange(request).map_err(|error| error.kind().to_string())?;
+            let mut outcome = RawOutcome::read(path, response, &mut side.normalizer);
+            normalize(&mut outcome);
             Ok::<_, String>(outcome)
         });
         let [expected, found] = &outcomes;
@@ -423,18 +428,18 @@ impl Pair {
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
-        forgive: impl Fn(&mut HttpAnswer),
-    ) -> Result<HttpAnswer, String> {
+        normalize: impl Fn(&mut HttpResponse),
+    ) -> Result<HttpResponse, String> {
         self.step += 1;
-        let mut answers = self.sides.each_ref().map(|side| {
-            let mut answer =
+        let mut responses = self.sides.each_ref().map(|side| {
+            let mut response =
                 http1(side.server.client(), method, path, headers).map_err(|error| error.to_string())?;
-            forgive(&mut answer);
-            Ok::<_, String>(answer)
+            normalize(&mut response);
+            Ok::<_, String>(response)
         });
-        let [expected, found] = &answers;
+        let [expected, found] = &responses;
         self.compare(&format!("{method} {path} {headers:?}"), expected, found);
-        std::mem::replace(&mut answers[0], Err(String::new()))
+        std::mem::replace(&mut responses[0], Err(String::new()))
     }
 
     /// Works like [`Pair::http_with`] for a POST request with `body`.
@@ -447,18 +452,18 @@ impl Pair {
         path: &str,
         headers: &[(&str, &str)],
         body: &str,
-        forgive: impl Fn(&mut HttpAnswer),
-    ) -> Result<HttpAnswer, String> {
+        normalize: impl Fn(&mut HttpResponse),
+    ) -> Result<HttpResponse, String> {
         self.step += 1;
-        let mut answers = self.sides.each_ref().map(|side| {
-            let answer = http1_with(side.server.client(), "POST", path, headers, body);
-            let mut answer = answer.map_err(|error| error.to_string())?;
-            forgive(&mut answer);
-            Ok::<_, String>(answer)
+        let mut responses = self.sides.each_ref().map(|side| {
+            let response = http1_with_body(side.server.client(), "POST", path, headers, body);
+            let mut response = response.map_err(|error| error.to_string())?;
+            normalize(&mut response);
+            Ok::<_, String>(response)
         });
-        let [expected, found] = &answers;
+        let [expected, found] = &responses;
         self.compare(&format!("POST {path} {headers:?} {body}"), expected, found);
-        std::mem::replace(&mut answers[0], Err(String::new()))
+        std::mem::replace(&mut responses[0], Err(String::new()))
     }
 
     /// Works like [`Pair::http_with`], without extra headers or normalization.
@@ -466,15 +471,15 @@ impl Pair {
     /// # Errors
     ///
     /// See [`Pair::raw`].
-    pub fn http(&mut self, method: &str, path: &str) -> Result<HttpAnswer, String> {
+    pub fn http(&mut self, method: &str, path: &str) -> Result<HttpResponse, String> {
         self.http_with(method, path, &[], |_| {})
     }
 
     /// Records a finding unless `condition` holds. Cases use it to check that the reference behaves as their
     /// rows say. `text` describes the expected behaviour.
-    pub fn expect(&mut self, fact: bool, text: &str) {
-        if !fact {
-            self.note("expectation", format!("reference: failed check: {text}"));
+    pub fn expect(&mut self, condition: bool, text: &str) {
+        if !condition {
+            self.record("expectation", format!("reference: failed check: {text}"));
         }
     }
 
@@ -489,23 +494,23 @@ impl Pair {
     ///
     /// Panics if `side` is greater than 1.
     pub fn outcome(&mut self, side: usize, call: &Call, bytes: &[u8]) -> Outcome {
-        Outcome::of_message(call, bytes, &mut self.sides[side].names)
+        Outcome::from_stream_message(call, bytes, &mut self.sides[side].normalizer)
     }
 
     /// Compares two values that a case obtained itself, such as the messages of two streams. `expected` is
     /// the reference's value, and `what` describes the step in the report.
-    pub fn compare_stream<T: std::fmt::Debug + PartialEq>(&mut self, what: &str, expected: &T, found: &T) {
+    pub fn compare_values<T: std::fmt::Debug + PartialEq>(&mut self, what: &str, expected: &T, found: &T) {
         self.step += 1;
         self.compare(what, expected, found);
     }
 
     fn compare<T: std::fmt::Debug + PartialEq>(&mut self, call: &str, expected: &T, found: &T) {
         if expected != found {
-            self.note(call, first_differences(&format!("{expected:#?}"), &format!("{found:#?}")));
+            self.record(call, first_differences(&format!("{expected:#?}"), &format!("{found:#?}")));
         }
     }
 
-    fn note(&mut self, call: &str, difference: String) {
+    fn record(&mut self, call: &str, difference: String) {
         let call = abbreviate(call);
         self.findings.push(Finding { rows: self.rows.clone(), step: self.step, call, difference });
     }
@@ -515,7 +520,7 @@ impl Pair {
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of log lines reported for a server that has exited unexpectedly.
-const LAST_WORDS: usize = 6;
+const LOG_TAIL_LINES: usize = 6;
 /// Maximum number of differing lines in one finding.
 const LINES_MAX: usize = 8;
 /// Maximum number of characters of a request or a line in a finding.
@@ -530,24 +535,25 @@ fn is_timeout(kind: io::ErrorKind) -> bool {
 fn first_differences(expected: &str, found: &str) -> String {
     let expected = expected.lines().collect::<Vec<_>>();
     let found = found.lines().collect::<Vec<_>>();
-    let differs = |&at: &usize| expected.get(at) != found.get(at);
+    let differs = |&index: &usize| expected.get(index) != found.get(index);
     let longest = expected.len().max(found.len());
-    let line = |lines: &[&str], at: usize| abbreviate(lines.get(at).map_or("(end)", |line| line.trim()));
+    let line =
+        |lines: &[&str], index: usize| abbreviate(lines.get(index).map_or("(end)", |line| line.trim()));
     let mut out = Vec::new();
-    for at in (0..longest).filter(differs).take(LINES_MAX) {
-        let field = enclosing(&expected, at);
-        out.push(format!("{field}: reference {}, subject {}", line(&expected, at), line(&found, at)));
+    for index in (0..longest).filter(differs).take(LINES_MAX) {
+        let field = enclosing(&expected, index);
+        out.push(format!("{field}: reference {}, subject {}", line(&expected, index), line(&found, index)));
     }
     out.join("\n")
 }
 
 /// Returns the path of the fields that enclose line `index` of a pretty-printed value.
-fn enclosing(lines: &[&str], at: usize) -> String {
+fn enclosing(lines: &[&str], index: usize) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let mut path = Vec::new();
-    let Some(line) = lines.get(at) else { return "(end)".into() };
+    let Some(line) = lines.get(index) else { return "(end)".into() };
     let mut level = indent(line);
-    for line in lines[..at].iter().rev() {
+    for line in lines[..index].iter().rev() {
         if indent(line) < level {
             level = indent(line);
             path.push(line.trim().trim_end_matches(['{', '[', '(', ' ', ':']));

@@ -57,7 +57,7 @@ impl CaseReport {
             rows.in_scope(),
             new.len(),
             known.len(),
-            rows.waiting(),
+            rows.out_of_scope(),
         );
         new.is_empty() && missing.is_empty() && unknown.is_empty()
     }

@@ -27,7 +27,7 @@ pub struct Row {
 /// An intended difference from etcd.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Known {
+struct KnownDifference {
     row: String,
     reason: String,
 }
@@ -47,7 +47,7 @@ struct RowsFile {
 #[derive(Deserialize)]
 struct KnownFile {
     #[serde(default)]
-    known: Vec<Known>,
+    known: Vec<KnownDifference>,
 }
 
 impl Rows {
@@ -63,8 +63,8 @@ impl Rows {
         let known: KnownFile = read(&folder.join("known.toml"))?;
         let mut by_id = BTreeMap::new();
         for row in rows.row {
-            if let Some(twice) = by_id.insert(row.id.clone(), row) {
-                return Err(invalid(format!("rows.toml: duplicate row ID {}", twice.id)));
+            if let Some(duplicate) = by_id.insert(row.id.clone(), row) {
+                return Err(invalid(format!("rows.toml: duplicate row ID {}", duplicate.id)));
             }
         }
         if let Some(stray) = known.known.iter().find(|known| !by_id.contains_key(&known.row)) {
@@ -80,7 +80,7 @@ impl Rows {
     }
 
     /// Returns the number of rows that are out of scope, by reason.
-    pub fn waiting(&self) -> BTreeMap<&str, usize> {
+    pub fn out_of_scope(&self) -> BTreeMap<&str, usize> {
         let mut counts = BTreeMap::new();
         for later in self.rows.values().filter_map(|row| row.later.as_deref()) {
             *counts.entry(later).or_default() += 1;

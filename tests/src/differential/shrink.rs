@@ -13,7 +13,7 @@ use super::terse::terse;
 
 /// Time limit for shrinking, which starts two new servers per attempt. After it, the shortest sequence found
 /// so far is reported.
-const SHRINK_MAX: Duration = Duration::from_secs(90);
+const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(90);
 
 /// Sends `cases` calls generated from `seed` to both servers. Stops at the first difference and shrinks it.
 ///
@@ -41,7 +41,7 @@ pub fn run_generated(
         }
         calls.push(call);
         if !pair.is_clean() {
-            pair.revive();
+            pair.restart_exited();
         }
         let findings = pair.take_findings();
         if let Some(finding) = findings.into_iter().reduce(Finding::and) {
@@ -61,14 +61,18 @@ fn shrink(
     finding: Finding,
     calls: Vec<Call>,
 ) -> Result<(Finding, Vec<Call>), StartError> {
-    let deadline = Instant::now() + SHRINK_MAX;
-    reduce(finding, calls, |fewer| {
-        if Instant::now() > deadline { Ok(Tried::GiveUp) } else { replay(reference, subject, fewer) }
+    let deadline = Instant::now() + SHRINK_TIME_LIMIT;
+    reduce(finding, calls, |candidate| {
+        if Instant::now() > deadline {
+            Ok(ReplayResult::GiveUp)
+        } else {
+            replay(reference, subject, candidate)
+        }
     })
 }
 
 /// The result of replaying a shorter sequence.
-enum Tried<F> {
+enum ReplayResult<F> {
     /// The sequence still fails. The fields are the failure and the number of items needed to reach it.
     Fails(F, usize),
     Passes,
@@ -79,19 +83,19 @@ enum Tried<F> {
 fn reduce<F, T: Clone, E>(
     mut failure: F,
     mut items: Vec<T>,
-    mut attempt: impl FnMut(&[T]) -> Result<Tried<F>, E>,
+    mut attempt: impl FnMut(&[T]) -> Result<ReplayResult<F>, E>,
 ) -> Result<(F, Vec<T>), E> {
     // Try short suffixes first. They are often sufficient and are quick to replay.
     let mut tail = 1;
     while tail < items.len() {
-        let few = &items[items.len() - tail..];
-        match attempt(few)? {
-            Tried::Fails(found, length) => {
-                (failure, items) = (found, few[..length].to_vec());
+        let suffix = &items[items.len() - tail..];
+        match attempt(suffix)? {
+            ReplayResult::Fails(found, length) => {
+                (failure, items) = (found, suffix[..length].to_vec());
                 break;
             }
-            Tried::Passes => tail *= 2,
-            Tried::GiveUp => return Ok((failure, items)),
+            ReplayResult::Passes => tail *= 2,
+            ReplayResult::GiveUp => return Ok((failure, items)),
         }
     }
     let mut chunk = items.len() / 2;
@@ -99,15 +103,15 @@ fn reduce<F, T: Clone, E>(
         let mut start = 0;
         while start < items.len() {
             let end = (start + chunk).min(items.len());
-            let mut fewer = [&items[..start], &items[end..]].concat();
-            match attempt(&fewer)? {
-                Tried::Fails(found, length) => {
+            let mut candidate = [&items[..start], &items[end..]].concat();
+            match attempt(&candidate)? {
+                ReplayResult::Fails(found, length) => {
                     failure = found;
-                    fewer.truncate(length);
-                    items = fewer;
+                    candidate.truncate(length);
+                    items = candidate;
                 }
-                Tried::Passes => start += chunk,
-                Tried::GiveUp => return Ok((failure, items)),
+                ReplayResult::Passes => start += chunk,
+                ReplayResult::GiveUp => return Ok((failure, items)),
             }
         }
         chunk /= 2;
@@ -116,15 +120,15 @@ fn reduce<F, T: Clone, E>(
 }
 
 /// Sends `calls` to two new servers and stops at the first difference.
-fn replay(reference: &Binary, subject: &Binary, calls: &[Call]) -> Result<Tried<Finding>, StartError> {
+fn replay(reference: &Binary, subject: &Binary, calls: &[Call]) -> Result<ReplayResult<Finding>, StartError> {
     let mut pair = Pair::start(reference, subject, &[])?;
     for (index, call) in calls.iter().enumerate() {
         pair.call(call.clone());
         if let Some(finding) = pair.take_findings().into_iter().next() {
-            return Ok(Tried::Fails(finding, index + 1));
+            return Ok(ReplayResult::Fails(finding, index + 1));
         }
     }
-    Ok(Tried::Passes)
+    Ok(ReplayResult::Passes)
 }
 
 #[cfg(test)]
@@ -136,11 +140,15 @@ mod tests {
     #[test]
     fn reduce_keeps_exactly_the_items_that_cause_the_failure() {
         let check = |needed: &[u32]| {
-            let result = reduce((), (0..100).collect(), |fewer| {
+            let result = reduce((), (0..100).collect(), |candidate| {
                 let last = needed.last().expect("at least one item is needed");
-                let fails = needed.iter().all(|item| fewer.contains(item));
-                let length = fewer.iter().position(|item| item == last).map_or(0, |at| at + 1);
-                Ok::<_, Infallible>(if fails { Tried::Fails((), length) } else { Tried::Passes })
+                let fails = needed.iter().all(|item| candidate.contains(item));
+                let length = candidate.iter().position(|item| item == last).map_or(0, |at| at + 1);
+                Ok::<_, Infallible>(if fails {
+                    ReplayResult::Fails((), length)
+                } else {
+                    ReplayResult::Passes
+                })
             });
             assert_eq!(result, Ok(((), needed.to_vec())));
         };

@@ -15,37 +15,37 @@ use pb::response_op::Response;
 use super::call::{Call, Reply};
 
 /// Puts the ties in every range response within `reply` into a canonical order.
-pub fn settle_ties(call: &Call, reply: &mut Reply) {
+pub fn normalize_ties(call: &Call, reply: &mut Reply) {
     match (call, reply) {
-        (Call::Range(request), Reply::Range(response)) => settle_range(request, response),
-        (Call::Txn(request), Reply::Txn(response)) => settle_txn(request, response),
+        (Call::Range(request), Reply::Range(response)) => normalize_range(request, response),
+        (Call::Txn(request), Reply::Txn(response)) => normalize_txn(request, response),
         _ => {}
     }
 }
 
-fn settle_txn(request: &pb::TxnRequest, response: &mut pb::TxnResponse) {
+fn normalize_txn(request: &pb::TxnRequest, response: &mut pb::TxnResponse) {
     let ops = if response.succeeded { &request.success } else { &request.failure };
-    for (op, answer) in ops.iter().zip(&mut response.responses) {
-        match (&op.request, &mut answer.response) {
+    for (op, op_response) in ops.iter().zip(&mut response.responses) {
+        match (&op.request, &mut op_response.response) {
             (Some(Op::RequestRange(request)), Some(Response::ResponseRange(response))) => {
-                settle_range(request, response);
+                normalize_range(request, response);
             }
             (Some(Op::RequestTxn(request)), Some(Response::ResponseTxn(response))) => {
-                settle_txn(request, response);
+                normalize_txn(request, response);
             }
             _ => {}
         }
     }
 }
 
-fn settle_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+fn normalize_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     let by_key = request.sort_target == SortTarget::Key as i32;
     // With `keys_only`, the server sorts by values that it then omits, so ties cannot be recognized.
-    let blind = request.keys_only && request.sort_target == SortTarget::Value as i32;
+    let sort_values_hidden = request.keys_only && request.sort_target == SortTarget::Value as i32;
     if by_key {
         return;
     }
-    if blind {
+    if sort_values_hidden {
         match response.more {
             true => response.kvs.fill(KeyValue::default()),
             false => response.kvs.sort_by(|a, b| a.key.cmp(&b.key)),
@@ -53,13 +53,13 @@ fn settle_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
         return;
     }
     let same = |a: &KeyValue, b: &KeyValue| sort_value(request, a) == sort_value(request, b);
-    let cut = response.more;
+    let truncated = response.more;
     let groups = response.kvs.chunk_by_mut(same).collect::<Vec<_>>();
     let last = groups.len().saturating_sub(1);
     for (index, group) in groups.into_iter().enumerate() {
-        if index == last && cut {
+        if index == last && truncated {
             // The limit may have cut through this group of ties, so any of its keys may have been returned.
-            group.iter_mut().for_each(|kv| *kv = anonymous(request, kv));
+            group.iter_mut().for_each(|kv| *kv = sort_value_only(request, kv));
         } else {
             group.sort_by(|a, b| a.key.cmp(&b.key));
         }
@@ -77,7 +77,7 @@ fn sort_value(request: &pb::RangeRequest, kv: &KeyValue) -> (i64, Bytes) {
 }
 
 /// Returns a key-value pair that holds only the sort value of `kv`.
-fn anonymous(request: &pb::RangeRequest, kv: &KeyValue) -> KeyValue {
+fn sort_value_only(request: &pb::RangeRequest, kv: &KeyValue) -> KeyValue {
     let (number, value) = sort_value(request, kv);
     KeyValue { version: number, value, ..KeyValue::default() }
 }
@@ -97,18 +97,18 @@ mod tests {
     #[test]
     fn only_the_order_of_ties_is_ignored() {
         let request = pb::RangeRequest { sort_target: SortTarget::Version as i32, ..Default::default() };
-        let alike = |a: &[(&str, i64)], b: &[(&str, i64)], more: bool| {
+        let compare_equal = |a: &[(&str, i64)], b: &[(&str, i64)], more: bool| {
             let [a, b] = [a, b].map(|pairs| {
                 let mut response = pb::RangeResponse { more, ..kvs(pairs) };
-                settle_range(&request, &mut response);
+                normalize_range(&request, &mut response);
                 response
             });
             a == b
         };
-        assert!(alike(&[("a", 1), ("b", 1), ("c", 2)], &[("b", 1), ("a", 1), ("c", 2)], false));
-        assert!(!alike(&[("a", 1), ("b", 2)], &[("b", 2), ("a", 1)], false));
-        assert!(!alike(&[("a", 1), ("b", 1)], &[("a", 1), ("c", 1)], false));
-        assert!(alike(&[("x", 0), ("a", 1)], &[("x", 0), ("b", 1)], true));
-        assert!(!alike(&[("x", 0), ("a", 1)], &[("y", 0), ("b", 1)], true));
+        assert!(compare_equal(&[("a", 1), ("b", 1), ("c", 2)], &[("b", 1), ("a", 1), ("c", 2)], false));
+        assert!(!compare_equal(&[("a", 1), ("b", 2)], &[("b", 2), ("a", 1)], false));
+        assert!(!compare_equal(&[("a", 1), ("b", 1)], &[("a", 1), ("c", 1)], false));
+        assert!(compare_equal(&[("x", 0), ("a", 1)], &[("x", 0), ("b", 1)], true));
+        assert!(!compare_equal(&[("x", 0), ("a", 1)], &[("y", 0), ("b", 1)], true));
     }
 }

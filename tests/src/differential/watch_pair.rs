@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::watch::Watch;
-use crate::harness::wire::End;
+use crate::harness::wire::StreamEnd;
 use pb::watch_request::RequestUnion;
 
 use super::call::{Call, Outcome, Reply};
@@ -13,26 +13,26 @@ use super::pair::Pair;
 use super::terse::terse;
 
 /// Timeout for an expected response. It only detects hangs.
-const HEAR_MAX: Duration = Duration::from_secs(30);
+const RECV_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time to wait for a response that must not arrive. etcd serves unsynced watchers every 100 ms. A slow
 /// machine can make this check miss a wrong response, but cannot make it fail.
 const SILENCE: Duration = Duration::from_millis(400);
 
 /// One watch stream to the reference and one to the subject.
-pub struct Watching<'a> {
+pub struct WatchPair<'a> {
     pair: &'a mut Pair,
     streams: Vec<Watch>,
 }
 
-impl<'a> Watching<'a> {
+impl<'a> WatchPair<'a> {
     /// Opens both streams. A failure is recorded as a finding.
-    pub fn open(pair: &'a mut Pair) -> Watching<'a> {
+    pub fn open(pair: &'a mut Pair) -> WatchPair<'a> {
         let opened: io::Result<Vec<Watch>> = pair.addresses().into_iter().map(Watch::open).collect();
         let streams = opened.unwrap_or_else(|error| {
             pair.expect(false, &format!("a watch stream can be opened to each server ({error})"));
             Vec::new()
         });
-        Watching { pair, streams }
+        WatchPair { pair, streams }
     }
 
     /// Returns the pair, for making other calls while the streams are open.
@@ -41,14 +41,14 @@ impl<'a> Watching<'a> {
     }
 
     /// Sends a request on both streams.
-    pub fn say(&mut self, request: RequestUnion) {
+    pub fn send(&mut self, request: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(request) };
-        self.each(|stream| stream.say(&request));
+        self.each(|stream| stream.send(&request));
     }
 
     /// Sends arbitrary bytes as one message on both streams.
-    pub fn say_bytes(&mut self, bytes: &[u8]) {
-        self.each(|stream| stream.say_bytes(bytes));
+    pub fn send_bytes(&mut self, bytes: &[u8]) {
+        self.each(|stream| stream.send_bytes(bytes));
     }
 
     /// Closes the sending side of both streams.
@@ -66,31 +66,31 @@ impl<'a> Watching<'a> {
 
     /// Sends a create request, compares the next responses, and returns the reference's.
     pub fn create(&mut self, create: pb::WatchCreateRequest) -> pb::WatchResponse {
-        self.say(RequestUnion::CreateRequest(create));
-        self.hear(1).pop().unwrap_or_default()
+        self.send(RequestUnion::CreateRequest(create));
+        self.recv(1).pop().unwrap_or_default()
     }
 
     /// Sends a cancel request without waiting for a response.
     pub fn cancel(&mut self, watch_id: i64) {
-        self.say(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+        self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
 
     /// Sends a progress request without waiting for a response.
     pub fn progress(&mut self) {
-        self.say(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
     /// Receives `count` responses from each server, compares them, and returns the reference's.
     ///
     /// The responses are sorted by watch ID first, because their order is defined only within one watcher.
     /// `count` must be at least 1.
-    pub fn hear(&mut self, count: usize) -> Vec<pb::WatchResponse> {
+    pub fn recv(&mut self, count: usize) -> Vec<pb::WatchResponse> {
         let call = Call::Watch(pb::WatchRequest::default());
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         for (side, stream) in self.streams.iter_mut().enumerate() {
             let mut outcomes = Vec::new();
             while outcomes.len() < count {
-                let outcome = match stream.hear_bytes(HEAR_MAX) {
+                let outcome = match stream.recv_bytes(RECV_TIMEOUT) {
                     Ok(Some(bytes)) => self.pair.outcome(side, &call, &bytes),
                     Ok(None) => Outcome::Broken("no response: the stream ended or timed out".into()),
                     Err(error) => Outcome::Broken(error.to_string()),
@@ -102,24 +102,24 @@ impl<'a> Watching<'a> {
                 }
             }
             outcomes.sort_by_key(|outcome| response(outcome).map(|response| response.watch_id));
-            heard.push(outcomes);
+            received.push(outcomes);
         }
-        if let [expected, found] = &heard[..] {
-            self.pair.compare_stream(&format!("{count} responses"), expected, found);
+        if let [expected, found] = &received[..] {
+            self.pair.compare_values(&format!("{count} responses"), expected, found);
             self.pair.expect(
                 expected.len() == count && response(&expected[count - 1]).is_some(),
                 "all expected watch responses arrive",
             );
         }
-        heard.first().into_iter().flatten().filter_map(|outcome| response(outcome).cloned()).collect()
+        received.first().into_iter().flatten().filter_map(|outcome| response(outcome).cloned()).collect()
     }
 
     /// Checks that neither server sends a response within [`SILENCE`].
-    pub fn silence(&mut self) {
+    pub fn expect_silence(&mut self) {
         for (side, stream) in self.streams.iter_mut().enumerate() {
-            if let Ok(Some(bytes)) = stream.hear_bytes(SILENCE) {
+            if let Ok(Some(bytes)) = stream.recv_bytes(SILENCE) {
                 let outcome = self.pair.outcome(side, &Call::Watch(pb::WatchRequest::default()), &bytes);
-                self.pair.compare_stream(
+                self.pair.compare_values(
                     "silence",
                     &"nothing".to_owned(),
                     &format!("side {side}: {}", terse(&outcome)),
@@ -129,16 +129,16 @@ impl<'a> Watching<'a> {
     }
 
     /// Waits for both streams to end, and compares their statuses and frame sequences.
-    pub fn ends(self) {
+    pub fn expect_end(self) {
         let ends = self.streams.into_iter().map(|stream| match stream.end() {
-            Ok(answer) if answer.end == End::Stream => {
-                format!("{:?} after {}", answer.status(), answer.shape)
+            Ok(raw) if raw.end == StreamEnd::Stream => {
+                format!("{:?} after {}", raw.status(), raw.shape)
             }
-            Ok(answer) => format!("{:?}", answer.end),
+            Ok(raw) => format!("{:?}", raw.end),
             Err(error) => error.to_string(),
         });
         if let [expected, found] = &ends.collect::<Vec<_>>()[..] {
-            self.pair.compare_stream("end of the watch stream", expected, found);
+            self.pair.compare_values("end of the watch stream", expected, found);
         }
     }
 }

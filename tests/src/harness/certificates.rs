@@ -14,13 +14,13 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::{ClientConfig, RootCertStore};
 
 /// A self-signed certificate authority (CA).
-pub struct Authority {
+pub struct CertificateAuthority {
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
 }
 
 /// A certificate issued by a [`CertificateAuthority`], together with its private key.
-pub struct Issued {
+pub struct IssuedCert {
     certificate: Certificate,
     key: KeyPair,
     serial: SerialNumber,
@@ -28,22 +28,22 @@ pub struct Issued {
 
 /// The paths of a certificate and its private key on disk.
 #[derive(Clone, Debug)]
-pub struct Files {
+pub struct CertFiles {
     /// The certificate file, in PEM format.
     pub certificate: PathBuf,
     /// The private key file, in PEM format.
     pub key: PathBuf,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA with a new key and the common name `name`.
-    pub fn new(name: &str) -> Authority {
+    pub fn new(name: &str) -> CertificateAuthority {
         let mut params = params(name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().expect("key generation should succeed");
         let certificate = params.self_signed(&key).expect("self-signing with a new key should succeed");
-        Authority { certificate, issuer: Issuer::new(params, key) }
+        CertificateAuthority { certificate, issuer: Issuer::new(params, key) }
     }
 
     /// Returns the CA's own certificate in PEM format.
@@ -57,29 +57,29 @@ impl Authority {
     /// # Panics
     ///
     /// Panics if one of `names` is not a valid subject alternative name.
-    pub fn issue(&self, common: &str, names: &[&str]) -> Issued {
-        self.issue_until(common, names, 4000)
+    pub fn issue(&self, common_name: &str, names: &[&str]) -> IssuedCert {
+        self.issue_until(common_name, names, 4000)
     }
 
     /// Issues a certificate for `common_name` that expired on 1 January 2000.
-    pub fn issue_expired(&self, common: &str) -> Issued {
-        self.issue_until(common, &[], 2000)
+    pub fn issue_expired(&self, common_name: &str) -> IssuedCert {
+        self.issue_until(common_name, &[], 2000)
     }
 
-    fn issue_until(&self, common: &str, names: &[&str], year: i32) -> Issued {
+    fn issue_until(&self, common_name: &str, names: &[&str], year: i32) -> IssuedCert {
         let key = KeyPair::generate().expect("key generation should succeed");
         // Bytes of the new public key are random enough to serve as a unique serial number.
         let serial = SerialNumber::from_slice(&key.public_key_raw()[1..16]);
-        let mut params = params(common, names);
+        let mut params = params(common_name, names);
         params.not_after = date_time_ymd(year, 1, 1);
         params.serial_number = Some(serial.clone());
         let certificate =
             params.signed_by(&key, &self.issuer).expect("signing with the CA key should succeed");
-        Issued { certificate, key, serial }
+        IssuedCert { certificate, key, serial }
     }
 
     /// Returns a certificate revocation list (CRL) that names `revoked`, in the DER format that etcd expects.
-    pub fn revoke(&self, revoked: &[&Issued]) -> Vec<u8> {
+    pub fn revoke(&self, revoked: &[&IssuedCert]) -> Vec<u8> {
         let revoked_certs = revoked.iter().map(|issued| RevokedCertParams {
             serial_number: issued.serial.clone(),
             revocation_time: date_time_ymd(2020, 1, 1),
@@ -98,22 +98,22 @@ impl Authority {
     }
 }
 
-fn params(common: &str, names: &[&str]) -> CertificateParams {
+fn params(common_name: &str, names: &[&str]) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
     let mut params = CertificateParams::new(names).expect("subject alternative names should be valid");
-    params.distinguished_name.push(DnType::CommonName, common);
+    params.distinguished_name.push(DnType::CommonName, common_name);
     params
 }
 
-impl Issued {
+impl IssuedCert {
     /// Writes the certificate to `dir/NAME.crt` and the key to `dir/NAME.key`, replacing existing files.
     ///
     /// # Errors
     ///
     /// Fails if either file cannot be written.
-    pub fn write(&self, dir: &Path, name: &str) -> io::Result<Files> {
+    pub fn write(&self, dir: &Path, name: &str) -> io::Result<CertFiles> {
         let files =
-            Files { certificate: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) };
+            CertFiles { certificate: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) };
         fs::write(&files.certificate, self.certificate.pem())?;
         fs::write(&files.key, self.key.serialize_pem())?;
         Ok(files)
@@ -122,7 +122,11 @@ impl Issued {
 
 /// Returns a client configuration that trusts `authority`, presents `identity` as its client certificate if
 /// one is given, and offers `protocols` through ALPN.
-pub fn client(authority: &Authority, identity: Option<&Issued>, protocols: &[&str]) -> Arc<ClientConfig> {
+pub fn client(
+    authority: &CertificateAuthority,
+    identity: Option<&IssuedCert>,
+    protocols: &[&str],
+) -> Arc<ClientConfig> {
     let mut trusted = RootCertStore::empty();
     trusted.add(authority.certificate.der().clone()).expect("the CA certificate should be valid");
     #[expect(deprecated, reason = "the server under test uses the same provider")]

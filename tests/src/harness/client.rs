@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use prost::Message;
 
 use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::wire::{Answer, Conn, End, Request, Status, StreamId};
+use crate::harness::wire::{Conn, Request, Status, StreamEnd, StreamId, StreamResponse};
 
 /// The result of a unary call.
 ///
@@ -41,8 +41,8 @@ impl Client {
     ///
     /// See [`Reply`].
     pub fn call<Q: Message, R: Message + Default>(&mut self, path: &str, request: &Q) -> Reply<R> {
-        let answer = self.conn.exchange(&Request::grpc(path, &request.encode_to_vec()))?;
-        parse(&answer)
+        let raw = self.conn.exchange(&Request::grpc(path, &request.encode_to_vec()))?;
+        parse(&raw)
     }
 
     /// Starts a call to the gRPC method at `path` without waiting. Pass the result to [`Client::finish`].
@@ -144,16 +144,16 @@ impl Client {
 ///
 /// Fails if the stream was reset or closed, has no gRPC status, or does not hold exactly one message of type
 /// `R`. A status other than OK is returned as the inner error.
-pub fn parse<R: Message + Default>(answer: &Answer) -> Reply<R> {
+pub fn parse<R: Message + Default>(raw: &StreamResponse) -> Reply<R> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-    if answer.end != End::Stream {
-        return Err(io::Error::new(io::ErrorKind::ConnectionAborted, format!("{:?}", answer.end)));
+    if raw.end != StreamEnd::Stream {
+        return Err(io::Error::new(io::ErrorKind::ConnectionAborted, format!("{:?}", raw.end)));
     }
-    let status = answer.status().ok_or_else(|| invalid(format!("no grpc-status in {:?}", answer.blocks)))?;
+    let status = raw.status().ok_or_else(|| invalid(format!("no grpc-status in {:?}", raw.blocks)))?;
     if status.code != 0 {
         return Ok(Err(status));
     }
-    let messages = answer.messages()?;
+    let messages = raw.messages()?;
     let [message] = messages.as_slice() else {
         return Err(invalid(format!("expected one message in a unary response, got {}", messages.len())));
     };

@@ -13,20 +13,20 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::harness::client::Client;
-use crate::harness::network::{Network, Place};
+use crate::harness::network::{MemberAddrs, Network};
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Process, StartError};
 
 /// Timeout for a status request. It is short because callers skip members that do not respond, such as paused
 /// or partitioned ones, and poll again.
-const STATUS_MAX: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for cluster-wide operations. It only detects hangs, so it is generous: a busy disk alone can delay
 /// a startup by half a minute.
-const WAIT_MAX: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time allowed for a member to exit after SIGTERM. etcd waits 7 s for open streams, including watches.
-const STOP_MAX: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between two checks of a condition.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One cluster member, whether or not its process is running.
 #[derive(Debug)]
@@ -34,13 +34,13 @@ pub struct Member {
     /// The value of `--name`.
     pub name: String,
     /// The member's client and peer addresses.
-    pub place: Place,
+    pub addrs: MemberAddrs,
     dir: PathBuf,
     /// The values of `--initial-cluster` and `--initial-cluster-state`.
     initial: (String, &'static str),
     process: Option<Process>,
     /// Log lines of this member's earlier processes.
-    said: Vec<String>,
+    earlier_log: Vec<String>,
 }
 
 impl Member {
@@ -56,17 +56,17 @@ impl Member {
 
     /// Returns the log lines of all processes that this member has run, oldest first.
     pub fn log(&self) -> Vec<String> {
-        let now = self.process.iter().flat_map(Process::lines);
-        self.said.iter().cloned().chain(now).collect()
+        let current = self.process.iter().flat_map(Process::lines);
+        self.earlier_log.iter().cloned().chain(current).collect()
     }
 
     fn peer_url(&self) -> String {
-        format!("http://{}", self.place.peer)
+        format!("http://{}", self.addrs.peer)
     }
 
     fn flags(&self) -> Vec<String> {
-        let (client, peer) = (format!("http://{}", self.place.client), self.peer_url());
-        let listens = format!("http://{}", self.place.listens);
+        let (client, peer) = (format!("http://{}", self.addrs.client), self.peer_url());
+        let listens = format!("http://{}", self.addrs.peer_listen);
         vec![
             format!("--name={}", self.name),
             format!("--data-dir={}", self.dir.join("data").display()),
@@ -88,7 +88,7 @@ pub struct Cluster {
     dir: PathBuf,
     members: Vec<Member>,
     /// Number of members created so far, including removed ones. It provides the next member's number.
-    places: usize,
+    members_created: usize,
 }
 
 impl Cluster {
@@ -99,33 +99,40 @@ impl Cluster {
     /// Fails if a directory or address cannot be set up, or if a member does not become ready.
     pub fn start(binary: &Binary, network: Network, dir: &Path, count: usize) -> Result<Cluster, StartError> {
         let (binary, dir) = (binary.clone(), dir.to_path_buf());
-        let mut cluster = Cluster { binary, network, dir, members: Vec::new(), places: 0 };
+        let mut cluster = Cluster { binary, network, dir, members: Vec::new(), members_created: 0 };
         for _ in 0..count {
             let member = cluster.new_member()?;
             cluster.members.push(member);
         }
         let initial = cluster.initial_cluster();
-        for at in 0..count {
-            cluster.members[at].initial = (initial.clone(), "new");
-            cluster.launch(at)?;
+        for index in 0..count {
+            cluster.members[index].initial = (initial.clone(), "new");
+            cluster.launch(index)?;
         }
-        (0..count).try_for_each(|at| cluster.wait_ready(at))?;
+        (0..count).try_for_each(|index| cluster.wait_ready(index))?;
         Ok(cluster)
     }
 
     fn new_member(&mut self) -> io::Result<Member> {
-        let number = self.places;
-        self.places += 1;
+        let number = self.members_created;
+        self.members_created += 1;
         let name = format!("m{number}");
         let dir = self.dir.join(&name);
         std::fs::create_dir_all(&dir)?;
-        let place = self.network.place(number)?;
-        Ok(Member { name, place, dir, initial: (String::new(), "new"), process: None, said: Vec::new() })
+        let addrs = self.network.allocate_addrs(number)?;
+        Ok(Member {
+            name,
+            addrs,
+            dir,
+            initial: (String::new(), "new"),
+            process: None,
+            earlier_log: Vec::new(),
+        })
     }
 
     fn initial_cluster(&self) -> String {
-        let each = self.members.iter().map(|member| format!("{}={}", member.name, member.peer_url()));
-        each.collect::<Vec<_>>().join(",")
+        let entries = self.members.iter().map(|member| format!("{}={}", member.name, member.peer_url()));
+        entries.collect::<Vec<_>>().join(",")
     }
 
     /// Returns the current members in the order in which they were added.
@@ -140,7 +147,7 @@ impl Cluster {
 
     /// Returns the client address of each member.
     pub fn clients(&self) -> Vec<SocketAddr> {
-        self.members.iter().map(|member| member.place.client).collect()
+        self.members.iter().map(|member| member.addrs.client).collect()
     }
 
     /// Returns the network that connects the members.
@@ -153,8 +160,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the process cannot be spawned.
-    pub fn launch(&mut self, at: usize) -> io::Result<()> {
-        self.launch_by(at, &[])
+    pub fn launch(&mut self, index: usize) -> io::Result<()> {
+        self.launch_with_wrapper(index, &[])
     }
 
     /// Starts a member like [`Cluster::launch`], but through `wrapper`: a program and its arguments, which
@@ -163,12 +170,12 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the process cannot be spawned.
-    pub fn launch_by(&mut self, at: usize, by: &[String]) -> io::Result<()> {
-        let member = &mut self.members[at];
+    pub fn launch_with_wrapper(&mut self, index: usize, wrapper: &[String]) -> io::Result<()> {
+        let member = &mut self.members[index];
         if let Some(before) = member.process.take() {
-            member.said.extend(before.lines());
+            member.earlier_log.extend(before.lines());
         }
-        let launcher = [&self.network.launcher(&member.place), by].concat();
+        let launcher = [&self.network.launcher(&member.addrs), wrapper].concat();
         let binary = Binary { launcher, ..self.binary.clone() };
         let flags = member.flags().into_iter().chain(binary.flags.iter().cloned());
         member.process = Some(binary.spawn(flags)?);
@@ -184,8 +191,12 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if the member has never been launched.
-    pub fn wait_ready(&mut self, at: usize) -> Result<(), StartError> {
-        self.members[at].process.as_mut().expect("the member should have been launched").wait_ready(WAIT_MAX)
+    pub fn wait_ready(&mut self, index: usize) -> Result<(), StartError> {
+        self.members[index]
+            .process
+            .as_mut()
+            .expect("the member should have been launched")
+            .wait_ready(WAIT_TIMEOUT)
     }
 
     /// Kills a member with SIGKILL and waits for it to exit.
@@ -193,8 +204,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the signal cannot be sent.
-    pub fn kill(&mut self, at: usize) -> io::Result<()> {
-        self.members[at].process.as_mut().map_or(Ok(()), Process::kill)
+    pub fn kill(&mut self, index: usize) -> io::Result<()> {
+        self.members[index].process.as_mut().map_or(Ok(()), Process::kill)
     }
 
     /// Sends SIGTERM to a member and waits for it to exit.
@@ -202,10 +213,10 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the signal cannot be sent, or if the member is still running after 60 s. It is then killed.
-    pub fn stop(&mut self, at: usize) -> io::Result<()> {
-        let Some(process) = &mut self.members[at].process else { return Ok(()) };
+    pub fn stop(&mut self, index: usize) -> io::Result<()> {
+        let Some(process) = &mut self.members[index].process else { return Ok(()) };
         process.signal(Signal::TERM)?;
-        match process.wait(STOP_MAX)? {
+        match process.wait(STOP_TIMEOUT)? {
             Some(_) => Ok(()),
             None => Err(io::Error::new(io::ErrorKind::TimedOut, "a member did not exit after SIGTERM")),
         }
@@ -216,26 +227,26 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the signal cannot be sent.
-    pub fn pause(&self, at: usize, paused: bool) -> io::Result<()> {
+    pub fn pause(&self, index: usize, paused: bool) -> io::Result<()> {
         let signal = if paused { Signal::STOP } else { Signal::CONT };
-        self.members[at].process.as_ref().map_or(Ok(()), |process| process.signal(signal))
+        self.members[index].process.as_ref().map_or(Ok(()), |process| process.signal(signal))
     }
 
     /// Returns a member's status, or `None` if the request fails or takes more than a second.
-    pub fn status(&self, at: usize) -> Option<pb::StatusResponse> {
-        let mut client = Client::open(self.members[at].place.client).ok()?;
-        client.conn().set_patience(STATUS_MAX).ok()?;
+    pub fn status(&self, index: usize) -> Option<pb::StatusResponse> {
+        let mut client = Client::open(self.members[index].addrs.client).ok()?;
+        client.conn().set_read_timeout(STATUS_TIMEOUT).ok()?;
         client.status().ok()?.ok()
     }
 
     /// Returns the index of the member that reports itself as leader. If several do, the highest term wins.
     pub fn leader(&self) -> Option<usize> {
-        let leads = |at: usize| {
-            let status = self.status(at)?;
+        let leader_term = |index: usize| {
+            let status = self.status(index)?;
             let id = status.header.as_ref()?.member_id;
-            (status.leader == id).then_some((status.raft_term, at))
+            (status.leader == id).then_some((status.raft_term, index))
         };
-        (0..self.members.len()).filter_map(leads).max().map(|(_, at)| at)
+        (0..self.members.len()).filter_map(leader_term).max().map(|(_, index)| index)
     }
 
     /// Waits until there is a leader and returns its index.
@@ -262,7 +273,7 @@ impl Cluster {
     /// Fails if the connection to `from` fails.
     pub fn move_leader(&self, from: usize, to: usize) -> io::Result<()> {
         let Some(header) = self.status(to).and_then(|status| status.header) else { return Ok(()) };
-        let mut client = Client::open(self.members[from].place.client)?;
+        let mut client = Client::open(self.members[from].addrs.client)?;
         let request = pb::MoveLeaderRequest { target_id: header.member_id };
         let _: Result<pb::MoveLeaderResponse, _> =
             client.call("/etcdserverpb.Maintenance/MoveLeader", &request)?;
@@ -275,10 +286,10 @@ impl Cluster {
     ///
     /// Fails if a member has not done so within 90 s.
     pub fn wait_applied(&self, revision: i64) -> io::Result<()> {
-        for at in 0..self.members.len() {
-            let name = &self.members[at].name;
+        for index in 0..self.members.len() {
+            let name = &self.members[index].name;
             self.wait(&format!("{name} has not applied revision {revision}"), || {
-                self.status(at).is_some_and(|status| {
+                self.status(index).is_some_and(|status| {
                     status.leader != 0 && status.header.is_some_and(|header| header.revision >= revision)
                 })
             })?;
@@ -287,12 +298,15 @@ impl Cluster {
     }
 
     fn wait(&self, what: &str, mut done: impl FnMut() -> bool) -> io::Result<()> {
-        let deadline = Instant::now() + WAIT_MAX;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !done() {
             if Instant::now() >= deadline {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{what} after {WAIT_MAX:?}")));
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    format!("{what} after {WAIT_TIMEOUT:?}"),
+                ));
             }
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -302,11 +316,11 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if alarms are still active after 90 s.
-    pub fn lower_alarms(&self) -> io::Result<usize> {
+    pub fn clear_alarms(&self) -> io::Result<usize> {
         let mut first = None;
         self.wait("alarms are still active", || {
-            let count = self.leader().and_then(|at| {
-                let mut client = Client::open(self.members[at].place.client).ok()?;
+            let count = self.leader().and_then(|index| {
+                let mut client = Client::open(self.members[index].addrs.client).ok()?;
                 let alarms = client.alarm(&pb::AlarmRequest::default()).ok()?.ok()?.alarms;
                 for pb::AlarmMember { member_id, alarm } in &alarms {
                     let action = pb::alarm_request::AlarmAction::Deactivate as i32;
@@ -329,14 +343,19 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails with the message `what` if no attempt succeeds within 90 s.
-    pub fn change<R>(&self, what: &str, mut ask: impl FnMut(&mut Client) -> Option<R>) -> io::Result<R> {
-        let mut made = None;
+    pub fn retry_on_leader<R>(
+        &self,
+        what: &str,
+        mut attempt: impl FnMut(&mut Client) -> Option<R>,
+    ) -> io::Result<R> {
+        let mut result = None;
         self.wait(what, || {
-            let through = self.leader().and_then(|at| Client::open(self.members[at].place.client).ok());
-            made = through.and_then(|mut client| ask(&mut client));
-            made.is_some()
+            let leader_client =
+                self.leader().and_then(|index| Client::open(self.members[index].addrs.client).ok());
+            result = leader_client.and_then(|mut client| attempt(&mut client));
+            result.is_some()
         })?;
-        Ok(made.expect("the wait succeeded, so there is a result"))
+        Ok(result.expect("the wait succeeded, so there is a result"))
     }
 
     /// Removes a member from the cluster, waits for its process to exit on its own, and deletes its data
@@ -347,10 +366,10 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the removal or the exit takes more than 90 s, or if the data directory cannot be deleted.
-    pub fn remove(&mut self, at: usize) -> io::Result<Member> {
-        let url = self.members[at].peer_url();
+    pub fn remove(&mut self, index: usize) -> io::Result<Member> {
+        let url = self.members[index].peer_url();
         // A response can be lost after the change has taken effect, so check the member list first.
-        self.change("a member was not removed", |client| {
+        self.retry_on_leader("a member was not removed", |client| {
             let list = list(client, true)?;
             let Some(member) = list.iter().find(|member| member.peer_ur_ls.contains(&url)) else {
                 return Some(());
@@ -360,13 +379,13 @@ impl Cluster {
                 client.call("/etcdserverpb.Cluster/MemberRemove", &request).ok()?.ok()?;
             Some(())
         })?;
-        let member = &mut self.members[at];
-        let ended = member.process.as_mut().map(|process| process.wait(WAIT_MAX)).transpose()?;
-        if ended.is_some_and(|ended| ended.is_none()) {
+        let member = &mut self.members[index];
+        let exit = member.process.as_mut().map(|process| process.wait(WAIT_TIMEOUT)).transpose()?;
+        if exit.is_some_and(|exit| exit.is_none()) {
             let text = format!("{} did not exit after it was removed", member.name);
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
-        let member = self.members.remove(at);
+        let member = self.members.remove(index);
         std::fs::remove_dir_all(member.dir.join("data"))?;
         Ok(member)
     }
@@ -378,9 +397,9 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the member cannot be added or does not become ready.
-    pub fn add(&mut self, place_of: Option<Member>) -> Result<(), StartError> {
-        let at = self.admit(place_of, false)?;
-        self.wait_ready(at)
+    pub fn add(&mut self, replaces: Option<Member>) -> Result<(), StartError> {
+        let index = self.add_without_waiting(replaces, false)?;
+        self.wait_ready(index)
     }
 
     /// Adds and launches a voter or a learner like [`Cluster::add`], but does not wait for it to become
@@ -390,10 +409,10 @@ impl Cluster {
     ///
     /// Fails if the membership change does not reach all members in time, or if the process cannot be
     /// spawned.
-    pub fn admit(&mut self, place_of: Option<Member>, is_learner: bool) -> io::Result<usize> {
-        let mut member = place_of.map_or_else(|| self.new_member(), Ok)?;
+    pub fn add_without_waiting(&mut self, replaces: Option<Member>, is_learner: bool) -> io::Result<usize> {
+        let mut member = replaces.map_or_else(|| self.new_member(), Ok)?;
         let url = member.peer_url();
-        self.change("a member was not added", |client| {
+        self.retry_on_leader("a member was not added", |client| {
             if !list(client, true)?.iter().any(|member| member.peer_ur_ls.contains(&url)) {
                 let request = pb::MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner };
                 let _: pb::MemberAddResponse =
@@ -406,16 +425,16 @@ impl Cluster {
         self.wait("some members have not applied the addition of a member", || {
             self.members.iter().all(|old| {
                 let list =
-                    Client::open(old.place.client).ok().and_then(|mut client| list(&mut client, false));
+                    Client::open(old.addrs.client).ok().and_then(|mut client| list(&mut client, false));
                 list.is_some_and(|list| list.iter().any(|member| member.peer_ur_ls.contains(&url)))
             })
         })?;
         member.initial.1 = "existing";
         self.members.push(member);
-        let (at, initial) = (self.members.len() - 1, self.initial_cluster());
-        self.members[at].initial.0 = initial;
-        self.launch(at)?;
-        Ok(at)
+        let (index, initial) = (self.members.len() - 1, self.initial_cluster());
+        self.members[index].initial.0 = initial;
+        self.launch(index)?;
+        Ok(index)
     }
 
     /// Promotes a learner to a voter, retrying until it has caught up with the leader.
@@ -423,9 +442,9 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the promotion has not succeeded within 90 s.
-    pub fn promote(&self, at: usize) -> io::Result<()> {
-        let url = self.members[at].peer_url();
-        self.change("a learner was not promoted", |client| {
+    pub fn promote(&self, index: usize) -> io::Result<()> {
+        let url = self.members[index].peer_url();
+        self.retry_on_leader("a learner was not promoted", |client| {
             let member = list(client, true)?.into_iter().find(|member| member.peer_ur_ls.contains(&url))?;
             if member.is_learner {
                 let request = pb::MemberPromoteRequest { id: member.id };
@@ -440,7 +459,7 @@ impl Cluster {
 /// Returns the member list. Unless `linearizable` is set, it is the contacted member's local view.
 fn list(client: &mut Client, linearizable: bool) -> Option<Vec<pb::Member>> {
     let request = pb::MemberListRequest { linearizable };
-    let answer: pb::MemberListResponse =
+    let response: pb::MemberListResponse =
         client.call("/etcdserverpb.Cluster/MemberList", &request).ok()?.ok()?;
-    Some(answer.members)
+    Some(response.members)
 }

@@ -13,13 +13,13 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::harness::relay::{self, Tape};
+use crate::harness::relay::{self, TrafficLog};
 use crate::harness::scratch::free_ports;
 
 /// Host number of the bridge itself, from which clients connect. Member N has host number N + 1.
-const HUB: u8 = 254;
+const BRIDGE_HOST: u8 = 254;
 /// A MAC address that no interface on the bridge has. Packets sent to it are silently dropped.
-const NOBODY: &str = "02:00:00:00:00:fe";
+const BLACKHOLE_MAC: &str = "02:00:00:00:00:fe";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
@@ -27,13 +27,13 @@ const PEER_PORT: u16 = 2380;
 ///
 /// This function returns only on failure, with the reason.
 pub fn enter(args: &[String]) -> io::Error {
-    let this = match std::env::current_exe() {
-        Ok(this) => this,
+    let executable = match std::env::current_exe() {
+        Ok(executable) => executable,
         Err(error) => return error,
     };
     // Try a harmless command first. After `exec`, a failure of `unshare` would end this process.
     match run("unshare", &["--net", "--mount", "ip", "link", "set", "lo", "up"]) {
-        Ok(()) => Command::new("unshare").args(["--net", "--mount"]).arg(this).args(args).exec(),
+        Ok(()) => Command::new("unshare").args(["--net", "--mount"]).arg(executable).args(args).exec(),
         Err(error) => error,
     }
 }
@@ -46,21 +46,21 @@ pub enum Network {
     /// Ports on 127.0.0.1.
     Loopback,
     /// Ports on 127.0.0.1, with peer traffic delayed by this much in each direction.
-    Apart(Duration),
+    Delayed(Duration),
     /// Ports on 127.0.0.1, with the bytes that members send on their outgoing peer connections recorded.
-    Overheard(Tape),
+    Recorded(TrafficLog),
 }
 
 /// The addresses of one member.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct MemberAddrs {
     number: usize,
     /// The address that clients connect to.
     pub client: SocketAddr,
     /// The advertised peer address, which other members connect to.
     pub peer: SocketAddr,
     /// The address at which the member listens for peers. It differs from `peer` if a relay is in between.
-    pub listens: SocketAddr,
+    pub peer_listen: SocketAddr,
 }
 
 impl Network {
@@ -75,7 +75,7 @@ impl Network {
         run("mount", &["-t", "tmpfs", "none", "/run"])?;
         run("ip", &["link", "set", "lo", "up"])?;
         run("ip", &["link", "add", "hub", "type", "bridge"])?;
-        run("ip", &["address", "add", &format!("{}/24", host(HUB)), "dev", "hub"])?;
+        run("ip", &["address", "add", &format!("{}/24", host(BRIDGE_HOST)), "dev", "hub"])?;
         run("ip", &["link", "set", "hub", "up"])?;
         Ok(Network::Bridge)
     }
@@ -90,38 +90,45 @@ impl Network {
     /// # Errors
     ///
     /// Fails if no ports are free, or if the relay or the namespace cannot be set up.
-    pub fn place(&self, number: usize) -> io::Result<Place> {
+    pub fn allocate_addrs(&self, number: usize) -> io::Result<MemberAddrs> {
         match self {
-            Network::Loopback | Network::Apart(_) | Network::Overheard(_) => {
-                let [client, listens] =
+            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) => {
+                let [client, peer_listen] =
                     free_ports()?.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
                 let peer = match self {
-                    Network::Apart(one_way) => relay::open(listens, *one_way, None)?,
-                    Network::Overheard(tape) => relay::open(listens, Duration::ZERO, Some(tape.clone()))?,
-                    _ => listens,
+                    Network::Delayed(one_way) => relay::open(peer_listen, *one_way, None)?,
+                    Network::Recorded(traffic) => {
+                        relay::open(peer_listen, Duration::ZERO, Some(traffic.clone()))?
+                    }
+                    _ => peer_listen,
                 };
-                Ok(Place { number, client, peer, listens })
+                Ok(MemberAddrs { number, client, peer, peer_listen })
             }
             Network::Bridge => {
                 let ip = host(number as u8 + 1);
-                let (space, port) = (space(number), format!("port{number}"));
-                run("ip", &["netns", "add", &space])?;
-                run("ip", &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &space])?;
+                let (namespace, port) = (namespace(number), format!("port{number}"));
+                run("ip", &["netns", "add", &namespace])?;
+                run(
+                    "ip",
+                    &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &namespace],
+                )?;
                 run("ip", &["link", "set", &port, "master", "hub", "up"])?;
-                run("ip", &["-n", &space, "address", "add", &format!("{ip}/24"), "dev", "eth0"])?;
-                run("ip", &["-n", &space, "link", "set", "eth0", "up"])?;
-                run("ip", &["-n", &space, "link", "set", "lo", "up"])?;
+                run("ip", &["-n", &namespace, "address", "add", &format!("{ip}/24"), "dev", "eth0"])?;
+                run("ip", &["-n", &namespace, "link", "set", "eth0", "up"])?;
+                run("ip", &["-n", &namespace, "link", "set", "lo", "up"])?;
                 let peer = (ip, PEER_PORT).into();
-                Ok(Place { number, client: (ip, CLIENT_PORT).into(), peer, listens: peer })
+                Ok(MemberAddrs { number, client: (ip, CLIENT_PORT).into(), peer, peer_listen: peer })
             }
         }
     }
 
     /// Returns the command prefix that runs a program in the member's network namespace, if it has one.
-    pub fn launcher(&self, place: &Place) -> Vec<String> {
+    pub fn launcher(&self, addrs: &MemberAddrs) -> Vec<String> {
         match self {
-            Network::Loopback | Network::Apart(_) | Network::Overheard(_) => Vec::new(),
-            Network::Bridge => vec!["nsenter".into(), format!("--net=/run/netns/{}", space(place.number))],
+            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) => Vec::new(),
+            Network::Bridge => {
+                vec!["nsenter".into(), format!("--net=/run/netns/{}", namespace(addrs.number))]
+            }
         }
     }
 
@@ -130,10 +137,10 @@ impl Network {
     /// # Errors
     ///
     /// Fails if the `ip` command fails, as it does on any network other than [`Network::Bridge`].
-    pub fn cut(&self, from: &Place, to: &Place) -> io::Result<()> {
+    pub fn cut(&self, from: &MemberAddrs, to: &MemberAddrs) -> io::Result<()> {
         let to = to.peer.ip().to_string();
-        let entry = ["neighbour", "replace", &to, "lladdr", NOBODY, "dev", "eth0", "nud", "permanent"];
-        run("ip", &[&["-n", &space(from.number)], &entry[..]].concat())
+        let entry = ["neighbour", "replace", &to, "lladdr", BLACKHOLE_MAC, "dev", "eth0", "nud", "permanent"];
+        run("ip", &[&["-n", &namespace(from.number)], &entry[..]].concat())
     }
 
     /// Resets the connections that `from` has opened to the peer port of `to`, if the kernel supports that.
@@ -141,8 +148,8 @@ impl Network {
     /// # Errors
     ///
     /// Fails if the `ss` command fails.
-    pub fn reset(&self, from: &Place, to: &Place) -> io::Result<()> {
-        run("ss", &["--net", &space(from.number), "--kill", "--tcp", "dst", &to.peer.to_string()])
+    pub fn reset(&self, from: &MemberAddrs, to: &MemberAddrs) -> io::Result<()> {
+        run("ss", &["--net", &namespace(from.number), "--kill", "--tcp", "dst", &to.peer.to_string()])
     }
 
     /// Restores the traffic that [`Network::cut`] blocked.
@@ -150,9 +157,9 @@ impl Network {
     /// # Errors
     ///
     /// Fails if the `ip` command fails.
-    pub fn join(&self, from: &Place, to: &Place) -> io::Result<()> {
+    pub fn heal(&self, from: &MemberAddrs, to: &MemberAddrs) -> io::Result<()> {
         let to = to.peer.ip().to_string();
-        run("ip", &["-n", &space(from.number), "neighbour", "delete", &to, "dev", "eth0"])
+        run("ip", &["-n", &namespace(from.number), "neighbour", "delete", &to, "dev", "eth0"])
     }
 }
 
@@ -160,7 +167,7 @@ fn host(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, number)
 }
 
-fn space(number: usize) -> String {
+fn namespace(number: usize) -> String {
     format!("member{number}")
 }
 
@@ -176,6 +183,6 @@ pub fn run(program: &str, args: &[&str]) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(io::Error::other(format!("{program} {}: {said}", args.join(" "))))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Err(io::Error::other(format!("{program} {}: {stderr}", args.join(" "))))
 }

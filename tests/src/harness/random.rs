@@ -64,14 +64,14 @@ impl Random {
     /// Panics if the weights add up to 0.
     pub fn weighted(&mut self, weights: impl IntoIterator<Item = u64, IntoIter: Clone>) -> usize {
         let weights = weights.into_iter();
-        let mut left = self.below(weights.clone().sum());
+        let mut remaining = self.below(weights.clone().sum());
         for (index, weight) in weights.enumerate() {
-            match left.checked_sub(weight) {
-                Some(rest) => left = rest,
+            match remaining.checked_sub(weight) {
+                Some(rest) => remaining = rest,
                 None => return index,
             }
         }
-        unreachable!("the drawn number exceeds the sum of the weights by {left}")
+        unreachable!("the drawn number exceeds the sum of the weights by {remaining}")
     }
 }
 
@@ -100,8 +100,8 @@ mod tests {
             (0..200).map(|_| random.between(-2, 2)).collect::<Vec<_>>()
         };
         assert_eq!(draw(), draw());
-        for wanted in -2..=2 {
-            assert!(draw().contains(&wanted), "{wanted} never drawn");
+        for value in -2..=2 {
+            assert!(draw().contains(&value), "{value} never drawn");
         }
     }
 

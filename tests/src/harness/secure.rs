@@ -10,10 +10,10 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use socket2::{Domain, Socket, Type};
 
 /// Timeout for connecting, reading and writing. It only detects hangs.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One HTTP/1.1 connection over TLS.
-pub struct Secure<S: Read + Write = TcpStream> {
+pub struct HttpsConn<S: Read + Write = TcpStream> {
     stream: BufReader<StreamOwned<ClientConnection, S>>,
 }
 
@@ -25,26 +25,26 @@ pub struct Secure<S: Read + Write = TcpStream> {
 pub fn connect_from(source: IpAddr, server: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(source, 0).into())?;
-    socket.connect_timeout(&server.into(), ANSWER_MAX)?;
+    socket.connect_timeout(&server.into(), IO_TIMEOUT)?;
     let stream = TcpStream::from(socket);
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
-    stream.set_write_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)
 }
 
-impl Secure {
+impl HttpsConn {
     /// Connects to `server` from 127.0.0.1 and performs the TLS handshake.
     ///
     /// # Errors
     ///
     /// Fails if the connection or the handshake fails.
-    pub fn open(server: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<Secure> {
-        Secure::over(connect_from([127, 0, 0, 1].into(), server)?, config)
+    pub fn open(server: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<HttpsConn> {
+        HttpsConn::handshake(connect_from([127, 0, 0, 1].into(), server)?, config)
     }
 }
 
-impl<S: Read + Write> Secure<S> {
+impl<S: Read + Write> HttpsConn<S> {
     /// Performs the TLS handshake on `stream`, with the server name `localhost`.
     ///
     /// The client may finish its handshake before the server has verified the client certificate, so a
@@ -53,13 +53,13 @@ impl<S: Read + Write> Secure<S> {
     /// # Errors
     ///
     /// Fails if the handshake fails.
-    pub fn over(mut stream: S, config: &Arc<ClientConfig>) -> io::Result<Secure<S>> {
+    pub fn handshake(mut stream: S, config: &Arc<ClientConfig>) -> io::Result<HttpsConn<S>> {
         let name = ServerName::try_from("localhost").expect("localhost is a valid server name");
         let mut session = ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
         while session.is_handshaking() {
             session.complete_io(&mut stream)?;
         }
-        Ok(Secure { stream: BufReader::new(StreamOwned::new(session, stream)) })
+        Ok(HttpsConn { stream: BufReader::new(StreamOwned::new(session, stream)) })
     }
 
     /// Returns the protocol that the server selected through ALPN, if any.

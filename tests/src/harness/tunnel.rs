@@ -11,7 +11,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
 /// Time to sleep when no bytes can be moved in either direction.
-const IDLE: Duration = Duration::from_micros(100);
+const IDLE_SLEEP: Duration = Duration::from_micros(100);
 
 /// A running proxy. It opens one TLS connection per accepted connection and runs until the process exits.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Tunnel {
             for plain in listener.incoming().flatten() {
                 let config = Arc::clone(&config);
                 // The client sees any error as its connection closing.
-                thread::spawn(move || carry(plain, server, config));
+                thread::spawn(move || forward(plain, server, config));
             }
         });
         Ok(Tunnel(address))
@@ -43,7 +43,7 @@ impl Tunnel {
     }
 }
 
-fn carry(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) -> io::Result<()> {
+fn forward(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) -> io::Result<()> {
     let mut secure = TcpStream::connect(server)?;
     let name = ServerName::try_from("localhost").expect("localhost is a valid server name");
     let mut session = ClientConnection::new(config, name).map_err(io::Error::other)?;
@@ -53,13 +53,13 @@ fn carry(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) ->
     }
     let (mut buffer, mut received) = (vec![0; 16 << 10], Vec::new());
     loop {
-        let mut moved = 0;
+        let mut progress = 0;
         // Forward from the client to the server. Read more only when the previous bytes have been sent.
         if !session.is_handshaking()
             && !session.wants_write()
-            && let Some(len) = now(plain.read(&mut buffer))?
+            && let Some(len) = unless_blocked(plain.read(&mut buffer))?
         {
-            moved += 1;
+            progress += 1;
             if len == 0 {
                 session.send_close_notify();
                 session.write_tls(&mut secure)?;
@@ -67,34 +67,34 @@ fn carry(mut plain: TcpStream, server: SocketAddr, config: Arc<ClientConfig>) ->
             }
             session.writer().write_all(&buffer[..len])?;
         }
-        while session.wants_write() && now(session.write_tls(&mut secure))?.is_some() {
-            moved += 1;
+        while session.wants_write() && unless_blocked(session.write_tls(&mut secure))?.is_some() {
+            progress += 1;
         }
         // Forward from the server to the client. Read more only when the previous bytes have been delivered.
         if received.is_empty()
-            && let Some(len) = now(session.read_tls(&mut secure))?
+            && let Some(len) = unless_blocked(session.read_tls(&mut secure))?
         {
-            moved += 1;
+            progress += 1;
             session.process_new_packets().map_err(io::Error::other)?;
-            now(session.reader().read_to_end(&mut received))?;
+            unless_blocked(session.reader().read_to_end(&mut received))?;
             if len == 0 && received.is_empty() {
                 return plain.shutdown(Shutdown::Both);
             }
         }
         if !received.is_empty()
-            && let Some(len) = now(plain.write(&received))?
+            && let Some(len) = unless_blocked(plain.write(&received))?
         {
-            moved += 1;
+            progress += 1;
             received.drain(..len);
         }
-        if moved == 0 {
-            thread::sleep(IDLE);
+        if progress == 0 {
+            thread::sleep(IDLE_SLEEP);
         }
     }
 }
 
 /// Converts a `WouldBlock` error into `None`.
-fn now<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+fn unless_blocked<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     match outcome {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
         outcome => outcome.map(Some),

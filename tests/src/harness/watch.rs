@@ -7,7 +7,7 @@ use std::time::Duration;
 use prost::Message;
 
 use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::wire::{Answer, Conn, StreamId};
+use crate::harness::wire::{Conn, StreamId, StreamResponse};
 use pb::watch_request::RequestUnion;
 
 /// One watch stream on its own connection.
@@ -34,8 +34,8 @@ impl Watch {
     /// # Errors
     ///
     /// Fails if writing to the connection fails.
-    pub fn say(&mut self, request: &pb::WatchRequest) -> io::Result<()> {
-        self.conn.say(self.stream, &request.encode_to_vec())
+    pub fn send(&mut self, request: &pb::WatchRequest) -> io::Result<()> {
+        self.conn.send_message(self.stream, &request.encode_to_vec())
     }
 
     /// Sends a request to create a watcher, without waiting for the response.
@@ -44,7 +44,7 @@ impl Watch {
     ///
     /// Fails if writing to the connection fails.
     pub fn create(&mut self, create: pb::WatchCreateRequest) -> io::Result<()> {
-        self.say(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+        self.send(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
     }
 
     /// Sends arbitrary bytes as one gRPC message.
@@ -52,8 +52,8 @@ impl Watch {
     /// # Errors
     ///
     /// Fails if writing to the connection fails.
-    pub fn say_bytes(&mut self, message: &[u8]) -> io::Result<()> {
-        self.conn.say(self.stream, message)
+    pub fn send_bytes(&mut self, message: &[u8]) -> io::Result<()> {
+        self.conn.send_message(self.stream, message)
     }
 
     /// Closes the sending side of the stream. Responses can still be received.
@@ -71,8 +71,8 @@ impl Watch {
     /// # Errors
     ///
     /// Fails on an I/O or HTTP/2 error.
-    pub fn hear_bytes(&mut self, limit: Duration) -> io::Result<Option<Vec<u8>>> {
-        self.conn.hear(self.stream, limit)
+    pub fn recv_bytes(&mut self, limit: Duration) -> io::Result<Option<Vec<u8>>> {
+        self.conn.recv_message(self.stream, limit)
     }
 
     /// Returns the next response, or `None` if the stream has ended or no response arrives within `limit`.
@@ -80,8 +80,8 @@ impl Watch {
     /// # Errors
     ///
     /// Fails on an I/O or HTTP/2 error, or if the response cannot be decoded.
-    pub fn hear(&mut self, limit: Duration) -> io::Result<Option<pb::WatchResponse>> {
-        let bytes = self.hear_bytes(limit)?;
+    pub fn recv(&mut self, limit: Duration) -> io::Result<Option<pb::WatchResponse>> {
+        let bytes = self.recv_bytes(limit)?;
         bytes.map(|bytes| pb::WatchResponse::decode(&bytes[..]).map_err(io::Error::other)).transpose()
     }
 
@@ -95,7 +95,7 @@ impl Watch {
     /// # Errors
     ///
     /// Fails on an I/O or HTTP/2 error, including a read timeout.
-    pub fn end(mut self) -> io::Result<Answer> {
+    pub fn end(mut self) -> io::Result<StreamResponse> {
         self.conn.finish(self.stream)
     }
 }

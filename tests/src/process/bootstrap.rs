@@ -8,18 +8,18 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use crate::differential::build::get;
-use crate::harness::certificates::{Authority, Files};
+use crate::harness::certificates::{CertFiles, CertificateAuthority};
 use crate::harness::client::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::server::{Binary, READY, START_MAX, Server, Site};
+use crate::harness::server::{Binary, READY, SERVER_START_TIMEOUT, Server, Site};
 
-use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
 /// The maximum wait for a rejected member to exit or log its error. It may contact its peers first.
-const REFUSED_WITHIN: Duration = HANG_TIMEOUT;
+const REJECTION_TIMEOUT: Duration = HANG_TIMEOUT;
 
 /// The number of fresh starts used to provoke the race between startup and the first client.
 const FIRST_STARTS: usize = 10;
@@ -29,57 +29,62 @@ const FIRST_STARTS: usize = 10;
 /// # Errors
 ///
 /// Returns the failure of the first scenario that does not pass.
-pub fn run(binary: &Binary) -> Verdict {
-    the_first_client_finds_the_members_urls(binary)?;
-    at_a_registry(binary)?;
-    by_unix_sockets(binary)?;
-    again_and_alone(binary)?;
-    let strangers = match Binary::etcd() {
+pub fn run(binary: &Binary) -> CheckResult {
+    first_client_sees_published_urls(binary)?;
+    members_meet_through_discovery(binary)?;
+    peers_connect_over_unix_sockets(binary)?;
+    recovery_after_data_loss(binary)?;
+    let mixed_cluster = match Binary::etcd() {
         Ok(etcd) => {
-            beside_etcd(binary, &etcd)?;
+            mixed_cluster_is_rejected(binary, &etcd)?;
             "etcd and Kontiki members rejected each other"
         }
         Err(_) => "the mixed-cluster scenario was skipped because etcd is not built",
     };
     Ok(format!(
         "discovery, Unix socket peers, restart after data loss and --force-new-cluster work; \
-         {strangers}"
+         {mixed_cluster}"
     ))
 }
 
 /// Returns the flags for a member called `name` at `site`, without the default `--initial-cluster`.
-fn flags_of(site: &Site, name: &str, more: &[&str]) -> Vec<String> {
-    let place =
+fn member_flags(site: &Site, name: &str, extra_flags: &[&str]) -> Vec<String> {
+    let site_flags =
         site.flags().into_iter().filter(|flag| !flag.starts_with("--name") && !flag.contains("cluster="));
-    place.chain([format!("--name={name}")]).chain(more.iter().map(|&flag| flag.to_owned())).collect()
+    site_flags
+        .chain([format!("--name={name}")])
+        .chain(extra_flags.iter().map(|&flag| flag.to_owned()))
+        .collect()
 }
 
-fn launch(binary: &Binary, name: &str, more: &[&str]) -> Result<Server, Failure> {
+fn launch(binary: &Binary, name: &str, extra_flags: &[&str]) -> Result<Server, Failure> {
     let site = Site::new("bootstrap")?;
-    let flags =
-        flags_of(&site, name, more).into_iter().chain(binary.flags.iter().cloned()).collect::<Vec<_>>();
-    Ok(Server::launch_alone(binary, site, &flags)?)
+    let flags = member_flags(&site, name, extra_flags)
+        .into_iter()
+        .chain(binary.flags.iter().cloned())
+        .collect::<Vec<_>>();
+    Ok(Server::launch_with_args(binary, site, &flags)?)
 }
 
 /// Checks that `server` exits and that its log contains `reason`.
-fn must_refuse(mut server: Server, why: &str) -> Result<(), Failure> {
-    let deadline = Instant::now() + REFUSED_WITHIN;
+fn expect_exit(mut server: Server, reason: &str) -> Result<(), Failure> {
+    let deadline = Instant::now() + REJECTION_TIMEOUT;
     while server.is_running() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
     }
     // The last log line may still be in the pipe.
-    ensure(!server.is_running() && server.wait_for_line(why, REFUSED_WITHIN), || {
-        format!("the server should have exited with {why:?}; log: {:?}", server.log())
+    ensure(!server.is_running() && server.wait_for_line(reason, REJECTION_TIMEOUT), || {
+        format!("the server should have exited with {reason:?}; log: {:?}", server.log())
     })
 }
 
 /// Checks that `MemberList` reports the member's client URLs even to a client that connects before the member
 /// is ready.
-fn the_first_client_finds_the_members_urls(binary: &Binary) -> Result<(), Failure> {
+fn first_client_sees_published_urls(binary: &Binary) -> Result<(), Failure> {
     for _ in 0..FIRST_STARTS {
-        let (server, begun) = (Server::launch(binary, Site::new("bootstrap")?, &[])?, Instant::now());
+        let (server, started) = (Server::launch(binary, Site::new("bootstrap")?, &[])?, Instant::now());
         while TcpStream::connect(server.client()).is_err() {
-            ensure(begun.elapsed() < START_MAX, || {
+            ensure(started.elapsed() < SERVER_START_TIMEOUT, || {
                 format!("the server is not listening; log: {:?}", server.log())
             })?;
             std::thread::sleep(Duration::from_millis(1));
@@ -96,13 +101,14 @@ fn the_first_client_finds_the_members_urls(binary: &Binary) -> Result<(), Failur
 ///
 /// One member registers in plain text and one over TLS with a client certificate. A member that trusts a
 /// different CA must fail to connect, and a third member must find the cluster full.
-fn at_a_registry(binary: &Binary) -> Result<(), Failure> {
-    let (mut site, [port], authority) = (Site::new("registry")?, free_ports()?, Authority::new("ours"));
+fn members_meet_through_discovery(binary: &Binary) -> Result<(), Failure> {
+    let (mut site, [port], authority) =
+        (Site::new("registry")?, free_ports()?, CertificateAuthority::new("ours"));
     let dir = site.scratch().path().to_owned();
-    let Files { certificate, key } = authority.issue("both", &["127.0.0.1"]).write(&dir, "both")?;
+    let CertFiles { certificate, key } = authority.issue("both", &["127.0.0.1"]).write(&dir, "both")?;
     let [ours, others] = ["ours.crt", "others.crt"].map(|name| dir.join(name));
     std::fs::write(&ours, authority.pem())?;
-    std::fs::write(&others, Authority::new("others").pem())?;
+    std::fs::write(&others, CertificateAuthority::new("others").pem())?;
     let [certificate, key, ours, others] = [&certificate, &key, &ours, &others].map(|path| path.display());
     let flags: [&str; 4] = [
         &format!("--listen-client-urls=http://{},https://127.0.0.1:{port}", site.client()),
@@ -115,7 +121,7 @@ fn at_a_registry(binary: &Binary) -> Result<(), Failure> {
 
     let token = "--discovery-token=raft-of-two";
     let plain = [token, &format!("--discovery-endpoints=http://{}", registry.client())];
-    let securely = |name, trusted| {
+    let launch_with_tls = |name, trusted| {
         let flags = [
             token,
             &format!("--discovery-endpoints=127.0.0.1:{port}"),
@@ -125,16 +131,16 @@ fn at_a_registry(binary: &Binary) -> Result<(), Failure> {
         ];
         launch(binary, name, &flags)
     };
-    let wary = securely("wary", others)?;
-    ensure(wary.wait_for_line("certificate", START_MAX), || {
-        format!("no certificate error in the log: {:?}", wary.log())
+    let wrong_ca_member = launch_with_tls("wary", others)?;
+    ensure(wrong_ca_member.wait_for_line("certificate", SERVER_START_TIMEOUT), || {
+        format!("no certificate error in the log: {:?}", wrong_ca_member.log())
     })?;
-    must_be_one_cluster(&[launch(binary, "a", &plain)?, securely("b", ours)?])?;
-    must_refuse(launch(binary, "c", &plain)?, "discovery: cluster is full")
+    expect_one_cluster(&[launch(binary, "a", &plain)?, launch_with_tls("b", ours)?])?;
+    expect_exit(launch(binary, "c", &plain)?, "discovery: cluster is full")
 }
 
 /// Checks that two members can form a cluster with Unix sockets as peer URLs.
-fn by_unix_sockets(binary: &Binary) -> Result<(), Failure> {
+fn peers_connect_over_unix_sockets(binary: &Binary) -> Result<(), Failure> {
     let scratch = Scratch::new("sockets")?;
     // As in etcd, an advertised URL must have the form `host:port`. That text is used as a file name relative
     // to the working directory.
@@ -148,12 +154,12 @@ fn by_unix_sockets(binary: &Binary) -> Result<(), Failure> {
         ];
         launch(binary, name, &flags)
     };
-    must_be_one_cluster(&[member("a", 1)?, member("b", 2)?])
+    expect_one_cluster(&[member("a", 1)?, member("b", 2)?])
 }
 
-fn must_be_one_cluster(members: &[Server; 2]) -> Result<(), Failure> {
+fn expect_one_cluster(members: &[Server; 2]) -> Result<(), Failure> {
     for member in members {
-        ensure(member.wait_for_line(READY, START_MAX), || {
+        ensure(member.wait_for_line(READY, SERVER_START_TIMEOUT), || {
             format!("member is not ready: {:?}", member.log())
         })?;
     }
@@ -165,7 +171,7 @@ fn must_be_one_cluster(members: &[Server; 2]) -> Result<(), Failure> {
 
 /// Checks that a member that has lost its data cannot bootstrap the cluster again, and that the last
 /// surviving member can restart with `--force-new-cluster`.
-fn again_and_alone(binary: &Binary) -> Result<(), Failure> {
+fn recovery_after_data_loss(binary: &Binary) -> Result<(), Failure> {
     let scratch = Scratch::new("bootstrap")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let clients = cluster.clients();
@@ -174,16 +180,17 @@ fn again_and_alone(binary: &Binary) -> Result<(), Failure> {
     std::fs::remove_dir_all(cluster.members()[2].dir().join("data"))?;
     cluster.launch(2)?;
     let process = cluster.members()[2].process().expect("the member was just launched");
-    let ended = process.wait(REFUSED_WITHIN)?;
+    let exit_status = process.wait(REJECTION_TIMEOUT)?;
     let log = process.lines();
-    ensure(ended.is_some() && log.iter().any(|line| line.contains("has already been bootstrapped")), || {
-        format!("an initial member that lost its data should have exited; log: {log:?}")
-    })?;
+    ensure(
+        exit_status.is_some() && log.iter().any(|line| line.contains("has already been bootstrapped")),
+        || format!("an initial member that lost its data should have exited; log: {log:?}"),
+    )?;
     cluster.kill(1)?;
     cluster.stop(0)?;
-    let mut alone = binary.clone();
-    alone.flags.push("--force-new-cluster".to_owned());
-    cluster.use_binary(alone);
+    let mut forced = binary.clone();
+    forced.flags.push("--force-new-cluster".to_owned());
+    cluster.use_binary(forced);
     cluster.launch(0)?;
     cluster.wait_ready(0)?;
     ensure(value_of(clients[0], "written")? == Some("by three".into()), || {
@@ -196,52 +203,53 @@ fn again_and_alone(binary: &Binary) -> Result<(), Failure> {
 
 /// Checks that Kontiki does not join an etcd cluster and etcd does not join a Kontiki cluster, and that each
 /// logs the reason.
-fn beside_etcd(binary: &Binary, etcd: &Binary) -> Result<(), Failure> {
-    let theirs = Server::start(etcd, &[])?;
+fn mixed_cluster_is_rejected(binary: &Binary, etcd: &Binary) -> Result<(), Failure> {
+    let etcd_server = Server::start(etcd, &[])?;
     for state in ["new", "existing"] {
-        let guest = launch_beside(binary, &theirs, state)?;
-        must_refuse(guest, "is a member of an etcd cluster")?;
+        let joiner = launch_as_peer_of(binary, &etcd_server, state)?;
+        expect_exit(joiner, "is a member of an etcd cluster")?;
     }
     let ours = Server::start(binary, &[])?;
-    let members = page(ours.site().peer(), "/members")?;
+    let members = http_get(ours.site().peer(), "/members")?;
     let is_list = members.contains("X-Etcd-Cluster-Id: ") && members.contains(r#""peerURLs":["http://"#);
     ensure(is_list, || format!("unexpected /members response on the peer port: {members}"))?;
-    let guest = launch_beside(etcd, &ours, "new")?;
-    let told = guest.wait_for_line("due to server version incompatibility", REFUSED_WITHIN);
-    ensure(told, || format!("etcd did not log a version incompatibility: {:?}", guest.log()))
+    let joiner = launch_as_peer_of(etcd, &ours, "new")?;
+    let is_logged = joiner.wait_for_line("due to server version incompatibility", REJECTION_TIMEOUT);
+    ensure(is_logged, || format!("etcd did not log a version incompatibility: {:?}", joiner.log()))
 }
 
 /// Launches a server whose `--initial-cluster` lists `other` and itself.
-fn launch_beside(binary: &Binary, other: &Server, state: &str) -> Result<Server, Failure> {
+fn launch_as_peer_of(binary: &Binary, other: &Server, state: &str) -> Result<Server, Failure> {
     let site = Site::new("bootstrap")?;
     let both = format!("--initial-cluster=m0=http://{},b=http://{}", other.site().peer(), site.peer());
     let state = format!("--initial-cluster-state={state}");
-    let flags = flags_of(&site, "b", &[&both, &state]);
-    Ok(Server::launch_alone(binary, site, &flags)?)
+    let flags = member_flags(&site, "b", &[&both, &state]);
+    Ok(Server::launch_with_args(binary, site, &flags)?)
 }
 
 fn members_of(address: SocketAddr) -> Result<Vec<pb::Member>, Failure> {
-    let list: pb::MemberListResponse = answered(
+    let list: pb::MemberListResponse = expect_ok(
         Client::open(address)?.call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default()),
     )?;
     Ok(list.members)
 }
 
-fn page(address: SocketAddr, path: &str) -> Result<String, Failure> {
+fn http_get(address: SocketAddr, path: &str) -> Result<String, Failure> {
     let mut stream = TcpStream::connect(address)?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 fn put(address: SocketAddr, key: &str, value: &str) -> Result<(), Failure> {
-    let answer = Client::open(address)?.put(key.as_bytes(), value.as_bytes())?;
-    answer.map(drop).map_err(|status| Failure::Wrong(format!("put of {key} failed: {status:?}")))
+    let response = Client::open(address)?.put(key.as_bytes(), value.as_bytes())?;
+    response.map(drop).map_err(|status| Failure::Violation(format!("put of {key} failed: {status:?}")))
 }
 
 fn value_of(address: SocketAddr, key: &str) -> Result<Option<String>, Failure> {
-    let answer = Client::open(address)?.range(&get(key))?;
-    let answer = answer.map_err(|status| Failure::Wrong(format!("get of {key} failed: {status:?}")))?;
-    Ok(answer.kvs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
+    let response = Client::open(address)?.range(&get(key))?;
+    let response =
+        response.map_err(|status| Failure::Violation(format!("get of {key} failed: {status:?}")))?;
+    Ok(response.kvs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
 }

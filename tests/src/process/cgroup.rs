@@ -14,14 +14,14 @@ use crate::harness::server::{Binary, Server};
 use crate::harness::wire::StreamId;
 
 use super::memory::{MemoryGroup, resident_bytes};
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 const VALUE_LEN: usize = 32 << 10;
 /// The number of puts in flight at a time.
-const DEPTH: usize = 32;
+const PIPELINE_DEPTH: usize = 32;
 const GETS: u64 = 3000;
 /// The number of keys in one page of the list.
-const PAGE: i64 = 500;
+const PAGE_LIMIT: i64 = 500;
 const PREFIX: &str = "cgroup/";
 const PREFIX_END: &str = "cgroup0";
 
@@ -34,9 +34,9 @@ pub struct Size {
 
 impl Size {
     /// 512 MiB of values under a limit of 128 MiB.
-    pub const SHORT: Size = Size { limit_bytes: 128 << 20, data_bytes: 512 << 20 };
+    pub const DEFAULT: Size = Size { limit_bytes: 128 << 20, data_bytes: 512 << 20 };
     /// 4 GiB of values under a limit of 1 GiB, which is typical for a container.
-    pub const LONG: Size = Size { limit_bytes: 1 << 30, data_bytes: 4 << 30 };
+    pub const FULL: Size = Size { limit_bytes: 1 << 30, data_bytes: 4 << 30 };
 }
 
 /// Runs the check. If no cgroup can be created, it passes with a summary that says why it was skipped.
@@ -44,21 +44,21 @@ impl Size {
 /// # Errors
 ///
 /// Fails if the server exits or is killed, or if a response is wrong.
-pub fn run(binary: &Binary, size: Size) -> Verdict {
+pub fn run(binary: &Binary, size: Size) -> CheckResult {
     let group = match MemoryGroup::new(size.limit_bytes) {
         Ok(group) => group,
-        Err(why) => return Ok(format!("skipped: {why}")),
+        Err(reason) => return Ok(format!("skipped: {reason}")),
     };
-    let binary = group.around(binary)?;
+    let binary = group.wrap(binary)?;
     let objects = size.data_bytes / VALUE_LEN as u64;
     let mut server = Server::start(&binary, &["--quota-backend-bytes=8589934592"])?;
     let checked = load(server.client(), objects);
-    let loaded = alive(&mut server, &group, "loading", checked)?;
+    let loaded = finish_phase(&mut server, &group, "loading", checked)?;
     server.restart(&binary)?;
     let checked = random_gets(server.client(), objects);
-    let read = alive(&mut server, &group, "random gets", checked)?;
+    let read = finish_phase(&mut server, &group, "random gets", checked)?;
     let checked = paged_list(server.client(), objects);
-    let listed = alive(&mut server, &group, "a paged list", checked)?;
+    let listed = finish_phase(&mut server, &group, "a paged list", checked)?;
     let mib = |bytes: u64| bytes >> 20;
     Ok(format!(
         "{} MiB of values under a limit of {} MiB: load, restart, {GETS} gets and a paged list of \
@@ -77,16 +77,16 @@ pub fn run(binary: &Binary, size: Size) -> Verdict {
 ///
 /// An OOM kill or an exit is reported in preference to the client's error in `checked`, because it is the
 /// cause.
-fn alive(
+fn finish_phase(
     server: &mut Server,
     group: &MemoryGroup,
-    what: &str,
+    phase: &str,
     checked: Result<(), Failure>,
 ) -> Result<u64, Failure> {
-    let kills = group.kills().unwrap_or(0);
-    ensure(kills == 0, || format!("{what}: the server was killed by the OOM killer"))?;
-    ensure(server.is_running(), || format!("{what}: the server exited"))?;
-    checked.map_err(|failure| Failure::Wrong(format!("{what}: {failure}")))?;
+    let kills = group.oom_kills().unwrap_or(0);
+    ensure(kills == 0, || format!("{phase}: the server was killed by the OOM killer"))?;
+    ensure(server.is_running(), || format!("{phase}: the server exited"))?;
+    checked.map_err(|failure| Failure::Violation(format!("{phase}: {failure}")))?;
     resident_bytes(server.id())
 }
 
@@ -103,15 +103,15 @@ fn value(number: u64) -> Vec<u8> {
 fn load(address: SocketAddr, objects: u64) -> Result<(), Failure> {
     let mut client = Client::open(address)?;
     let finish = |client: &mut Client, stream: StreamId| -> Result<(), Failure> {
-        let answer = client.finish::<pb::PutResponse>(stream)?;
-        answer.map(drop).map_err(|status| Failure::Wrong(format!("put: {status:?}")))
+        let response = client.finish::<pb::PutResponse>(stream)?;
+        response.map(drop).map_err(|status| Failure::Violation(format!("put: {status:?}")))
     };
     let mut sent = Vec::new();
     for number in 0..objects {
         let request =
             pb::PutRequest { key: key(number).into(), value: value(number).into(), ..Default::default() };
         sent.push(client.start("/etcdserverpb.KV/Put", &request)?);
-        if sent.len() == DEPTH || number + 1 == objects {
+        if sent.len() == PIPELINE_DEPTH || number + 1 == objects {
             sent.drain(..).try_for_each(|stream| finish(&mut client, stream))?;
         }
     }
@@ -123,12 +123,12 @@ fn random_gets(address: SocketAddr, objects: u64) -> Result<(), Failure> {
     let mut random = Random::new(7);
     for _ in 0..GETS {
         let number = random.below(objects);
-        let answer = client.range(&get(key(number)))?;
-        let answer = answer.map_err(|status| Failure::Wrong(format!("get: {status:?}")))?;
-        let right =
-            matches!(&answer.kvs[..], [pair] if pair.key == key(number) && pair.value == value(number));
-        ensure(right, || {
-            format!("wrong key or value for object {number} ({} pairs returned)", answer.kvs.len())
+        let response = client.range(&get(key(number)))?;
+        let response = response.map_err(|status| Failure::Violation(format!("get: {status:?}")))?;
+        let is_correct =
+            matches!(&response.kvs[..], [pair] if pair.key == key(number) && pair.value == value(number));
+        ensure(is_correct, || {
+            format!("wrong key or value for object {number} ({} pairs returned)", response.kvs.len())
         })?;
     }
     Ok(())
@@ -142,15 +142,16 @@ fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
         let request = pb::RangeRequest {
             key: from.into(),
             range_end: PREFIX_END.into(),
-            limit: PAGE,
+            limit: PAGE_LIMIT,
             revision,
             ..Default::default()
         };
-        let page = client.range(&request)?.map_err(|status| Failure::Wrong(format!("page: {status:?}")))?;
+        let page =
+            client.range(&request)?.map_err(|status| Failure::Violation(format!("page: {status:?}")))?;
         revision = page.header.map_or(0, |header| header.revision);
         for pair in &page.kvs {
-            let right = pair.key == key(next) && pair.value == value(next);
-            ensure(right, || format!("wrong key or value for object {next}: got key {:?}", pair.key))?;
+            let is_correct = pair.key == key(next) && pair.value == value(next);
+            ensure(is_correct, || format!("wrong key or value for object {next}: got key {:?}", pair.key))?;
             next += 1;
         }
         match page.kvs.last() {

@@ -13,9 +13,9 @@ use crate::harness::random::Random;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::load::{Acknowledged, Load, Written};
+use super::load::{Acknowledged, ClientWrites, Load};
 use super::model::Model;
-use super::{Failure, Verdict, answered, ensure};
+use super::{CheckResult, Failure, ensure, expect_ok};
 
 const CLIENTS: u64 = 2;
 const PAUSE_MS_MAX: u64 = 400;
@@ -25,7 +25,7 @@ const PAUSE_MS_MAX: u64 = 400;
 /// # Errors
 ///
 /// Fails if a copy does not open, or if its contents differ from the original at the same revision.
-pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
+pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     let mut random = Random::new(seed);
     let server = Server::start(binary, &[])?;
     let mut model = Model::default();
@@ -34,8 +34,8 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
         thread::sleep(Duration::from_millis(50 + random.below(PAUSE_MS_MAX)));
         let before = revision(&mut Client::open(server.client())?)?;
         let copy = copy(&server)?;
-        enter(&mut model, load.stop())?;
-        open(binary, copy, &model, before)
+        record_writes(&mut model, load.stop())?;
+        verify_copy(binary, copy, &model, before)
             .inspect_err(|_| println!("copies: failed at copy {round} with seed {seed}"))?;
     }
     Ok(format!("{count} copies opened, {} revisions", model.newest()))
@@ -51,12 +51,12 @@ fn copy(server: &Server) -> Result<Scratch, Failure> {
 }
 
 /// Adds the acknowledged writes to `model`. The server was never stopped, so every write must have succeeded.
-fn enter(model: &mut Model, written: Vec<Written>) -> Result<(), Failure> {
+fn record_writes(model: &mut Model, written: Vec<ClientWrites>) -> Result<(), Failure> {
     for client in written {
-        let answered = client.wrong.is_none() && client.unknown.is_empty();
-        ensure(answered, || format!("writes failed although the server was running: {client:?}"))?;
+        let all_succeeded = client.unexpected_error.is_none() && client.unknown.is_empty();
+        ensure(all_succeeded, || format!("writes failed although the server was running: {client:?}"))?;
         for Acknowledged { revision, write, .. } in client.acknowledged {
-            model.record(revision, write.changes).map_err(Failure::Wrong)?;
+            model.record(revision, write.changes).map_err(Failure::Violation)?;
         }
     }
     Ok(())
@@ -64,23 +64,23 @@ fn enter(model: &mut Model, written: Vec<Written>) -> Result<(), Failure> {
 
 /// Starts a server on the copy. It must be at revision `before` or later, and match the model at its
 /// revision.
-fn open(binary: &Binary, copy: Scratch, model: &Model, before: i64) -> Result<(), Failure> {
-    let server = Server::start_at(binary, Site::around(copy)?, &[]).map_err(|(error, mut site)| {
-        Failure::Wrong(format!("the copy in {} does not open: {error}", site.scratch().keep().display()))
+fn verify_copy(binary: &Binary, copy: Scratch, model: &Model, before: i64) -> Result<(), Failure> {
+    let server = Server::start_at(binary, Site::with_scratch(copy)?, &[]).map_err(|(error, mut site)| {
+        Failure::Violation(format!("the copy in {} does not open: {error}", site.scratch().keep().display()))
     })?;
     let mut client = Client::open(server.client())?;
-    let now = revision(&mut client)?;
-    ensure(now >= before, || {
-        format!("the copy is at revision {now}, but revision {before} was acknowledged before it began")
+    let current = revision(&mut client)?;
+    ensure(current >= before, || {
+        format!("the copy is at revision {current}, but revision {before} was acknowledged before it began")
     })?;
     let found = client.range(&range("load/", "load0"))?;
-    let found = found.map_err(|status| Failure::Wrong(format!("{status:?}")))?.kvs;
-    let expected = model.at(now).into_values().collect::<Vec<_>>();
-    ensure(found == expected, || format!("the copy differs from the original at revision {now}"))
+    let found = found.map_err(|status| Failure::Violation(format!("{status:?}")))?.kvs;
+    let expected = model.at(current).into_values().collect::<Vec<_>>();
+    ensure(found == expected, || format!("the copy differs from the original at revision {current}"))
 }
 
 fn revision(client: &mut Client) -> Result<i64, Failure> {
     let request = pb::RangeRequest { limit: 1, ..range("load/", "load0") };
-    let response = answered(client.range(&request))?;
+    let response = expect_ok(client.range(&request))?;
     Ok(response.header.unwrap_or_default().revision)
 }

@@ -17,25 +17,25 @@ use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
-use crate::harness::relay::{Tape, Track};
+use crate::harness::relay::{RecordedConn, TrafficLog};
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Process};
 
-use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
 const MEMBERS: usize = 3;
 const MAGIC: &[u8] = b"\0kontiki";
 /// The length in bytes of the handshake header: magic, format and body length.
-const HEAD_LEN: usize = 12;
+const HEADER_LEN: usize = 12;
 /// The maximum wait for a member to close a connection that the caller has half-closed.
-const CLOSED_WITHIN: Duration = HANG_TIMEOUT;
+const CLOSE_TIMEOUT: Duration = HANG_TIMEOUT;
 /// The number of puts sent through each member under each leader.
 const PUTS: usize = 20;
 /// The number of connections to each port that are closed without sending anything.
-const KNOCKS: usize = 200;
+const EMPTY_CONNECTIONS: usize = 200;
 /// The number of log messages about rejected connections that a member may write in a minute: one for each
 /// kind of error.
-const LINES_MAX: usize = 2;
+const LOG_LINES_MAX: usize = 2;
 
 /// The result codes in the response to a handshake.
 const WELCOME: u8 = 0;
@@ -50,9 +50,9 @@ const OTHER_FORMAT: u8 = 5;
 ///
 /// Fails if a handshake gets the wrong response, or if a member exits, applies a replayed write, or logs too
 /// much.
-pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
-    let (scratch, tape) = (Scratch::new("foreign-peers")?, Tape::default());
-    let mut cluster = Cluster::start(binary, Network::Overheard(tape.clone()), scratch.path(), MEMBERS)?;
+pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
+    let (scratch, tape) = (Scratch::new("foreign-peers")?, TrafficLog::default());
+    let mut cluster = Cluster::start(binary, Network::Recorded(tape.clone()), scratch.path(), MEMBERS)?;
     let removed = add_and_remove(&cluster)?;
     for _ in 0..MEMBERS {
         write_through_all(&cluster)?;
@@ -61,27 +61,28 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
     }
     let revision = write_through_all(&cluster)?;
 
-    let greetings = greet(cluster.members()[0].place.listens, &headers(&cluster)?, removed)?;
-    knock(&mut cluster)?;
-    let tracks: Vec<Track> = tape.tracks().into_iter().filter(|(_, said)| said.starts_with(MAGIC)).collect();
-    ensure(tracks.len() >= 2 * MEMBERS * (MEMBERS - 1), || {
-        format!("only {} peer connections were recorded", tracks.len())
+    let handshakes = check_handshakes(cluster.members()[0].addrs.peer_listen, &headers(&cluster)?, removed)?;
+    open_empty_connections(&mut cluster)?;
+    let recordings: Vec<RecordedConn> =
+        tape.connections().into_iter().filter(|(_, recorded)| recorded.starts_with(MAGIC)).collect();
+    ensure(recordings.len() >= 2 * MEMBERS * (MEMBERS - 1), || {
+        format!("only {} peer connections were recorded", recordings.len())
     })?;
-    tracks.iter().try_for_each(|(to, said)| say(*to, said).map(drop))?;
+    recordings.iter().try_for_each(|(to, recorded)| exchange(*to, recorded).map(drop))?;
     let mut random = Random::new(seed);
     for _ in 0..count {
-        let (to, said) = random.pick(&tracks);
-        say(*to, &damaged(said, &mut random))?;
+        let (to, recorded) = random.pick(&recordings);
+        exchange(*to, &corrupt(recorded, &mut random))?;
     }
 
     // If a replayed proposal from a follower had been applied again, the revision would be too high.
     let (after, expected) = (write_through_all(&cluster)?, revision + (MEMBERS * PUTS) as i64);
     ensure(after == expected, || format!("the revision is {after} and should be {expected}"))?;
-    judge(&mut cluster, after)?;
+    check_members(&mut cluster, after)?;
     Ok(format!(
-        "{greetings} handshakes, {KNOCKS} empty connections per port, {} intact and {count} \
+        "{handshakes} handshakes, {EMPTY_CONNECTIONS} empty connections per port, {} intact and {count} \
          corrupted replays",
-        tracks.len()
+        recordings.len()
     ))
 }
 
@@ -89,12 +90,12 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> Verdict {
 fn add_and_remove(cluster: &Cluster) -> Result<u64, Failure> {
     let request =
         pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true };
-    let added: pb::MemberAddResponse = cluster.change("cannot add a learner", |client| {
+    let added: pb::MemberAddResponse = cluster.retry_on_leader("cannot add a learner", |client| {
         client.call("/etcdserverpb.Cluster/MemberAdd", &request).ok()?.ok()
     })?;
     let request = pb::MemberRemoveRequest { id: added.member.unwrap_or_default().id };
     let _: pb::MemberRemoveResponse =
-        answered(Client::open(cluster.clients()[0])?.call("/etcdserverpb.Cluster/MemberRemove", &request))?;
+        expect_ok(Client::open(cluster.clients()[0])?.call("/etcdserverpb.Cluster/MemberRemove", &request))?;
     Ok(request.id)
 }
 
@@ -104,14 +105,14 @@ fn write_through_all(cluster: &Cluster) -> Result<i64, Failure> {
     for address in cluster.clients() {
         let mut client = Client::open(address)?;
         for _ in 0..PUTS {
-            revision = answered(client.put(b"key", b"value"))?.header.unwrap_or_default().revision;
+            revision = expect_ok(client.put(b"key", b"value"))?.header.unwrap_or_default().revision;
         }
     }
     Ok(revision)
 }
 
 fn headers(cluster: &Cluster) -> Result<Vec<pb::ResponseHeader>, Failure> {
-    let header = |address| Ok(answered(Client::open(address)?.status())?.header.unwrap_or_default());
+    let header = |address| Ok(expect_ok(Client::open(address)?.status())?.header.unwrap_or_default());
     cluster.clients().into_iter().map(header).collect()
 }
 
@@ -125,7 +126,7 @@ struct Hello {
     features: u32,
     version: &'static str,
     /// Trailing fields that this release does not know.
-    more: &'static [u8],
+    unknown_fields: &'static [u8],
 }
 
 impl Hello {
@@ -139,7 +140,7 @@ impl Hello {
         body.put_slice(self.version.as_bytes());
         // The list of URLs is empty.
         body.put_u8(0);
-        body.put_slice(self.more);
+        body.put_slice(self.unknown_fields);
         let mut bytes =
             [MAGIC, &self.format.to_le_bytes(), &(body.len() as u16).to_le_bytes(), &body].concat();
         bytes.put_u32_le(crc32c::crc32c(&bytes));
@@ -149,66 +150,72 @@ impl Hello {
 
 /// Sends valid and invalid handshakes to the first of `members`, which listens on `port`, and checks the
 /// result code and its argument in each response. Returns the number of handshakes.
-fn greet(port: SocketAddr, members: &[pb::ResponseHeader], removed: u64) -> Result<usize, Failure> {
+fn check_handshakes(
+    port: SocketAddr,
+    members: &[pb::ResponseHeader],
+    removed: u64,
+) -> Result<usize, Failure> {
     let (cluster, to, from) = (members[0].cluster_id, members[0].member_id, members[1].member_id);
-    let sound = Hello { format: 1, cluster, from, to, features: 0, version: "3.6.16", more: b"" };
+    let valid = Hello { format: 1, cluster, from, to, features: 0, version: "3.6.16", unknown_fields: b"" };
     let cases = [
-        (sound, WELCOME, 0),
-        (Hello { version: "3.9.0", features: u32::MAX, more: b"more", ..sound }, WELCOME, 0),
-        (Hello { format: 2, ..sound }, OTHER_FORMAT, 1),
-        (Hello { cluster: cluster ^ 1, ..sound }, OTHER_CLUSTER, cluster),
-        (Hello { to: members[2].member_id, ..sound }, OTHER_MEMBER, to),
-        (Hello { from: to, ..sound }, OTHER_MEMBER, to),
-        (Hello { from: removed, ..sound }, REMOVED, 0),
+        (valid, WELCOME, 0),
+        (Hello { version: "3.9.0", features: u32::MAX, unknown_fields: b"more", ..valid }, WELCOME, 0),
+        (Hello { format: 2, ..valid }, OTHER_FORMAT, 1),
+        (Hello { cluster: cluster ^ 1, ..valid }, OTHER_CLUSTER, cluster),
+        (Hello { to: members[2].member_id, ..valid }, OTHER_MEMBER, to),
+        (Hello { from: to, ..valid }, OTHER_MEMBER, to),
+        (Hello { from: removed, ..valid }, REMOVED, 0),
     ];
     for (hello, kind, number) in cases {
-        let answer = say(port, &hello.encode())?;
-        let mut body = answer.get(HEAD_LEN..).unwrap_or_default();
+        let response = exchange(port, &hello.encode())?;
+        let mut body = response.get(HEADER_LEN..).unwrap_or_default();
         let found = body.try_get_u8().ok().zip(body.try_get_u64_le().ok());
         ensure(found == Some((kind, number)), || {
-            format!("unexpected response to {hello:?}: {}", answer.escape_ascii())
+            format!("unexpected response to {hello:?}: {}", response.escape_ascii())
         })?;
     }
     Ok(cases.len())
 }
 
 /// Opens and closes connections without sending data, as the TCP probes of a load balancer do.
-fn knock(cluster: &mut Cluster) -> io::Result<()> {
-    let place = &cluster.members()[0].place;
-    (0..KNOCKS).flat_map(|_| [place.client, place.listens]).try_for_each(|port| say(port, b"").map(drop))
+fn open_empty_connections(cluster: &mut Cluster) -> io::Result<()> {
+    let place = &cluster.members()[0].addrs;
+    (0..EMPTY_CONNECTIONS)
+        .flat_map(|_| [place.client, place.peer_listen])
+        .try_for_each(|port| exchange(port, b"").map(drop))
 }
 
 /// Sends `bytes`, half-closes the connection, and returns everything received until the member closes it.
-fn say(port: SocketAddr, bytes: &[u8]) -> io::Result<Vec<u8>> {
+fn exchange(port: SocketAddr, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(port)?;
-    stream.set_read_timeout(Some(CLOSED_WITHIN))?;
+    stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
     // The member may close the connection before it has read everything.
     let _ = stream.write_all(bytes).and_then(|()| stream.shutdown(Shutdown::Write));
-    let mut answer = Vec::new();
-    match stream.read_to_end(&mut answer) {
+    let mut response = Vec::new();
+    match stream.read_to_end(&mut response) {
         Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error),
-        _ => Ok(answer),
+        _ => Ok(response),
     }
 }
 
 /// Returns a corrupted copy of a recording: truncated, with a flipped bit, with a gap, or with a random tail.
 /// Half of the corruptions fall in the first 64 bytes, which hold the handshake.
-fn damaged(said: &[u8], random: &mut Random) -> Vec<u8> {
-    let within = if random.percent(50) { said.len().min(64) } else { said.len() };
-    let (mut said, at) = (said.to_vec(), random.below(within as u64) as usize);
+fn corrupt(recorded: &[u8], random: &mut Random) -> Vec<u8> {
+    let within = if random.percent(50) { recorded.len().min(64) } else { recorded.len() };
+    let (mut recorded, at) = (recorded.to_vec(), random.below(within as u64) as usize);
     match random.below(4) {
-        0 => said.truncate(at),
-        1 => said[at] ^= 1 << random.below(8),
-        2 => drop(said.drain(at..said.len().min(at + 1 + random.below(200) as usize))),
-        _ => said[at..].fill_with(|| random.bits() as u8),
+        0 => recorded.truncate(at),
+        1 => recorded[at] ^= 1 << random.below(8),
+        2 => drop(recorded.drain(at..recorded.len().min(at + 1 + random.below(200) as usize))),
+        _ => recorded[at..].fill_with(|| random.bits() as u8),
     }
-    said
+    recorded
 }
 
 /// Checks that all members are running, have the same hash at `revision`, and have logged few rejections.
-fn judge(cluster: &mut Cluster, revision: i64) -> Result<(), Failure> {
+fn check_members(cluster: &mut Cluster, revision: i64) -> Result<(), Failure> {
     cluster.wait_applied(revision)?;
-    let hash = |address| Ok(answered(Client::open(address)?.hash_kv(revision))?.hash);
+    let hash = |address| Ok(expect_ok(Client::open(address)?.hash_kv(revision))?.hash);
     let hashes = cluster.clients().into_iter().map(hash).collect::<Result<Vec<_>, Failure>>()?;
     ensure(hashes.iter().all(|hash| *hash == hashes[0]), || {
         format!("hashes differ at {revision}: {hashes:?}")
@@ -219,7 +226,7 @@ fn judge(cluster: &mut Cluster, revision: i64) -> Result<(), Failure> {
             format!("a member exited; log: {log:#?}")
         })?;
         let lines: Vec<_> = log.iter().filter(|line| line.contains("remote-addr")).collect();
-        ensure(lines.len() <= LINES_MAX, || format!("too many rejections were logged: {lines:#?}"))?;
+        ensure(lines.len() <= LOG_LINES_MAX, || format!("too many rejections were logged: {lines:#?}"))?;
     }
     Ok(())
 }

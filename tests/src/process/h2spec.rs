@@ -10,7 +10,7 @@ use std::process::Command;
 use crate::harness::scratch::workspace;
 use crate::harness::server::{Binary, Server};
 
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 /// The number of seconds that h2spec waits for a frame. Its default of 2 is too short on a busy machine.
 const TIMEOUT_S: &str = "5";
@@ -20,25 +20,27 @@ const TIMEOUT_S: &str = "5";
 /// # Errors
 ///
 /// Fails if h2spec is not installed, if a test fails or is skipped, or if the server exits.
-pub fn run(binary: &Binary) -> Verdict {
-    let tool = tool()?;
+pub fn run(binary: &Binary) -> CheckResult {
+    let find_h2spec = find_h2spec()?;
     let mut server = Server::start(binary, &["--max-concurrent-streams=100"])?;
     let port = server.client().port().to_string();
-    let output = Command::new(tool)
+    let output = Command::new(find_h2spec)
         .args(["-h", "127.0.0.1", "-p", &port, "-o", TIMEOUT_S, "generic", "http2", "hpack"])
         .output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let sum = text.lines().rev().find_map(Sum::parse);
-    let Some(sum) = sum else { return Err(Failure::Wrong(format!("h2spec printed no summary:\n{text}"))) };
+    let summary = text.lines().rev().find_map(Summary::parse);
+    let Some(summary) = summary else {
+        return Err(Failure::Violation(format!("h2spec printed no summary:\n{text}")));
+    };
     let failures = || text.split_once("Failures:").map_or("", |(_, failures)| failures).to_owned();
-    ensure(sum.failed == 0, failures)?;
-    ensure(sum.skipped == 0, || format!("h2spec skipped {} tests:\n{text}", sum.skipped))?;
+    ensure(summary.failed == 0, failures)?;
+    ensure(summary.skipped == 0, || format!("h2spec skipped {} tests:\n{text}", summary.skipped))?;
     ensure(server.is_running(), || "the server exited during the h2spec run".to_owned())?;
-    Ok(format!("{} tests", sum.passed))
+    Ok(format!("{} tests", summary.passed))
 }
 
 /// Returns the path of h2spec: `$H2SPEC`, or the program that `get-h2spec.sh` builds.
-fn tool() -> Result<PathBuf, Failure> {
+fn find_h2spec() -> Result<PathBuf, Failure> {
     let built = || workspace().join("tests/borrowed/bin/h2spec");
     let path = std::env::var_os("H2SPEC").map_or_else(built, PathBuf::from);
     ensure(path.is_file(), || format!("{} is missing; run tests/borrowed/get-h2spec.sh", path.display()))?;
@@ -47,21 +49,21 @@ fn tool() -> Result<PathBuf, Failure> {
 
 /// The counts from the last line of h2spec's report.
 #[derive(Debug, PartialEq, Eq)]
-struct Sum {
+struct Summary {
     passed: u32,
     skipped: u32,
     failed: u32,
 }
 
-impl Sum {
-    fn parse(line: &str) -> Option<Sum> {
+impl Summary {
+    fn parse(line: &str) -> Option<Summary> {
         let mut counts = line.split(", ").map(|part| part.split_once(' '));
         let (_, "tests") = counts.next()?? else { return None };
-        let mut next = |what: &str| {
+        let mut next = |label: &str| {
             let (count, kind) = counts.next()??;
-            if kind == what { count.parse().ok() } else { None }
+            if kind == label { count.parse().ok() } else { None }
         };
-        Some(Sum { passed: next("passed")?, skipped: next("skipped")?, failed: next("failed")? })
+        Some(Summary { passed: next("passed")?, skipped: next("skipped")?, failed: next("failed")? })
     }
 }
 
@@ -72,7 +74,7 @@ mod tests {
     #[test]
     fn summary_line_is_parsed() {
         let line = "145 tests, 137 passed, 5 skipped, 3 failed";
-        assert_eq!(Sum::parse(line), Some(Sum { passed: 137, skipped: 5, failed: 3 }));
-        assert_eq!(Sum::parse("Finished in 2.0634 seconds"), None);
+        assert_eq!(Summary::parse(line), Some(Summary { passed: 137, skipped: 5, failed: 3 }));
+        assert_eq!(Summary::parse("Finished in 2.0634 seconds"), None);
     }
 }

@@ -15,7 +15,7 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::{Conn, Request};
 
-use super::{Failure, Verdict, answered, ensure};
+use super::{CheckResult, Failure, ensure, expect_ok};
 
 /// One case. It receives a connected client and the server's address.
 type Case = fn(&mut Client, SocketAddr) -> Result<(), Failure>;
@@ -34,7 +34,7 @@ const UNIMPLEMENTED: i32 = 12;
 ///
 /// Fails if a request gets the wrong response, if the server exits or does not restart, or if the store
 /// changes.
-pub fn run(binary: &Binary) -> Verdict {
+pub fn run(binary: &Binary) -> CheckResult {
     let mut server = Server::start(binary, &[])?;
     let cases: [(&str, Case); 6] = [
         ("put with an empty key", empty_key),
@@ -45,15 +45,16 @@ pub fn run(binary: &Binary) -> Verdict {
         ("clients that disconnect before the response", disconnect_early),
     ];
     let mut client = Client::open(server.client())?;
-    answered(client.put(b"large", &vec![0; LARGE_VALUE_LEN]))?;
+    expect_ok(client.put(b"large", &vec![0; LARGE_VALUE_LEN]))?;
     for (name, case) in cases {
         let mut client = Client::open(server.client())?;
         let before = put_marker(&mut client)?;
-        case(&mut client, server.client()).map_err(|failure| Failure::Wrong(format!("{name}: {failure}")))?;
+        case(&mut client, server.client())
+            .map_err(|failure| Failure::Violation(format!("{name}: {failure}")))?;
         ensure(server.is_running(), || format!("{name}: the server exited"))?;
         server.kill_and_restart(binary)?;
         let mut client = Client::open(server.client())?;
-        let after = answered(client.range(&get("marker")))?;
+        let after = expect_ok(client.range(&get("marker")))?;
         let revision = after.header.unwrap_or_default().revision;
         let is_unchanged = revision == before && after.kvs.len() == 1;
         ensure(is_unchanged, || {
@@ -65,7 +66,7 @@ pub fn run(binary: &Binary) -> Verdict {
 
 /// Writes the key that must survive a case, and returns its revision.
 fn put_marker(client: &mut Client) -> Result<i64, Failure> {
-    let response = answered(client.put(b"marker", b"kept"))?;
+    let response = expect_ok(client.put(b"marker", b"kept"))?;
     Ok(response.header.unwrap_or_default().revision)
 }
 

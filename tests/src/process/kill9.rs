@@ -15,9 +15,9 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::load::{Acknowledged, Load, Write, Written};
+use super::load::{Acknowledged, ClientWrites, Load, Write};
 use super::model::Model;
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 const CLIENTS: u64 = 4;
 /// The maximum random delay, in milliseconds, between the start of the load and the kill.
@@ -28,7 +28,7 @@ const ACKNOWLEDGED_MIN: u64 = 20;
 const SAMPLES: u64 = 6;
 /// The maximum size of the WAL directory (1.5 GiB). The WAL must not grow with the number of restarts, even
 /// if no single run lasts long enough to reach a checkpoint.
-const LOG_BYTES_MAX: u64 = 3 << 29;
+const WAL_BYTES_MAX: u64 = 3 << 29;
 const OUT_OF_RANGE: i32 = 11;
 const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 
@@ -37,14 +37,14 @@ const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 /// # Errors
 ///
 /// Fails if the server does not restart or its state differs from the model. The data directory is kept.
-pub fn run(binary: &Binary, rounds: u64, seed: u64) -> Verdict {
+pub fn run(binary: &Binary, rounds: u64, seed: u64) -> CheckResult {
     let mut check = Check {
         random: Random::new(seed),
         model: Model::default(),
         hashes: BTreeMap::new(),
         compacted: 0,
         applied: 0,
-        lost: 0,
+        not_applied: 0,
     };
     let mut site = Site::new("kill9")?;
     for round in 0..rounds {
@@ -60,17 +60,17 @@ pub fn run(binary: &Binary, rounds: u64, seed: u64) -> Verdict {
     Ok(format!(
         "{rounds} kills, {newest} revisions; of the unacknowledged writes, {} were applied and {} \
          were not",
-        check.applied, check.lost
+        check.applied, check.not_applied
     ))
 }
 
-fn check_log_size(server: &Server) -> Result<(), Failure> {
+fn check_wal_size(server: &Server) -> Result<(), Failure> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(server.site().data_dir().join("log"))? {
         // The server may rename a segment during the scan.
         bytes += entry?.metadata().map_or(0, |meta| meta.len());
     }
-    ensure(bytes <= LOG_BYTES_MAX, || format!("the WAL occupies {bytes} bytes, more than the limit"))
+    ensure(bytes <= WAL_BYTES_MAX, || format!("the WAL occupies {bytes} bytes, more than the limit"))
 }
 
 /// The state that the check carries from one round to the next.
@@ -83,7 +83,7 @@ struct Check {
     /// The number of unacknowledged writes that were applied.
     applied: u64,
     /// The number of unacknowledged writes that were not applied.
-    lost: u64,
+    not_applied: u64,
 }
 
 impl Check {
@@ -122,9 +122,9 @@ impl Check {
             load.stop()
         };
         self.check_alarm(server, alarm)?;
-        check_log_size(server)?;
+        check_wal_size(server)?;
         let mut client = Client::open(server.client())?;
-        self.account(&mut client, written)?;
+        self.record_writes(&mut client, written)?;
         self.check_revisions(&mut client)?;
         self.check_hashes(&mut client)
     }
@@ -134,15 +134,18 @@ impl Check {
         let oldest = self.compacted.max(1);
         let newest = self.model.newest();
         self.hashes.retain(|(_, revision), _| *revision >= oldest);
-        let mut asked: Vec<i64> = self.hashes.keys().map(|(_, revision)| *revision).collect();
-        asked.extend((0..SAMPLES).map(|_| self.random.between(oldest, newest)));
-        asked.push(newest);
-        for revision in asked {
+        let mut revisions: Vec<i64> = self.hashes.keys().map(|(_, revision)| *revision).collect();
+        revisions.extend((0..SAMPLES).map(|_| self.random.between(oldest, newest)));
+        revisions.push(newest);
+        for revision in revisions {
             let found = hash(client, revision)?;
-            let of = (found.compact_revision, found.hash_revision);
-            let told = *self.hashes.entry(of).or_insert(found.hash);
-            ensure(told == found.hash, || {
-                format!("the hash at (compaction, revision) {of:?} changed from {told} to {}", found.hash)
+            let hash_key = (found.compact_revision, found.hash_revision);
+            let previous = *self.hashes.entry(hash_key).or_insert(found.hash);
+            ensure(previous == found.hash, || {
+                format!(
+                    "the hash at (compaction, revision) {hash_key:?} changed from {previous} to {}",
+                    found.hash
+                )
             })?;
         }
         Ok(())
@@ -172,14 +175,14 @@ impl Check {
 
     /// Adds the writes of a round to the model: first the acknowledged ones, then the unacknowledged ones
     /// that the store turns out to contain. Every revision must belong to exactly one write.
-    fn account(&mut self, client: &mut Client, written: Vec<Written>) -> Result<(), Failure> {
+    fn record_writes(&mut self, client: &mut Client, written: Vec<ClientWrites>) -> Result<(), Failure> {
         let mut unknown = Vec::new();
         for client_writes in written {
-            if let Some(wrong) = client_writes.wrong {
-                return Err(Failure::Wrong(wrong));
+            if let Some(error) = client_writes.unexpected_error {
+                return Err(Failure::Violation(error));
             }
             for Acknowledged { revision, write, .. } in client_writes.acknowledged {
-                self.model.record(revision, write.changes).map_err(Failure::Wrong)?;
+                self.model.record(revision, write.changes).map_err(Failure::Violation)?;
             }
             unknown.extend(client_writes.unknown);
         }
@@ -187,13 +190,13 @@ impl Check {
             match applied_at(client, &write)? {
                 Some(revision) => {
                     self.applied += 1;
-                    self.model.record(revision, write.changes).map_err(Failure::Wrong)?;
+                    self.model.record(revision, write.changes).map_err(Failure::Violation)?;
                 }
-                None => self.lost += 1,
+                None => self.not_applied += 1,
             }
         }
         let current =
-            read(client, &pb::RangeRequest { limit: 1, ..all() })?.header.unwrap_or_default().revision;
+            read(client, &pb::RangeRequest { limit: 1, ..all_keys() })?.header.unwrap_or_default().revision;
         let gaps = self.model.gaps(current);
         ensure(gaps.is_empty(), || {
             format!("revisions {gaps:?} match no write, or a write was applied twice")
@@ -208,7 +211,7 @@ impl Check {
     /// cannot be read.
     fn check_revisions(&mut self, client: &mut Client) -> Result<(), Failure> {
         if self.compacted > 1 {
-            let old = client.range(&pb::RangeRequest { revision: self.compacted - 1, ..all() })?;
+            let old = client.range(&pb::RangeRequest { revision: self.compacted - 1, ..all_keys() })?;
             ensure(old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE), || {
                 format!("revision {} is readable after compaction at {}", self.compacted - 1, self.compacted)
             })?;
@@ -218,7 +221,7 @@ impl Check {
         let oldest = self.compacted.max(1);
         for sample in 0..SAMPLES {
             let revision = if sample == 0 { newest } else { self.random.between(oldest, newest) };
-            let found = read(client, &pb::RangeRequest { revision, ..all() })?.kvs;
+            let found = read(client, &pb::RangeRequest { revision, ..all_keys() })?.kvs;
             let expected = self.model.at(revision).into_values().collect::<Vec<_>>();
             ensure(found == expected, || {
                 let at = found
@@ -241,15 +244,17 @@ impl Check {
 }
 
 fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse, Failure> {
-    client.hash_kv(revision)?.map_err(|status| Failure::Wrong(format!("HashKV at {revision} got {status:?}")))
+    client
+        .hash_kv(revision)?
+        .map_err(|status| Failure::Violation(format!("HashKV at {revision} got {status:?}")))
 }
 
-fn all() -> pb::RangeRequest {
+fn all_keys() -> pb::RangeRequest {
     range("load/", "load0")
 }
 
 fn read(client: &mut Client, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
-    client.range(request)?.map_err(|status| Failure::Wrong(format!("{request:?} got {status:?}")))
+    client.range(request)?.map_err(|status| Failure::Violation(format!("{request:?} got {status:?}")))
 }
 
 /// Returns the revision at which an unacknowledged write was applied, if it was.
@@ -269,8 +274,8 @@ pub(super) fn set_alarm(
     action: pb::alarm_request::AlarmAction,
 ) -> Result<pb::AlarmResponse, Failure> {
     let mut client = Client::open(server.client())?;
-    let status = client.status()?.map_err(|status| Failure::Wrong(format!("Status got {status:?}")))?;
+    let status = client.status()?.map_err(|status| Failure::Violation(format!("Status got {status:?}")))?;
     let member_id = status.header.unwrap_or_default().member_id;
     let request = pb::AlarmRequest { action: action as i32, member_id, alarm: NOSPACE };
-    client.alarm(&request)?.map_err(|status| Failure::Wrong(format!("{request:?} got {status:?}")))
+    client.alarm(&request)?.map_err(|status| Failure::Violation(format!("{request:?} got {status:?}")))
 }

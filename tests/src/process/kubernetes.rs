@@ -16,22 +16,22 @@ use std::{fmt, thread};
 
 use crate::harness::client::Client;
 use crate::harness::scratch::free_ports;
-use crate::harness::server::{Binary, START_MAX, STOP_MAX, Server, Site};
+use crate::harness::server::{Binary, SERVER_START_TIMEOUT, SERVER_STOP_TIMEOUT, Server, Site};
 
 use super::targets::Targets;
-use super::{Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, Verdict, ensure};
+use super::{CheckResult, Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, ensure};
 
 /// The delay between readiness probes.
-const PROBE_PAUSE: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// The target for the latency of a probe. It is the timeout that kubeadm configures for its probes.
-const PROBE_MAX: Duration = Duration::from_secs(15);
+const PROBE_LATENCY_TARGET: Duration = Duration::from_secs(15);
 
 /// Starts and probes the server in each of the three ways.
 ///
 /// # Errors
 ///
 /// Fails if the server does not become ready, gives a wrong response to a probe, or does not exit on SIGTERM.
-pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
     kubeadm(binary, targets)?;
     envtest(binary, targets)?;
     integration(binary, targets)?;
@@ -43,7 +43,7 @@ pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
 fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
     let mut site = Site::new("kubeadm")?;
     let [metrics] = free_ports()?;
-    let probes = Target::Tcp(([127, 0, 0, 1], metrics).into());
+    let probes = Endpoint::Tcp(([127, 0, 0, 1], metrics).into());
     // 127.0.0.2 stands in for the node's address.
     let host = SocketAddr::from(([127, 0, 0, 2], site.client().port()));
     let peer = SocketAddr::from(([127, 0, 0, 2], site.peer().port()));
@@ -61,40 +61,42 @@ fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
         "--watch-progress-notify-interval=5s".to_owned(),
     ];
     let mut slowest_probe = Duration::ZERO;
-    for life in ["first", "second"] {
-        let mut server = Server::launch_alone(binary, site, &flags)?;
-        ready(&mut server, &probes, "/readyz")?;
-        for (path, says) in [
+    for incarnation in ["first", "second"] {
+        let mut server = Server::launch_with_args(binary, site, &flags)?;
+        wait_ready(&mut server, &probes, "/readyz")?;
+        for (path, expected_text) in [
             ("/livez", "ok"),
             // kubeadm used these two probes before version 1.34.
             ("/health?exclude=NOSPACE&serializable=true", r#""health":"true""#),
             ("/health?serializable=false", r#""health":"true""#),
             ("/metrics", "etcd_server_has_leader 1"),
         ] {
-            let begun = Instant::now();
-            probes.ask(path)?.must(path, 200, says)?;
-            slowest_probe = slowest_probe.max(begun.elapsed());
+            let started = Instant::now();
+            probes.get(path)?.expect(path, 200, expected_text)?;
+            slowest_probe = slowest_probe.max(started.elapsed());
         }
-        Target::Tcp(host).ask("/version")?.must("/version", 200, r#""etcdserver":"3.6."#)?;
+        Endpoint::Tcp(host).get("/version")?.expect("/version", 200, r#""etcdserver":"3.6."#)?;
         for address in [host, server.client()] {
-            let put = Client::open(address)?.put(b"/registry/health", life.as_bytes())?;
-            ensure(put.is_ok(), || format!("put through {address} failed in the {life} run: {put:?}"))?;
+            let put = Client::open(address)?.put(b"/registry/health", incarnation.as_bytes())?;
+            ensure(put.is_ok(), || {
+                format!("put through {address} failed in the {incarnation} run: {put:?}")
+            })?;
         }
         site = stop(server, targets)?;
     }
-    targets.at_most("slowest probe", slowest_probe, PROBE_MAX);
+    targets.at_most("slowest probe", slowest_probe, PROBE_LATENCY_TARGET);
     Ok(())
 }
 
 /// Mimics envtest, which searches `--help` for `--unsafe-no-fsync` and then polls `/health`.
 fn envtest(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
-    let help = binary.run(&["--help"], START_MAX)?;
+    let help = binary.run(&["--help"], SERVER_START_TIMEOUT)?;
     let mut lines = help.output.iter().map(|line| line.trim_start());
     ensure(help.status.success() && lines.any(|line| line.starts_with("--unsafe-no-fsync")), || {
         format!("--help ({}) does not list --unsafe-no-fsync", help.status)
     })?;
     let mut site = Site::new("envtest")?;
-    let client = Target::Tcp(site.client());
+    let client = Endpoint::Tcp(site.client());
     // envtest creates the data directory itself, with mode 0700.
     let dir = site.scratch().path().to_owned();
     let flags = [
@@ -104,8 +106,8 @@ fn envtest(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
         format!("--listen-peer-urls=http://{}", site.peer()),
         "--unsafe-no-fsync=true".to_owned(),
     ];
-    let mut server = Server::launch_alone(binary, site, &flags)?;
-    ready(&mut server, &client, "/health")?;
+    let mut server = Server::launch_with_args(binary, site, &flags)?;
+    wait_ready(&mut server, &client, "/health")?;
     stop(server, targets)?;
     Ok(())
 }
@@ -131,36 +133,36 @@ fn integration(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
         "8589934592",
     ]
     .map(str::to_owned);
-    let mut server = Server::launch_alone(binary, site, &flags)?;
-    ready(&mut server, &Target::Unix(socket), "/health")?;
+    let mut server = Server::launch_with_args(binary, site, &flags)?;
+    wait_ready(&mut server, &Endpoint::Unix(socket), "/health")?;
     stop(server, targets)?;
     Ok(())
 }
 
 /// Polls `path` until it returns status 200.
-fn ready(server: &mut Server, target: &Target, path: &str) -> Result<(), Failure> {
-    let begun = Instant::now();
+fn wait_ready(server: &mut Server, endpoint: &Endpoint, path: &str) -> Result<(), Failure> {
+    let started = Instant::now();
     loop {
-        let answer = target.ask(path);
-        if answer.as_ref().is_ok_and(|answer| answer.code == 200) {
+        let response = endpoint.get(path);
+        if response.as_ref().is_ok_and(|response| response.code == 200) {
             return Ok(());
         }
-        ensure(begun.elapsed() < START_MAX && server.is_running(), || {
-            format!("{target} {path} never returned 200: {answer:?}\n{}", server.log().join("\n"))
+        ensure(started.elapsed() < SERVER_START_TIMEOUT && server.is_running(), || {
+            format!("{endpoint} {path} never returned 200: {response:?}\n{}", server.log().join("\n"))
         })?;
-        thread::sleep(PROBE_PAUSE);
+        thread::sleep(PROBE_INTERVAL);
     }
 }
 
 /// Sends SIGTERM and checks that the server terminates by that signal.
 fn stop(server: Server, targets: &mut Targets) -> Result<Site, Failure> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let (status, site) = server.terminate()?;
-    targets.at_most("shutdown time", begun.elapsed(), SHUTDOWN_TARGET);
+    targets.at_most("shutdown time", started.elapsed(), SHUTDOWN_TARGET);
     let signal = status.and_then(|status| status.signal());
     ensure(signal == Some(15), || {
         format!(
-            "expected termination by SIGTERM within {STOP_MAX:?}, got \
+            "expected termination by SIGTERM within {SERVER_STOP_TIMEOUT:?}, got \
                                            {status:?}"
         )
     })?;
@@ -168,20 +170,20 @@ fn stop(server: Server, targets: &mut Targets) -> Result<Site, Failure> {
 }
 
 /// The address that probes are sent to.
-enum Target {
+enum Endpoint {
     Tcp(SocketAddr),
     Unix(PathBuf),
 }
 
-impl Target {
-    fn ask(&self, path: &str) -> io::Result<Answer> {
+impl Endpoint {
+    fn get(&self, path: &str) -> io::Result<HttpResponse> {
         match self {
-            Target::Tcp(address) => {
+            Endpoint::Tcp(address) => {
                 let stream = TcpStream::connect(address)?;
                 stream.set_read_timeout(Some(HANG_TIMEOUT))?;
                 exchange(stream, path)
             }
-            Target::Unix(name) => {
+            Endpoint::Unix(name) => {
                 let stream = UnixStream::connect(name)?;
                 stream.set_read_timeout(Some(HANG_TIMEOUT))?;
                 exchange(stream, path)
@@ -190,35 +192,35 @@ impl Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Target::Tcp(address) => write!(f, "{address}"),
-            Target::Unix(name) => write!(f, "{}", name.display()),
+            Endpoint::Tcp(address) => write!(f, "{address}"),
+            Endpoint::Unix(name) => write!(f, "{}", name.display()),
         }
     }
 }
 
 /// The status code and full text of an HTTP response.
 #[derive(Debug)]
-struct Answer {
+struct HttpResponse {
     code: u16,
     text: String,
 }
 
-impl Answer {
-    fn must(&self, path: &str, code: u16, says: &str) -> Result<(), Failure> {
-        ensure(self.code == code && self.text.contains(says), || {
-            format!("expected {code} with {says:?} from {path}, got {self:?}")
+impl HttpResponse {
+    fn expect(&self, path: &str, code: u16, expected_text: &str) -> Result<(), Failure> {
+        ensure(self.code == code && self.text.contains(expected_text), || {
+            format!("expected {code} with {expected_text:?} from {path}, got {self:?}")
         })
     }
 }
 
-fn exchange(mut stream: impl Read + Write, path: &str) -> io::Result<Answer> {
+fn exchange(mut stream: impl Read + Write, path: &str) -> io::Result<HttpResponse> {
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     let code = text.split(' ').nth(1).and_then(|code| code.parse().ok());
     let code = code.ok_or_else(|| io::Error::other(format!("malformed HTTP response: {text:?}")))?;
-    Ok(Answer { code, text })
+    Ok(HttpResponse { code, text })
 }

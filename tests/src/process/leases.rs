@@ -27,9 +27,9 @@ use crate::harness::server::{Binary, Server};
 use crate::harness::watch::{Watch, watch_range};
 use crate::harness::wire::StreamId;
 
-use super::latency::Times;
+use super::latency::LatencySummary;
 use super::targets::Targets;
-use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
 
 /// The range of TTLs, in seconds, of leases that are not renewed. It starts above etcd's minimum of 2 s,
 /// because the grant and the put of the key are separate calls and the machine may pause between them.
@@ -37,19 +37,19 @@ const EXPIRING_TTL: [i64; 2] = [3, 7];
 /// The range of TTLs, in seconds, of leases that are kept alive.
 const KEPT_TTL: [i64; 2] = [6, 12];
 /// The number of renewals per TTL, as in etcd's client.
-const RENEWALS: u32 = 3;
+const RENEWALS_PER_TTL: u32 = 3;
 /// The number of clients that grant and renew leases.
 const WORKERS: u64 = 4;
 /// The number of requests that each client has in flight.
-const WINDOW: usize = 50;
+const PIPELINE_DEPTH: usize = 50;
 /// The server's limit on revocations per second.
-const PACE: u64 = 1000;
+const REVOCATIONS_PER_SECOND: u64 = 1000;
 /// The extra delay that the expiry target allows for a busy machine.
-const SLACK: Duration = Duration::from_secs(20);
+const EXPIRY_SLACK: Duration = Duration::from_secs(20);
 /// The delay between the puts whose latency is measured.
-const PUT_EVERY: Duration = Duration::from_millis(5);
+const PUT_INTERVAL: Duration = Duration::from_millis(5);
 /// The duration of the baseline measurement, before any lease is granted.
-const ALONE: Duration = Duration::from_secs(2);
+const BASELINE_DURATION: Duration = Duration::from_secs(2);
 /// The target for the p99 put latency while leases expire. It allows for other load on the machine.
 const PUT_P99_MAX: Duration = Duration::from_millis(500);
 const PREFIX: &str = "lease/";
@@ -60,53 +60,53 @@ const PREFIX_END: &str = "lease0";
 /// # Errors
 ///
 /// Fails if a lease expires early, twice or never, or if a lease or key is left over.
-pub fn run(binary: &Binary, count: u64, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, count: u64, targets: &mut Targets) -> CheckResult {
     let server = Server::start(binary, &[])?;
     let address = server.client();
     let writer = Writer::start(address);
-    thread::sleep(ALONE);
-    let alone = writer.stop()?;
+    thread::sleep(BASELINE_DURATION);
+    let baseline = writer.stop()?;
 
-    let gone = watch_deletes(address)?;
+    let deleted = watch_deletes(address)?;
     let stop = Arc::new(AtomicBool::new(false));
     let writer = Writer::start(address);
     let workers = (0..WORKERS)
         .map(|number| {
             let stop = Arc::clone(&stop);
-            let mine = (number..count).step_by(WORKERS as usize);
-            thread::spawn(move || Worker::open(address, number)?.run(mine, &stop))
+            let lease_numbers = (number..count).step_by(WORKERS as usize);
+            thread::spawn(move || Worker::open(address, number)?.run(lease_numbers, &stop))
         })
         .collect::<Vec<_>>();
 
     // Wait for the unrenewed half to expire. Then wait for the longest TTL, so that the other half can only
     // have survived through renewals.
     let kept = (0..count).filter(|&number| is_kept(number)).count() as u64;
-    let mut told = Told::default();
-    let expired = told.until(&gone, count - kept);
+    let mut deletions = Deletions::default();
+    let expired = deletions.wait_for(&deleted, count - kept);
     if expired.is_ok() {
-        told.for_a_time(&gone, Duration::from_secs(KEPT_TTL[1] as u64 + 1));
+        deletions.record_for(&deleted, Duration::from_secs(KEPT_TTL[1] as u64 + 1));
     }
-    let survivors = Store::read(address)?;
+    let survivors = ServerState::read(address)?;
     stop.store(true, Ordering::Relaxed);
     // Report a worker's error first, because it would be the cause of missing expiries.
     let leases = workers.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
     let leases = leases.into_iter().flatten().collect::<BTreeMap<_, _>>();
-    let target = bound(count - kept, EXPIRING_TTL) + GRANTED_WITHIN;
+    let target = expiry_target(count - kept, EXPIRING_TTL) + GRANT_ALLOWANCE;
     targets.at_most("expiry of the unrenewed leases", expired?, target);
     survivors.check(leases.iter().filter(|(_, lease)| lease.kept))?;
-    let expiry_time = told.until(&gone, count)?;
-    targets.at_most("expiry after the last renewal", expiry_time, bound(kept, KEPT_TTL));
-    let beside = writer.stop()?;
-    Store::read(address)?.check(std::iter::empty())?;
+    let expiry_time = deletions.wait_for(&deleted, count)?;
+    targets.at_most("expiry after the last renewal", expiry_time, expiry_target(kept, KEPT_TTL));
+    let under_load = writer.stop()?;
+    ServerState::read(address)?.check(std::iter::empty())?;
 
-    let late = told.check(&leases)?;
+    let late = deletions.check(&leases)?;
     let summary = format!(
         "{count} leases expired, {kept} of them after renewals; expiry delay median {:.1?}, max {:.1?}; \
-         puts before: {alone}, during: {beside}",
+         puts before: {baseline}, during: {under_load}",
         late[late.len() / 2],
         late[late.len() - 1],
     );
-    targets.at_most("put p99 during expiry", beside.p99, PUT_P99_MAX);
+    targets.at_most("put p99 during expiry", under_load.p99, PUT_P99_MAX);
     Ok(summary)
 }
 
@@ -114,11 +114,11 @@ pub fn run(binary: &Binary, count: u64, targets: &mut Targets) -> Verdict {
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time that the expiry target allows for granting all leases.
-const GRANTED_WITHIN: Duration = Duration::from_secs(30);
+const GRANT_ALLOWANCE: Duration = Duration::from_secs(30);
 
 /// Returns the target time for `count` leases with TTLs in the range `ttl` to expire.
-fn bound(count: u64, ttl: [i64; 2]) -> Duration {
-    Duration::from_secs(ttl[1] as u64 + count / PACE) + SLACK
+fn expiry_target(count: u64, ttl: [i64; 2]) -> Duration {
+    Duration::from_secs(ttl[1] as u64 + count / REVOCATIONS_PER_SECOND) + EXPIRY_SLACK
 }
 
 fn join<T>(worker: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
@@ -143,13 +143,13 @@ struct Lease {
     /// The time at which the grant or the last renewal was sent.
     sent: Instant,
     /// The time at which the response to that request arrived.
-    answered: Instant,
+    acknowledged: Instant,
 }
 
 /// A client that grants leases, attaches a key to each, and keeps every second lease alive.
 struct Worker {
     client: Client,
-    keeper: Client,
+    keep_alive_client: Client,
     renewals: StreamId,
     leases: BTreeMap<u64, Lease>,
     /// The time of the next renewal of each kept lease, with the lease's number.
@@ -159,11 +159,11 @@ struct Worker {
 
 impl Worker {
     fn open(address: SocketAddr, seed: u64) -> Result<Worker, Failure> {
-        let mut keeper = Client::open(address)?;
-        let renewals = keeper.conn().open_stream("/etcdserverpb.Lease/LeaseKeepAlive")?;
+        let mut keep_alive_client = Client::open(address)?;
+        let renewals = keep_alive_client.conn().open_stream("/etcdserverpb.Lease/LeaseKeepAlive")?;
         Ok(Worker {
             client: Client::open(address)?,
-            keeper,
+            keep_alive_client,
             renewals,
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -173,11 +173,11 @@ impl Worker {
 
     fn run(
         mut self,
-        mut numbers: impl Iterator<Item = u64>,
+        mut lease_numbers: impl Iterator<Item = u64>,
         stop: &AtomicBool,
     ) -> Result<BTreeMap<u64, Lease>, Failure> {
         loop {
-            let window = numbers.by_ref().take(WINDOW).collect::<Vec<_>>();
+            let window = lease_numbers.by_ref().take(PIPELINE_DEPTH).collect::<Vec<_>>();
             if window.is_empty() {
                 break;
             }
@@ -193,9 +193,9 @@ impl Worker {
     }
 
     /// Grants the given leases and attaches a key to each.
-    fn grant(&mut self, numbers: &[u64]) -> Result<(), Failure> {
+    fn grant(&mut self, lease_numbers: &[u64]) -> Result<(), Failure> {
         let mut granted = Vec::new();
-        for &number in numbers {
+        for &number in lease_numbers {
             let kept = is_kept(number);
             let [low, high] = if kept { KEPT_TTL } else { EXPIRING_TTL };
             let request = pb::LeaseGrantRequest { ttl: self.random.between(low, high), id: 0 };
@@ -205,25 +205,25 @@ impl Worker {
         }
         let mut puts = Vec::new();
         for (number, kept, ttl, sent, stream) in granted {
-            let response = answered(self.client.finish::<pb::LeaseGrantResponse>(stream), "grant")?;
+            let response = expect_ok(self.client.finish::<pb::LeaseGrantResponse>(stream), "grant")?;
             ensure(response.ttl == ttl, || format!("requested a TTL of {ttl} s, got {response:?}"))?;
             let (id, ttl) = (response.id, Duration::from_secs(ttl as u64));
-            let lease = Lease { id, ttl, kept, sent, answered: Instant::now() };
-            self.note(number, lease);
+            let lease = Lease { id, ttl, kept, sent, acknowledged: Instant::now() };
+            self.track(number, lease);
             let put = pb::PutRequest { key: key(number).into(), lease: id, ..Default::default() };
             puts.push(self.client.start("/etcdserverpb.KV/Put", &put)?);
         }
         for stream in puts {
-            answered(self.client.finish::<pb::PutResponse>(stream), "put with a lease")?;
+            expect_ok(self.client.finish::<pb::PutResponse>(stream), "put with a lease")?;
         }
         Ok(())
     }
 
     /// Stores `lease` and schedules its next renewal if it is kept alive.
-    fn note(&mut self, number: u64, lease: Lease) {
+    fn track(&mut self, number: u64, lease: Lease) {
         self.leases.insert(number, lease);
         if lease.kept {
-            self.due.insert((lease.sent + lease.ttl / RENEWALS, number));
+            self.due.insert((lease.sent + lease.ttl / RENEWALS_PER_TTL, number));
         }
     }
 
@@ -231,7 +231,7 @@ impl Worker {
     fn renew_due(&mut self) -> Result<(), Failure> {
         loop {
             let now = Instant::now();
-            let due = self.due.iter().take(WINDOW).take_while(|(due, _)| *due <= now);
+            let due = self.due.iter().take(PIPELINE_DEPTH).take_while(|(due, _)| *due <= now);
             let window = due.copied().collect::<Vec<_>>();
             if window.is_empty() {
                 return Ok(());
@@ -242,19 +242,20 @@ impl Worker {
                 let id = self.leases[&entry.1].id;
                 sent.push(Instant::now());
                 let request = pb::LeaseKeepAliveRequest { id }.encode_to_vec();
-                self.keeper.conn().say(self.renewals, &request)?;
+                self.keep_alive_client.conn().send_message(self.renewals, &request)?;
             }
             for ((_, number), sent) in window.into_iter().zip(sent) {
-                self.take_renewal(number, sent)?;
+                self.receive_renewal(number, sent)?;
             }
         }
     }
 
-    fn take_renewal(&mut self, number: u64, sent: Instant) -> Result<(), Failure> {
+    fn receive_renewal(&mut self, number: u64, sent: Instant) -> Result<(), Failure> {
         let lease = self.leases[&number];
-        let message = self.keeper.conn().hear(self.renewals, RENEWED_WITHIN)?;
-        let message = message
-            .ok_or_else(|| Failure::Wrong(format!("no keep-alive response within {RENEWED_WITHIN:?}")))?;
+        let message = self.keep_alive_client.conn().recv_message(self.renewals, RENEWAL_TIMEOUT)?;
+        let message = message.ok_or_else(|| {
+            Failure::Violation(format!("no keep-alive response within {RENEWAL_TIMEOUT:?}"))
+        })?;
         let response = pb::LeaseKeepAliveResponse::decode(&message[..])?;
         let renewed = response.id == lease.id && response.ttl == lease.ttl.as_secs() as i64;
         ensure(renewed, || {
@@ -264,34 +265,34 @@ impl Worker {
                  {received_after:.1?}): {response:?}"
             )
         })?;
-        self.note(number, Lease { sent, answered: Instant::now(), ..lease });
+        self.track(number, Lease { sent, acknowledged: Instant::now(), ..lease });
         Ok(())
     }
 }
 
 /// The maximum wait for a keep-alive response.
-const RENEWED_WITHIN: Duration = HANG_TIMEOUT;
+const RENEWAL_TIMEOUT: Duration = HANG_TIMEOUT;
 
-fn answered<R>(reply: crate::harness::client::Reply<R>, what: &str) -> Result<R, Failure> {
-    reply?.map_err(|status| Failure::Wrong(format!("{what}: {status:?}")))
+fn expect_ok<R>(reply: crate::harness::client::Reply<R>, operation: &str) -> Result<R, Failure> {
+    reply?.map_err(|status| Failure::Violation(format!("{operation}: {status:?}")))
 }
 
 /// The number of a deleted key, and the time at which the watch reported it.
-type Gone = (u64, Instant);
+type Deletion = (u64, Instant);
 
 /// Starts a watch that reports each deletion under the prefix, until the server closes the connection.
-fn watch_deletes(address: SocketAddr) -> Result<Receiver<Gone>, Failure> {
+fn watch_deletes(address: SocketAddr) -> Result<Receiver<Deletion>, Failure> {
     let mut watch = Watch::open(address)?;
     let filters = vec![pb::watch_create_request::FilterType::Noput as i32];
     watch.create(pb::WatchCreateRequest { filters, ..watch_range(PREFIX, PREFIX_END) })?;
-    let created = watch.hear(HANG_TIMEOUT)?;
+    let created = watch.recv(HANG_TIMEOUT)?;
     ensure(created.as_ref().is_some_and(|response| response.created), || {
         format!("the watcher was not created: {created:?}")
     })?;
     let (sender, receiver) = channel();
     thread::spawn(move || {
         // The connection closes when the check ends and drops the server.
-        while let Ok(response) = watch.hear(Duration::from_millis(100)) {
+        while let Ok(response) = watch.recv(Duration::from_millis(100)) {
             if response.is_none() && watch.has_ended() {
                 return;
             }
@@ -314,59 +315,59 @@ fn number_of(key: &[u8]) -> Option<u64> {
 
 /// The deletions that the watch has reported so far.
 #[derive(Debug, Default)]
-struct Told {
-    gone: BTreeMap<u64, Instant>,
+struct Deletions {
+    deleted_at: BTreeMap<u64, Instant>,
     /// A key whose deletion was reported more than once.
-    twice: Option<u64>,
+    duplicate: Option<u64>,
 }
 
-impl Told {
+impl Deletions {
     /// Records deletions until there are `count` in total, and returns the time that took. Fails if none
     /// arrives for `EXPIRY_TIMEOUT`.
-    fn until(&mut self, gone: &Receiver<Gone>, count: u64) -> Result<Duration, Failure> {
-        let begun = Instant::now();
-        while (self.gone.len() as u64) < count {
-            match gone.recv_timeout(EXPIRY_TIMEOUT) {
-                Ok(deletion) => self.on_gone(deletion),
+    fn wait_for(&mut self, deleted: &Receiver<Deletion>, count: u64) -> Result<Duration, Failure> {
+        let started = Instant::now();
+        while (self.deleted_at.len() as u64) < count {
+            match deleted.recv_timeout(EXPIRY_TIMEOUT) {
+                Ok(deletion) => self.record(deletion),
                 Err(RecvTimeoutError::Timeout) => {
-                    let text = format!("expiry stopped after {} of {count} leases", self.gone.len());
-                    return Err(Failure::Wrong(text));
+                    let text = format!("expiry stopped after {} of {count} leases", self.deleted_at.len());
+                    return Err(Failure::Violation(text));
                 }
                 Err(RecvTimeoutError::Disconnected) => {
-                    return Err(Failure::Wrong("the watch ended or reported an unexpected event".into()));
+                    return Err(Failure::Violation("the watch ended or reported an unexpected event".into()));
                 }
             }
         }
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     }
 
     /// Records deletions for the duration `time`.
-    fn for_a_time(&mut self, gone: &Receiver<Gone>, time: Duration) {
+    fn record_for(&mut self, deleted: &Receiver<Deletion>, time: Duration) {
         let end = Instant::now() + time;
-        while let Ok(deletion) = gone.recv_timeout(end.saturating_duration_since(Instant::now())) {
-            self.on_gone(deletion);
+        while let Ok(deletion) = deleted.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            self.record(deletion);
         }
     }
 
-    fn on_gone(&mut self, (number, at): Gone) {
-        if self.gone.insert(number, at).is_some() {
-            self.twice = Some(number);
+    fn record(&mut self, (number, at): Deletion) {
+        if self.deleted_at.insert(number, at).is_some() {
+            self.duplicate = Some(number);
         }
     }
 
     /// Returns, in ascending order, how late each lease expired. Fails if one expired early, twice or never.
     fn check(&self, leases: &BTreeMap<u64, Lease>) -> Result<Vec<Duration>, Failure> {
-        ensure(self.twice.is_none(), || format!("key {:?} was deleted twice", self.twice))?;
+        ensure(self.duplicate.is_none(), || format!("key {:?} was deleted twice", self.duplicate))?;
         let mut late = Vec::new();
         for (number, lease) in leases {
             let at = self
-                .gone
+                .deleted_at
                 .get(number)
-                .ok_or_else(|| Failure::Wrong(format!("lease {number} never expired")))?;
+                .ok_or_else(|| Failure::Violation(format!("lease {number} never expired")))?;
             ensure(*at >= lease.sent + lease.ttl, || {
                 format!("lease {number} expired early, after {:?}: {lease:?}", at.duration_since(lease.sent))
             })?;
-            late.push(at.saturating_duration_since(lease.answered + lease.ttl));
+            late.push(at.saturating_duration_since(lease.acknowledged + lease.ttl));
         }
         late.sort_unstable();
         Ok(late)
@@ -374,21 +375,21 @@ impl Told {
 }
 
 /// The leases and keys that the server currently holds.
-struct Store {
+struct ServerState {
     leases: BTreeSet<i64>,
     keys: BTreeSet<u64>,
 }
 
-impl Store {
-    fn read(address: SocketAddr) -> Result<Store, Failure> {
+impl ServerState {
+    fn read(address: SocketAddr) -> Result<ServerState, Failure> {
         let mut client = Client::open(address)?;
         // Read the keys first. A key must never exist without its lease, and an expiry between the two reads
         // removes both.
         let request = pb::RangeRequest { keys_only: true, ..range(PREFIX, PREFIX_END) };
-        let range = answered(client.range(&request), "range")?;
+        let range = expect_ok(client.range(&request), "range")?;
         let leases = client.call("/etcdserverpb.Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
-        let leases = answered::<pb::LeaseLeasesResponse>(leases, "list of leases")?;
-        Ok(Store {
+        let leases = expect_ok::<pb::LeaseLeasesResponse>(leases, "list of leases")?;
+        Ok(ServerState {
             leases: leases.leases.iter().map(|lease| lease.id).collect(),
             keys: range.kvs.iter().filter_map(|kv| number_of(&kv.key)).collect(),
         })
@@ -419,21 +420,21 @@ impl Writer {
             let mut client = Client::open(address)?;
             let mut times = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
-                let begun = Instant::now();
-                answered(client.put(b"writer", b"value"), "put")?;
-                times.push(begun.elapsed());
-                thread::sleep(PUT_EVERY);
+                let started = Instant::now();
+                expect_ok(client.put(b"writer", b"value"), "put")?;
+                times.push(started.elapsed());
+                thread::sleep(PUT_INTERVAL);
             }
             Ok(times)
         });
         Writer { stop, thread }
     }
 
-    fn stop(self) -> Result<Times, Failure> {
+    fn stop(self) -> Result<LatencySummary, Failure> {
         self.stop.store(true, Ordering::Relaxed);
         let times = join(self.thread)?;
         ensure(!times.is_empty(), || "no put completed".to_owned())?;
-        Ok(Times::of(times))
+        Ok(LatencySummary::from_samples(times))
     }
 }
 
@@ -444,12 +445,12 @@ mod tests {
     #[test]
     fn lease_may_expire_late_but_not_early_twice_or_never() {
         let sent = Instant::now();
-        let (ttl, answered) = (Duration::from_secs(2), sent + Duration::from_millis(1));
-        let leases = BTreeMap::from([(7, Lease { id: 1, ttl, kept: false, sent, answered })]);
+        let (ttl, acknowledged) = (Duration::from_secs(2), sent + Duration::from_millis(1));
+        let leases = BTreeMap::from([(7, Lease { id: 1, ttl, kept: false, sent, acknowledged })]);
         let verify = |times: &[u64]| {
-            let mut told = Told::default();
-            times.iter().for_each(|ms| told.on_gone((7, sent + Duration::from_millis(*ms))));
-            told.check(&leases)
+            let mut deletions = Deletions::default();
+            times.iter().for_each(|ms| deletions.record((7, sent + Duration::from_millis(*ms))));
+            deletions.check(&leases)
         };
         assert_eq!(verify(&[2501]).unwrap(), [Duration::from_millis(500)]);
         assert_eq!(verify(&[2000]).unwrap(), [Duration::ZERO]);
@@ -461,12 +462,12 @@ mod tests {
     #[test]
     fn store_must_hold_exactly_the_expected_leases_and_keys() {
         let now = Instant::now();
-        let lease = Lease { id: 3, ttl: Duration::ZERO, kept: true, sent: now, answered: now };
-        let store = |leases: &[i64], keys: &[u64]| Store {
+        let lease = Lease { id: 3, ttl: Duration::ZERO, kept: true, sent: now, acknowledged: now };
+        let store = |leases: &[i64], keys: &[u64]| ServerState {
             leases: leases.iter().copied().collect(),
             keys: keys.iter().copied().collect(),
         };
-        let check = |store: Store| store.check([(&8, &lease)].into_iter());
+        let check = |store: ServerState| store.check([(&8, &lease)].into_iter());
         assert!(check(store(&[3], &[8])).is_ok());
         for (leases, keys) in [(&[3][..], &[][..]), (&[], &[8]), (&[3, 4], &[8]), (&[3], &[8, 9])] {
             assert!(check(store(leases, keys)).is_err(), "{leases:?} {keys:?}");

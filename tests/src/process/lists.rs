@@ -21,14 +21,14 @@ use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::KeyValue;
 use crate::harness::random::Random;
-use crate::harness::remote_clients::{Away, Quota, hearing_at_once, work_elsewhere};
+use crate::harness::remote_clients::{AffinityGuard, CpuQuota, use_idle_priority, with_realtime_priority};
 use crate::harness::server::{Binary, Server};
 
-use super::latency::Times;
-use super::memory::{MemoryGroup, forget_peak, peak_bytes, resident_bytes};
+use super::latency::LatencySummary;
+use super::memory::{MemoryGroup, peak_bytes, reset_peak, resident_bytes};
 use super::reclaim::fill;
 use super::targets::Targets;
-use super::{Failure, Verdict, ensure, range_reader};
+use super::{CheckResult, Failure, ensure, range_reader};
 
 const VALUE_LEN: usize = 300;
 const PREFIX: &str = "lists/";
@@ -39,11 +39,11 @@ const OBJECT_BYTES: u64 = 1024;
 /// The fixed part of the cgroup memory limit, in bytes.
 const BASE_BYTES: u64 = 256 << 20;
 /// The delay between the puts whose latency is measured.
-const PUT_EVERY: Duration = Duration::from_millis(2);
+const PUT_INTERVAL: Duration = Duration::from_millis(2);
 /// The share of one CPU, in percent, that all listing clients together may use.
 const READERS_PERCENT: u32 = 50;
 /// The maximum wait for the next chunk of a list.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number and length of the lists, and the latency target for puts.
 #[derive(Clone, Copy, Debug)]
@@ -52,28 +52,28 @@ pub struct Size {
     objects: u64,
     /// The duration of the baseline measurement. It should include a checkpoint, because those delay puts
     /// too.
-    quiet: Duration,
+    baseline_duration: Duration,
     /// The target for the p99 put latency during the lists, as a percentage of the baseline.
-    percent: u32,
+    latency_percent_max: u32,
     /// An allowance for noise that is added to the target.
     noise: Duration,
 }
 
 impl Size {
     /// 100 lists of 20,000 objects.
-    pub const SHORT: Size = Size {
+    pub const DEFAULT: Size = Size {
         lists: 100,
         objects: 20_000,
-        quiet: Duration::from_secs(5),
-        percent: 1000,
+        baseline_duration: Duration::from_secs(5),
+        latency_percent_max: 1000,
         noise: Duration::from_secs(1),
     };
     /// 100 lists of 300,000 objects, as when all API servers of a large cluster start at once.
-    pub const LONG: Size = Size {
+    pub const FULL: Size = Size {
         lists: 100,
         objects: 300_000,
-        quiet: Duration::from_secs(40),
-        percent: 150,
+        baseline_duration: Duration::from_secs(40),
+        latency_percent_max: 150,
         noise: Duration::ZERO,
     };
 }
@@ -83,62 +83,67 @@ impl Size {
 /// # Errors
 ///
 /// Fails if a list is incomplete or inconsistent, or if the server exits or uses too much memory.
-pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     let limit = BASE_BYTES + ADDED_BYTES_MAX + size.objects * OBJECT_BYTES;
-    let (group, bounds) = match MemoryGroup::new(limit) {
+    let (group, limit_description) = match MemoryGroup::new(limit) {
         Ok(group) => (Some(group), format!("with a memory limit of {} MiB", limit >> 20)),
-        Err(why) => (None, format!("without a memory limit ({why})")),
+        Err(reason) => (None, format!("without a memory limit ({reason})")),
     };
-    let inside = group.as_ref().map(|group| group.around(binary)).transpose()?;
-    let mut server = Server::start(inside.as_ref().unwrap_or(binary), &["--quota-backend-bytes=8589934592"])?;
+    let limited_binary = group.as_ref().map(|group| group.wrap(binary)).transpose()?;
+    let mut server =
+        Server::start(limited_binary.as_ref().unwrap_or(binary), &["--quota-backend-bytes=8589934592"])?;
     let (address, process) = (server.client(), server.id());
     fill(address, 0..size.objects, |number| op(put(key(number), value(number, 0))))?;
-    let _away = Away::from(process)?;
+    let _affinity = AffinityGuard::avoid_process(process)?;
     let mut writer = Writer::open(address, size.objects)?;
-    let over = AtomicBool::new(false);
-    let quiet = writer.put_for(size.quiet, &over)?;
+    let done = AtomicBool::new(false);
+    let baseline = writer.put_for(size.baseline_duration, &done)?;
     let readers = Readers::connect(address, size.lists)?;
     let base = resident_bytes(process)?;
-    forget_peak(process)?;
-    let begun = Instant::now();
-    let (lists, beside) = thread::scope(|scope| {
-        let writing = scope.spawn(|| writer.put_for(Duration::ZERO, &over));
+    reset_peak(process)?;
+    let started = Instant::now();
+    let (lists, under_load) = thread::scope(|scope| {
+        let writing = scope.spawn(|| writer.put_for(Duration::ZERO, &done));
         let lists = readers.read();
-        over.store(true, Ordering::Relaxed);
+        done.store(true, Ordering::Relaxed);
         (lists, writing.join().expect("the writer thread panicked"))
     });
     let lists = lists?;
     if !server.is_running() {
         let log = server.log();
-        let last_words =
+        let first_relevant_line =
             log.iter().position(|line| line.contains("panicked")).unwrap_or(log.len().saturating_sub(5));
-        return Err(Failure::Wrong(format!(
+        return Err(Failure::Violation(format!(
             "the server exited during the lists: {}",
-            log[last_words..].join("\n")
+            log[first_relevant_line..].join("\n")
         )));
     }
     let slow_request_log = || server.log().into_iter().rfind(|line| line.contains("took too long"));
     let put_failed =
-        |failure| Failure::Wrong(format!("{failure}; last slow request: {:?}", slow_request_log()));
-    let (took, beside) = (begun.elapsed(), beside.map_err(put_failed)?);
+        |failure| Failure::Violation(format!("{failure}; last slow request: {:?}", slow_request_log()));
+    let (elapsed, under_load) = (started.elapsed(), under_load.map_err(put_failed)?);
     let added = peak_bytes(process)?.saturating_sub(base);
-    for found in &lists {
-        writer.check(found)?;
+    for list_summary in &lists {
+        writer.check(list_summary)?;
     }
     let mib = |bytes: u64| bytes >> 20;
-    let numbers = format!(
-        "{} consistent lists of {} objects {bounds} in {took:.1?}; resident size {} MiB \
-         before, peak growth {} MiB; puts before: {quiet}, during: {beside}",
+    let summary = format!(
+        "{} consistent lists of {} objects {limit_description} in {elapsed:.1?}; resident size {} MiB \
+         before, peak growth {} MiB; puts before: {baseline}, during: {under_load}",
         size.lists,
         size.objects,
         mib(base),
         mib(added)
     );
-    ensure(added <= ADDED_BYTES_MAX, || format!("memory grew by {} MiB: {numbers}", mib(added)))?;
-    if !targets.at_most("put p99 during the lists", beside.p99, quiet.p99 * size.percent / 100 + size.noise) {
+    ensure(added <= ADDED_BYTES_MAX, || format!("memory grew by {} MiB: {summary}", mib(added)))?;
+    if !targets.at_most(
+        "put p99 during the lists",
+        under_load.p99,
+        baseline.p99 * size.latency_percent_max / 100 + size.noise,
+    ) {
         println!("lists: last slow request: {:?}", slow_request_log());
     }
-    Ok(numbers)
+    Ok(summary)
 }
 
 fn key(number: u64) -> Vec<u8> {
@@ -152,7 +157,7 @@ fn value(number: u64, round: u64) -> Vec<u8> {
 }
 
 /// Returns the contribution of key `number` with mod revision `revision` to the checksum of the store.
-fn weight(number: u64, revision: i64) -> u64 {
+fn checksum_term(number: u64, revision: i64) -> u64 {
     Random::new(number << 32 ^ revision as u64).bits()
 }
 
@@ -163,59 +168,64 @@ struct Writer {
     /// The current mod revision of each key.
     revisions: Vec<i64>,
     /// The checksum of the store at each revision, starting with `first_revision`.
-    sums: Vec<u64>,
-    first: i64,
+    checksums: Vec<u64>,
+    first_revision: i64,
 }
 
 impl Writer {
     /// Connects, and lists the store once to learn its initial state.
     fn open(address: SocketAddr, objects: u64) -> Result<Writer, Failure> {
-        let alone = Barrier::new(1);
-        let list = list(address, &alone, || ())?;
-        let Found { len, sum, .. } = list.found();
+        let barrier = Barrier::new(1);
+        let list = list(address, &barrier, || ())?;
+        let ListSummary { len, checksum, .. } = list.summary();
         ensure(len as u64 == objects, || format!("the initial list has {len} objects"))?;
         Ok(Writer {
             client: Client::open(address)?,
             random: Random::new(1),
-            sums: vec![sum],
-            first: list.revision,
+            checksums: vec![checksum],
+            first_revision: list.revision,
             revisions: list.revisions,
         })
     }
 
     /// Puts for `min_duration`, or until `done` is set if `min_duration` is zero, and returns the latencies.
-    fn put_for(&mut self, least: Duration, over: &AtomicBool) -> Result<Times, Failure> {
-        hearing_at_once(|| self.put_until(least, over))
+    fn put_for(&mut self, min_duration: Duration, done: &AtomicBool) -> Result<LatencySummary, Failure> {
+        with_realtime_priority(|| self.put_until(min_duration, done))
     }
 
-    fn put_until(&mut self, least: Duration, over: &AtomicBool) -> Result<Times, Failure> {
-        let (mut times, begun) = (Vec::new(), Instant::now());
-        while begun.elapsed() < least || (least.is_zero() && !over.load(Ordering::Relaxed)) {
+    fn put_until(&mut self, min_duration: Duration, done: &AtomicBool) -> Result<LatencySummary, Failure> {
+        let (mut times, started) = (Vec::new(), Instant::now());
+        while started.elapsed() < min_duration || (min_duration.is_zero() && !done.load(Ordering::Relaxed)) {
             let number = self.random.below(self.revisions.len() as u64);
             let at = Instant::now();
-            let answer = self.client.put(&key(number), &value(number, self.sums.len() as u64))?;
+            let response = self.client.put(&key(number), &value(number, self.checksums.len() as u64))?;
             times.push(at.elapsed());
-            let answer = answer.map_err(|status| Failure::Wrong(format!("put: {status:?}")))?;
-            let revision = answer.header.map_or(0, |header| header.revision);
-            let expected = self.first + self.sums.len() as i64;
+            let response = response.map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
+            let revision = response.header.map_or(0, |header| header.revision);
+            let expected = self.first_revision + self.checksums.len() as i64;
             ensure(revision == expected, || format!("a put got revision {revision}, expected {expected}"))?;
             let old = std::mem::replace(&mut self.revisions[number as usize], revision);
-            let last = *self.sums.last().expect("the initial checksum is always present");
-            self.sums.push(last.wrapping_sub(weight(number, old)).wrapping_add(weight(number, revision)));
-            thread::sleep(PUT_EVERY);
+            let last = *self.checksums.last().expect("the initial checksum is always present");
+            self.checksums.push(
+                last.wrapping_sub(checksum_term(number, old)).wrapping_add(checksum_term(number, revision)),
+            );
+            thread::sleep(PUT_INTERVAL);
         }
         ensure(!times.is_empty(), || "no put completed".to_owned())?;
-        Ok(Times::of(times))
+        Ok(LatencySummary::from_samples(times))
     }
 
     /// Checks that a list matches the store at the list's revision.
-    fn check(&self, found: &Found) -> Result<(), Failure> {
-        let Found { revision, len, sum } = found;
-        let wanted = usize::try_from(revision - self.first).ok().and_then(|at| self.sums.get(at));
+    fn check(&self, list_summary: &ListSummary) -> Result<(), Failure> {
+        let ListSummary { revision, len, checksum } = list_summary;
+        let expected =
+            usize::try_from(revision - self.first_revision).ok().and_then(|at| self.checksums.get(at));
         ensure(*len == self.revisions.len(), || {
             format!("a list has {len} objects, which is the wrong number")
         })?;
-        ensure(wanted == Some(sum), || format!("a list does not match the store at its revision {revision}"))
+        ensure(expected == Some(checksum), || {
+            format!("a list does not match the store at its revision {revision}")
+        })
     }
 }
 
@@ -226,12 +236,12 @@ impl Writer {
 struct Readers(Child);
 
 /// The first argument that makes the `process` program run [`run_readers`] instead of a check.
-pub const READERS: &str = "lists-readers";
+pub const READERS_ARG: &str = "lists-readers";
 
 impl Readers {
     fn connect(address: SocketAddr, count: usize) -> Result<Readers, Failure> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args([READERS, &address.to_string(), &count.to_string()]);
+        command.args([READERS_ARG, &address.to_string(), &count.to_string()]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut ready = [0];
         child.stdout.as_mut().expect("stdout is piped").read_exact(&mut ready)?;
@@ -239,11 +249,13 @@ impl Readers {
     }
 
     /// Starts the lists by closing the child's standard input, and returns their summaries.
-    fn read(mut self) -> Result<Vec<Found>, Failure> {
+    fn read(mut self) -> Result<Vec<ListSummary>, Failure> {
         drop(self.0.stdin.take());
         let output = self.0.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stdout);
-        text.lines().map(|line| Found::parse(line).ok_or_else(|| Failure::Wrong(line.to_owned()))).collect()
+        text.lines()
+            .map(|line| ListSummary::parse(line).ok_or_else(|| Failure::Violation(line.to_owned())))
+            .collect()
     }
 }
 
@@ -251,50 +263,50 @@ impl Readers {
 ///
 /// The function prints `+` once it has spawned the clients, waits for standard input to close, and then
 /// prints one line for each list. It returns an error message if the clients could not be started.
-pub fn read_apart(arguments: &[String]) -> Option<String> {
+pub fn run_readers(arguments: &[String]) -> Option<String> {
     let [address, count] = arguments else { return Some("expected a server address and a count".to_owned()) };
     let (Ok(address), Ok(count)) = (address.parse(), count.parse::<usize>()) else {
         return Some(format!("invalid server address {address} or count {count}"));
     };
-    work_elsewhere();
-    let (barrier, quota) = (Barrier::new(count + 1), Quota::new(READERS_PERCENT));
+    use_idle_priority();
+    let (barrier, quota) = (Barrier::new(count + 1), CpuQuota::new(READERS_PERCENT));
     thread::scope(|scope| {
-        let one = || match list(address, &barrier, || quota.wait()) {
-            Ok(list) => println!("{}", list.found()),
+        let run_client = || match list(address, &barrier, || quota.wait()) {
+            Ok(list) => println!("{}", list.summary()),
             Err(failure) => println!("{failure}"),
         };
-        (0..count).for_each(|_| drop(scope.spawn(one)));
+        (0..count).for_each(|_| drop(scope.spawn(run_client)));
         print!("+");
-        let begun = std::io::stdout().flush().and_then(|()| std::io::stdin().read(&mut [0]));
+        let started = std::io::stdout().flush().and_then(|()| std::io::stdin().read(&mut [0]));
         barrier.wait();
-        begun.err().map(|error| error.to_string())
+        started.err().map(|error| error.to_string())
     })
 }
 
 /// The summary of one list, which the child process passes to the parent as a line of text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Found {
+struct ListSummary {
     revision: i64,
     len: usize,
     /// The checksum over the mod revisions of all keys.
-    sum: u64,
+    checksum: u64,
 }
 
-impl std::fmt::Display for Found {
+impl std::fmt::Display for ListSummary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {} {}", self.revision, self.len, self.sum)
+        write!(f, "{} {} {}", self.revision, self.len, self.checksum)
     }
 }
 
-impl Found {
-    fn parse(line: &str) -> Option<Found> {
+impl ListSummary {
+    fn parse(line: &str) -> Option<ListSummary> {
         let mut words = line.split(' ');
-        let found = Found {
+        let list_summary = ListSummary {
             revision: words.next()?.parse().ok()?,
             len: words.next()?.parse().ok()?,
-            sum: words.next()?.parse().ok()?,
+            checksum: words.next()?.parse().ok()?,
         };
-        words.next().is_none().then_some(found)
+        words.next().is_none().then_some(list_summary)
     }
 }
 
@@ -310,7 +322,7 @@ fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List, 
     let client = Client::open(address);
     begin.wait();
     let mut client = client?;
-    client.conn().set_patience(PATIENCE)?;
+    client.conn().set_read_timeout(READ_TIMEOUT)?;
     let end = format!("{}0", PREFIX.trim_end_matches('/'));
     let request =
         pb::RangeRequest { key: PREFIX.into(), range_end: end.into(), ..pb::RangeRequest::default() };
@@ -320,10 +332,10 @@ fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List, 
 }
 
 impl List {
-    fn found(&self) -> Found {
-        let weights = (0..).zip(&self.revisions).map(|(number, revision)| weight(number, *revision));
-        let sum = weights.fold(0, u64::wrapping_add);
-        Found { revision: self.revision, len: self.revisions.len(), sum }
+    fn summary(&self) -> ListSummary {
+        let weights = (0..).zip(&self.revisions).map(|(number, revision)| checksum_term(number, *revision));
+        let checksum = weights.fold(0, u64::wrapping_add);
+        ListSummary { revision: self.revision, len: self.revisions.len(), checksum }
     }
 
     /// Appends `pair`, which must be the next key in sequence.
@@ -333,10 +345,10 @@ impl List {
         // thirty million times.
         let is_number =
             |digits: &[u8]| str::from_utf8(digits).is_ok_and(|digits| digits.parse() == Ok(number));
-        let fits = pair.key.strip_prefix(PREFIX.as_bytes()).is_some_and(is_number)
+        let is_expected = pair.key.strip_prefix(PREFIX.as_bytes()).is_some_and(is_number)
             && pair.value.len() == VALUE_LEN
             && pair.value.split(|byte| *byte == b'.').next().is_some_and(is_number);
-        ensure(fits, || {
+        ensure(is_expected, || {
             format!("unexpected object at position {number}: {:?} = {:?}", pair.key, pair.value)
         })?;
         self.revisions.push(pair.mod_revision);

@@ -23,7 +23,7 @@ use super::{Failure, HANG_TIMEOUT, ensure, monotonic_ns, wait_until};
 /// two writes in flight touch the same key.
 const KEYS_PER_SLOT: u64 = 20;
 /// The number of requests that each client has in flight, which is also its number of slots.
-const WINDOW: usize = 8;
+const PIPELINE_DEPTH: usize = 8;
 
 /// A transaction that a client has sent.
 #[derive(Clone, Debug)]
@@ -38,21 +38,21 @@ pub struct Acknowledged {
     /// The revision in the response header.
     pub revision: i64,
     /// The time at which the response arrived, in nanoseconds of `CLOCK_MONOTONIC`.
-    pub at: u64,
+    pub acknowledged_ns: u64,
     /// The write itself.
     pub write: Write,
 }
 
 /// The outcomes of one client's writes.
 #[derive(Debug, Default)]
-pub struct Written {
+pub struct ClientWrites {
     /// The acknowledged writes, in the order in which they were sent.
     pub acknowledged: Vec<Acknowledged>,
     /// The writes that may or may not have been applied, because the connection failed or the server returned
     /// `UNAVAILABLE`.
     pub unknown: Vec<Write>,
     /// A description of an error response that no write should get, if there was one.
-    pub wrong: Option<String>,
+    pub unexpected_error: Option<String>,
 }
 
 /// A set of running client threads.
@@ -60,7 +60,7 @@ pub struct Written {
 pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    workers: Vec<JoinHandle<Written>>,
+    workers: Vec<JoinHandle<ClientWrites>>,
 }
 
 impl Load {
@@ -99,7 +99,7 @@ impl Load {
     }
 
     /// Waits for the writes in flight, stops the clients, and returns their records.
-    pub fn stop(self) -> Vec<Written> {
+    pub fn stop(self) -> Vec<ClientWrites> {
         self.stop.store(true, Ordering::Relaxed);
         self.workers.into_iter().map(|worker| worker.join().expect("a client thread panicked")).collect()
     }
@@ -117,22 +117,26 @@ impl Worker {
         Worker { client, round, sequence: 0, random: Random::new(round << 16 | client) }
     }
 
-    fn run(mut self, address: SocketAddr, stop: &AtomicBool, count: &AtomicU64) -> Written {
-        let mut written = Written::default();
+    fn run(mut self, address: SocketAddr, stop: &AtomicBool, count: &AtomicU64) -> ClientWrites {
+        let mut written = ClientWrites::default();
         // A connection error is expected when the server has been killed.
         let Ok(mut client) = Client::open(address) else { return written };
-        while !stop.load(Ordering::Relaxed) && written.wrong.is_none() {
-            let writes = (0..WINDOW as u64).map(|slot| self.next(slot)).collect::<Vec<_>>();
+        while !stop.load(Ordering::Relaxed) && written.unexpected_error.is_none() {
+            let writes = (0..PIPELINE_DEPTH as u64).map(|slot| self.next(slot)).collect::<Vec<_>>();
             let sent = writes.iter().map(|write| send(&mut client, write)).collect::<Vec<_>>();
             for (write, stream) in writes.into_iter().zip(sent) {
                 match stream.and_then(|stream| client.finish::<pb::TxnResponse>(stream)) {
                     Ok(Ok(response)) => {
                         count.fetch_add(1, Ordering::Relaxed);
                         let revision = response.header.unwrap_or_default().revision;
-                        written.acknowledged.push(Acknowledged { revision, at: monotonic_ns(), write });
+                        written.acknowledged.push(Acknowledged {
+                            revision,
+                            acknowledged_ns: monotonic_ns(),
+                            write,
+                        });
                     }
                     Ok(Err(status)) if status.code == UNAVAILABLE => written.unknown.push(write),
-                    Ok(Err(status)) => written.wrong = Some(format!("{write:?} got {status:?}")),
+                    Ok(Err(status)) => written.unexpected_error = Some(format!("{write:?} got {status:?}")),
                     Err(_) => written.unknown.push(write),
                 }
             }

@@ -15,7 +15,7 @@ use crate::harness::server::Binary;
 use super::Failure;
 
 /// The first argument that makes the `process` program run [`enter_and_exec`] instead of a check.
-pub const LAUNCHER: &str = "memory-group-launcher";
+pub const LAUNCHER_ARG: &str = "memory-group-launcher";
 
 /// The usual mount point of cgroup v2.
 const ROOT: &str = "/sys/fs/cgroup";
@@ -54,28 +54,28 @@ pub fn peak_bytes(process: u32) -> Result<u64, Failure> {
 /// # Errors
 ///
 /// Fails if `/proc/PID/clear_refs` cannot be written.
-pub fn forget_peak(process: u32) -> io::Result<()> {
+pub fn reset_peak(process: u32) -> io::Result<()> {
     fs::write(format!("/proc/{process}/clear_refs"), "5")
 }
 
-fn status_bytes(process: u32, title: &str) -> Result<u64, Failure> {
+fn status_bytes(process: u32, field: &str) -> Result<u64, Failure> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(title));
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     kib.map(|kib| kib << 10)
-        .ok_or_else(|| Failure::Wrong(format!("no {title} in /proc/{process}/status: {status}")))
+        .ok_or_else(|| Failure::Violation(format!("no {field} in /proc/{process}/status: {status}")))
 }
 
 /// A cgroup that limits the total memory of its processes, including page cache. It is removed on drop.
 #[derive(Debug)]
 pub struct MemoryGroup {
     dir: PathBuf,
-    files: Files,
+    files: ControlFiles,
 }
 
 /// The names of the control files, which differ between cgroup versions.
 #[derive(Debug)]
-struct Files {
+struct ControlFiles {
     limit: &'static str,
     swap_limit: &'static str,
     usage: &'static str,
@@ -83,14 +83,14 @@ struct Files {
     kills: &'static str,
 }
 
-const V2: Files = Files {
+const V2: ControlFiles = ControlFiles {
     limit: "memory.max",
     swap_limit: "memory.swap.max",
     usage: "memory.current",
     peak: "memory.peak",
     kills: "memory.events",
 };
-const V1: Files = Files {
+const V1: ControlFiles = ControlFiles {
     limit: "memory.limit_in_bytes",
     swap_limit: "memory.memsw.limit_in_bytes",
     usage: "memory.usage_in_bytes",
@@ -113,10 +113,10 @@ impl MemoryGroup {
             None => return Err(format!("no usable memory controller under {ROOT}")),
         };
         let dir = parent.join(name);
-        let told = |error: io::Error| format!("cannot create cgroup {}: {error}", dir.display());
-        fs::create_dir(&dir).map_err(told)?;
+        let describe = |error: io::Error| format!("cannot create cgroup {}: {error}", dir.display());
+        fs::create_dir(&dir).map_err(describe)?;
         let group = MemoryGroup { dir: dir.clone(), files };
-        fs::write(dir.join(group.files.limit), bytes.to_string()).map_err(told)?;
+        fs::write(dir.join(group.files.limit), bytes.to_string()).map_err(describe)?;
         // The v2 limit counts only swap, while the v1 limit counts memory plus swap. The file does not exist
         // if the kernel has no swap accounting.
         let no_swap = if group.files.limit == V2.limit { 0 } else { bytes };
@@ -129,9 +129,9 @@ impl MemoryGroup {
     /// # Errors
     ///
     /// Fails if the path of the current executable cannot be determined.
-    pub fn around(&self, binary: &Binary) -> io::Result<Binary> {
+    pub fn wrap(&self, binary: &Binary) -> io::Result<Binary> {
         let this = std::env::current_exe()?.display().to_string();
-        let launcher = vec![this, LAUNCHER.to_owned(), self.dir.display().to_string()];
+        let launcher = vec![this, LAUNCHER_ARG.to_owned(), self.dir.display().to_string()];
         Ok(Binary { launcher, ..binary.clone() })
     }
 
@@ -141,7 +141,7 @@ impl MemoryGroup {
     /// # Errors
     ///
     /// Fails if the usage cannot be read or the limit cannot be written.
-    pub fn leave(&self, bytes: u64) -> io::Result<()> {
+    pub fn limit_headroom(&self, bytes: u64) -> io::Result<()> {
         let usage = fs::read_to_string(self.dir.join(self.files.usage))?;
         let limit = (usage.trim().parse::<u64>().map_err(io::Error::other)? + bytes).to_string();
         fs::write(self.dir.join(self.files.limit), &limit)?;
@@ -158,7 +158,7 @@ impl MemoryGroup {
     }
 
     /// Returns the number of OOM kills in the cgroup, or `None` if the kernel does not report it.
-    pub fn kills(&self) -> Option<u64> {
+    pub fn oom_kills(&self) -> Option<u64> {
         let text = fs::read_to_string(self.dir.join(self.files.kills)).ok()?;
         text.lines().find_map(|line| line.strip_prefix("oom_kill "))?.trim().parse().ok()
     }
@@ -176,8 +176,8 @@ fn parent_v2() -> Option<PathBuf> {
     let own = fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default().to_owned();
     [PathBuf::from(ROOT), Path::new(ROOT).join(own)].into_iter().find(|dir| {
-        let given = fs::read_to_string(dir.join("cgroup.subtree_control"));
-        given.is_ok_and(|given| given.split_whitespace().any(|name| name == "memory"))
+        let controllers = fs::read_to_string(dir.join("cgroup.subtree_control"));
+        controllers.is_ok_and(|controllers| controllers.split_whitespace().any(|name| name == "memory"))
     })
 }
 

@@ -62,7 +62,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 const SHUTDOWN_TARGET: Duration = Duration::from_secs(5);
 
 /// The result of a check: a one-line summary if it passed, or the reason it failed.
-pub type Verdict = Result<String, Failure>;
+pub type CheckResult = Result<String, Failure>;
 
 /// The reason a check failed.
 ///
@@ -71,42 +71,42 @@ pub type Verdict = Result<String, Failure>;
 #[derive(Debug)]
 pub enum Failure {
     /// The server behaved incorrectly, as the message describes.
-    Wrong(String),
+    Violation(String),
     /// The check could not be carried out, for example because of an I/O error.
-    Broken(Box<dyn std::error::Error + Send + Sync>),
+    Inconclusive(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl<E: std::error::Error + Send + Sync + 'static> From<E> for Failure {
     fn from(error: E) -> Failure {
-        Failure::Broken(Box::new(error))
+        Failure::Inconclusive(Box::new(error))
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Wrong(text) => write!(f, "{text}"),
-            Failure::Broken(error) => write!(f, "the check could not be completed: {error}"),
+            Failure::Violation(text) => write!(f, "{text}"),
+            Failure::Inconclusive(error) => write!(f, "the check could not be completed: {error}"),
         }
     }
 }
 
 /// Fails with a [`Failure::Violation`] that carries `message` unless `condition` holds.
 fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), Failure> {
-    if condition { Ok(()) } else { Err(Failure::Wrong(message())) }
+    if condition { Ok(()) } else { Err(Failure::Violation(message())) }
 }
 
 /// Returns the response to a call that must succeed.
-fn answered<R>(reply: Reply<R>) -> Result<R, Failure> {
-    reply?.map_err(|status| Failure::Wrong(format!("a request failed: {status:?}")))
+fn expect_ok<R>(reply: Reply<R>) -> Result<R, Failure> {
+    reply?.map_err(|status| Failure::Violation(format!("a request failed: {status:?}")))
 }
 
 /// Polls `holds` until it returns true, and returns the time that took, or `None` once `limit` has passed.
 fn wait_until(limit: Duration, mut holds: impl FnMut() -> bool) -> Option<Duration> {
-    let begun = Instant::now();
-    while begun.elapsed() < limit {
+    let started = Instant::now();
+    while started.elapsed() < limit {
         if holds() {
-            return Some(begun.elapsed());
+            return Some(started.elapsed());
         }
         std::thread::sleep(Duration::from_millis(10));
     }

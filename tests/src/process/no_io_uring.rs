@@ -17,23 +17,23 @@ use crate::differential::build::get;
 use crate::harness::client::Client;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
 /// The first argument that makes the `process` program run [`restrict_and_exec`] instead of a check.
-pub const LAUNCHER: &str = "no-io-uring-launcher";
+pub const LAUNCHER_ARG: &str = "no-io-uring-launcher";
 
 /// The name of each restriction, and text that the server's message about it must contain.
-const REFUSALS: [(&str, &str); 2] =
+const RESTRICTIONS: [(&str, &str); 2] =
     [("io_uring", "seccomp profile: allow io_uring_setup"), ("memlock", "(ulimit -l, LimitMEMLOCK=")];
 
 /// The beginning of the fallback warning.
 const WARNING: &str = "io_uring is not available; falling back to the epoll backend";
 /// The files that the warning must refer the operator to.
-const CURES: [&str; 3] =
+const REMEDIES: [&str; 3] =
     ["tuning/host/seccomp.json", "tuning/host/kontiki.service", "docs/internals/io-backends.md"];
 
 /// The maximum wait for a server to exit when io_uring is required but unavailable.
-const RUN_MAX: Duration = HANG_TIMEOUT;
+const EXIT_TIMEOUT: Duration = HANG_TIMEOUT;
 
 /// For each restriction, runs the server three times on the same data: unrestricted, restricted, and
 /// unrestricted again.
@@ -42,65 +42,70 @@ const RUN_MAX: Duration = HANG_TIMEOUT;
 ///
 /// Fails if the warning is missing or incomplete, if a key is lost, or if the restricted server starts
 /// despite `--kontiki-driver=io_uring`.
-pub fn run(binary: &Binary) -> Verdict {
-    for (refusal, says) in REFUSALS {
-        let refused = under(binary, refusal)?;
+pub fn run(binary: &Binary) -> CheckResult {
+    for (restriction, expected_text) in RESTRICTIONS {
+        let restricted = with_restriction(binary, restriction)?;
         let mut site = Site::new("no-io-uring")?;
-        for (turn, binary) in [binary, &refused, binary].into_iter().enumerate() {
+        for (run_number, binary) in [binary, &restricted, binary].into_iter().enumerate() {
             let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
-            if turn == 1 {
-                check_warning(&server.log(), says)?;
+            if run_number == 1 {
+                check_warning(&server.log(), expected_text)?;
             }
-            check_keys(&server, turn)?;
+            check_keys(&server, run_number)?;
             // Kill the server, so that the next run has to recover a WAL written by the other I/O backend.
             site = server.kill()?;
         }
-        insist(&refused, says)?;
+        check_fallback_disabled(&restricted, expected_text)?;
     }
     Ok(format!(
         "under {} restrictions the server warned, served, and shared its data with an unrestricted server",
-        REFUSALS.len()
+        RESTRICTIONS.len()
     ))
 }
 
 /// Returns a copy of `binary` that starts under the named restriction.
-fn under(binary: &Binary, refusal: &str) -> Result<Binary, Failure> {
+fn with_restriction(binary: &Binary, restriction: &str) -> Result<Binary, Failure> {
     let this = std::env::current_exe()?.display().to_string();
-    let launcher = vec![this, LAUNCHER.to_owned(), refusal.to_owned()];
+    let launcher = vec![this, LAUNCHER_ARG.to_owned(), restriction.to_owned()];
     Ok(Binary { launcher, ..binary.clone() })
 }
 
-fn check_warning(log: &[String], says: &str) -> Result<(), Failure> {
+fn check_warning(log: &[String], expected_text: &str) -> Result<(), Failure> {
     let warning = log.iter().find(|line| line.contains(WARNING));
-    let complete =
-        warning.is_some_and(|line| line.contains(says) && CURES.iter().all(|cure| line.contains(cure)));
-    ensure(complete, || format!("the warning should contain {says:?} and {CURES:?}, but is {warning:?}"))
+    let complete = warning.is_some_and(|line| {
+        line.contains(expected_text) && REMEDIES.iter().all(|remedy| line.contains(remedy))
+    });
+    ensure(complete, || {
+        format!("the warning should contain {expected_text:?} and {REMEDIES:?}, but is {warning:?}")
+    })
 }
 
 /// Checks that the keys of all earlier runs are present, and writes the key of this run.
-fn check_keys(server: &Server, turn: usize) -> Result<(), Failure> {
+fn check_keys(server: &Server, run_number: usize) -> Result<(), Failure> {
     let mut client = Client::open(server.client())?;
-    for earlier in 0..turn {
+    for earlier in 0..run_number {
         let key = format!("run{earlier}");
-        let found = answered(client.range(&get(key.as_str())))?;
-        ensure(found.kvs.len() == 1, || format!("{key} is missing in run {turn}"))?;
+        let found = expect_ok(client.range(&get(key.as_str())))?;
+        ensure(found.kvs.len() == 1, || format!("{key} is missing in run {run_number}"))?;
     }
-    let key = format!("run{turn}");
-    answered(client.put(key.as_bytes(), b"value"))?;
+    let key = format!("run{run_number}");
+    expect_ok(client.put(key.as_bytes(), b"value"))?;
     Ok(())
 }
 
 /// Checks that the server exits with an explanation if `--kontiki-driver=io_uring` forbids the fallback.
-fn insist(refused: &Binary, says: &str) -> Result<(), Failure> {
+fn check_fallback_disabled(restricted: &Binary, expected_text: &str) -> Result<(), Failure> {
     let site = Site::new("io-uring-required")?;
     let mut flags = site.flags();
     flags.push("--kontiki-driver=io_uring".to_owned());
-    let ended = refused.run(&flags.iter().map(String::as_str).collect::<Vec<_>>(), RUN_MAX)?;
-    let said =
-        ended.output.iter().any(|line| line.contains("--kontiki-driver=io_uring: ") && line.contains(says));
-    let code = ended.status.code();
-    ensure(code == Some(1) && said, || {
-        format!("expected exit code 1 and {says:?}, got {code:?}: {:?}", ended.output)
+    let exit = restricted.run(&flags.iter().map(String::as_str).collect::<Vec<_>>(), EXIT_TIMEOUT)?;
+    let is_reported = exit
+        .output
+        .iter()
+        .any(|line| line.contains("--kontiki-driver=io_uring: ") && line.contains(expected_text));
+    let code = exit.status.code();
+    ensure(code == Some(1) && is_reported, || {
+        format!("expected exit code 1 and {expected_text:?}, got {code:?}: {:?}", exit.output)
     })
 }
 
@@ -108,30 +113,30 @@ fn insist(refused: &Binary, says: &str) -> Result<(), Failure> {
 ///
 /// `arguments` are the name of the restriction, the program and its arguments. The function returns only on
 /// failure, with an error message.
-pub fn refuse_and_exec(arguments: &[String]) -> String {
-    let [refusal, program, rest @ ..] = arguments else {
+pub fn restrict_and_exec(arguments: &[String]) -> String {
+    let [restriction, program, rest @ ..] = arguments else {
         return "expected a restriction and a program to run".to_owned();
     };
-    let refused = match refusal.as_str() {
-        "io_uring" => refuse_ring().map_err(|error| error.to_string()),
-        "memlock" => refuse_memory().map_err(|error| error.to_string()),
-        _ => Err(format!("unknown restriction {refusal}")),
+    let restricted = match restriction.as_str() {
+        "io_uring" => deny_io_uring().map_err(|error| error.to_string()),
+        "memlock" => deny_locked_memory().map_err(|error| error.to_string()),
+        _ => Err(format!("unknown restriction {restriction}")),
     };
-    match refused {
+    match restricted {
         Ok(()) => Command::new(program).args(rest).exec().to_string(),
         Err(error) => error,
     }
 }
 
-fn refuse_ring() -> Result<(), Box<dyn std::error::Error>> {
+fn deny_io_uring() -> Result<(), Box<dyn std::error::Error>> {
     let calls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
     let rules: BTreeMap<_, _> = calls.into_iter().map(|call| (call, Vec::new())).collect();
-    let refuse = SeccompAction::Errno(libc::EPERM.unsigned_abs());
-    let filter = SeccompFilter::new(rules, SeccompAction::Allow, refuse, std::env::consts::ARCH.try_into()?)?;
+    let deny = SeccompAction::Errno(libc::EPERM.unsigned_abs());
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, deny, std::env::consts::ARCH.try_into()?)?;
     Ok(apply_filter(&BpfProgram::try_from(filter)?)?)
 }
 
-fn refuse_memory() -> std::io::Result<()> {
+fn deny_locked_memory() -> std::io::Result<()> {
     // The limit does not apply to a process with `CAP_IPC_LOCK`. Dropping the capability fails for an
     // unprivileged process, which does not have it in the first place.
     let _ = remove_capability_from_bounding_set(CapabilitySet::IPC_LOCK);
@@ -152,8 +157,9 @@ mod tests {
         let profile: serde_json::Value = serde_json::from_slice(&text).unwrap();
         assert_eq!(profile["defaultAction"], "SCMP_ACT_ERRNO");
         let rules = profile["syscalls"].as_array().unwrap();
-        let free = rules.iter().filter(|rule| rule["action"] == "SCMP_ACT_ALLOW" && rule["args"].is_null());
-        let names: Vec<&str> = free
+        let unconditional =
+            rules.iter().filter(|rule| rule["action"] == "SCMP_ACT_ALLOW" && rule["args"].is_null());
+        let names: Vec<&str> = unconditional
             .flat_map(|rule| rule["names"].as_array().unwrap())
             .map(|name| name.as_str().unwrap())
             .collect();

@@ -21,9 +21,9 @@ use crate::harness::relay;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::Binary;
 
-use super::latency::Times;
+use super::latency::LatencySummary;
 use super::targets::Targets;
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 const MEMBERS: usize = 3;
 /// The nominal round-trip time between members. The real one is longer, because the relay threads wake up
@@ -32,27 +32,27 @@ const ROUND_TRIP: Duration = Duration::from_millis(1);
 /// The approximate size in bytes of the peer message for one put.
 const MESSAGE_LEN: usize = 256;
 /// The target for the median put latency, beyond one round trip and one disk sync.
-const OWN_MAX: Duration = Duration::from_micros(300);
+const PUT_OVERHEAD_TARGET: Duration = Duration::from_micros(300);
 /// The target for the median latency of `MoveLeader`.
-const MOVE_MAX: Duration = Duration::from_millis(50);
+const TRANSFER_TARGET: Duration = Duration::from_millis(50);
 /// The targets for the median and the p99 of the time from killing the leader to the next successful put.
-const KILL_MAX: [Duration; 2] = [Duration::from_millis(1200), Duration::from_secs(2)];
+const FAILOVER_TARGETS: [Duration; 2] = [Duration::from_millis(1200), Duration::from_secs(2)];
 /// The time after which a write is considered to hang.
-const WRITE_MAX: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of samples to take.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     writes: usize,
     /// The number of leader transfers, and also of leader kills.
-    turns: usize,
+    leader_changes: usize,
 }
 
 impl Size {
     /// A quick run with few samples.
-    pub const SHORT: Size = Size { writes: 300, turns: 2 };
+    pub const DEFAULT: Size = Size { writes: 300, leader_changes: 2 };
     /// Enough samples for meaningful percentiles.
-    pub const LONG: Size = Size { writes: 3000, turns: 20 };
+    pub const FULL: Size = Size { writes: 3000, leader_changes: 20 };
 }
 
 /// Takes the measurements and reports them to `targets`.
@@ -60,72 +60,73 @@ impl Size {
 /// # Errors
 ///
 /// Fails if a put or a leader transfer fails, or if the cluster does not recover from the loss of its leader.
-pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     let scratch = Scratch::new("peer-latency")?;
     let block = Block::create(&scratch.path().join("alone"))?;
     let disk = repeat(size.writes, || Ok(block.write()?))?;
-    let way = echo(far_thread(None)?, size.writes)?;
-    let bare = echo(bare_cluster(scratch.path())?, size.writes)?;
-    let mut cluster = Cluster::start(binary, Network::Apart(ROUND_TRIP / 2), scratch.path(), MEMBERS)?;
+    let round_trip = echo(delayed_echo(None)?, size.writes)?;
+    let minimal = echo(minimal_cluster(scratch.path())?, size.writes)?;
+    let mut cluster = Cluster::start(binary, Network::Delayed(ROUND_TRIP / 2), scratch.path(), MEMBERS)?;
     let mut leader = cluster.wait_leader()?;
     let mut client = Client::open(cluster.clients()[leader])?;
     let puts = repeat(size.writes, || put(&mut client))?;
 
-    let (mut moves, mut kills) = (Vec::new(), Vec::new());
-    for _ in 0..size.turns {
+    let (mut transfers, mut failovers) = (Vec::new(), Vec::new());
+    for _ in 0..size.leader_changes {
         let next = (leader + 1) % MEMBERS;
-        moves.push(timed(|| Ok(cluster.move_leader(leader, next)?))?);
+        transfers.push(timed(|| Ok(cluster.move_leader(leader, next)?))?);
         leader = cluster.wait_leader()?;
         ensure(leader == next, || format!("leadership moved to member {leader} instead of {next}"))?;
     }
-    for _ in 0..size.turns {
+    for _ in 0..size.leader_changes {
         cluster.kill(leader)?;
-        let others = (0..MEMBERS).filter(|at| *at != leader).map(|at| cluster.clients()[at]);
+        let others = (0..MEMBERS).filter(|index| *index != leader).map(|index| cluster.clients()[index]);
         let others = others.collect::<Vec<_>>();
-        kills.push(timed(|| put_anywhere(&others))?);
+        failovers.push(timed(|| put_anywhere(&others))?);
         cluster.launch(leader)?;
         cluster.wait_ready(leader)?;
         leader = cluster.wait_leader()?;
     }
-    let (moves, kills) = (Times::of(moves), Times::of(kills));
-    let numbers = format!(
-        "round trip: {way}; disk sync: {disk}; minimal cluster: {bare}; puts: {puts}; \
-         MoveLeader: {moves}; failover: {kills}; {} leader changes of each kind",
-        size.turns
+    let (transfers, failovers) =
+        (LatencySummary::from_samples(transfers), LatencySummary::from_samples(failovers));
+    let summary = format!(
+        "round trip: {round_trip}; disk sync: {disk}; minimal cluster: {minimal}; puts: {puts}; \
+         MoveLeader: {transfers}; failover: {failovers}; {} leader changes of each kind",
+        size.leader_changes
     );
-    targets.at_most("put p50", puts.p50, way.p50 + disk.p50 + OWN_MAX);
-    targets.at_most("MoveLeader p50", moves.p50, MOVE_MAX);
-    targets.at_most("failover p50", kills.p50, KILL_MAX[0]);
-    targets.at_most("failover p99", kills.p99, KILL_MAX[1]);
-    Ok(numbers)
+    targets.at_most("put p50", puts.p50, round_trip.p50 + disk.p50 + PUT_OVERHEAD_TARGET);
+    targets.at_most("MoveLeader p50", transfers.p50, TRANSFER_TARGET);
+    targets.at_most("failover p50", failovers.p50, FAILOVER_TARGETS[0]);
+    targets.at_most("failover p99", failovers.p99, FAILOVER_TARGETS[1]);
+    Ok(summary)
 }
 
 fn timed(work: impl FnOnce() -> Result<(), Failure>) -> Result<Duration, Failure> {
-    let begun = Instant::now();
-    work().map(|()| begun.elapsed())
+    let started = Instant::now();
+    work().map(|()| started.elapsed())
 }
 
-fn repeat(count: usize, mut work: impl FnMut() -> Result<(), Failure>) -> Result<Times, Failure> {
-    Ok(Times::of((0..count).map(|_| timed(&mut work)).collect::<Result<_, _>>()?))
+fn repeat(count: usize, mut work: impl FnMut() -> Result<(), Failure>) -> Result<LatencySummary, Failure> {
+    Ok(LatencySummary::from_samples((0..count).map(|_| timed(&mut work)).collect::<Result<_, _>>()?))
 }
 
 fn put(client: &mut Client) -> Result<(), Failure> {
     match client.put(b"key", b"value")? {
         Ok(_) => Ok(()),
-        Err(status) => Err(Failure::Wrong(format!("put: {status:?}"))),
+        Err(status) => Err(Failure::Violation(format!("put: {status:?}"))),
     }
 }
 
 /// Tries the members in rotation until a put succeeds.
 fn put_anywhere(members: &[SocketAddr]) -> Result<(), Failure> {
-    let begun = Instant::now();
+    let started = Instant::now();
     for address in members.iter().cycle() {
         let outcome = Client::open(*address).map_err(Failure::from).and_then(|mut client| put(&mut client));
         if outcome.is_ok() {
             break;
         }
-        ensure(begun.elapsed() < WRITE_MAX, || {
-            format!("no put succeeded within {WRITE_MAX:?}: {outcome:?}")
+        ensure(started.elapsed() < WRITE_TIMEOUT, || {
+            format!("no put succeeded within {WRITE_TIMEOUT:?}: {outcome:?}")
         })?;
         thread::sleep(Duration::from_millis(1));
     }
@@ -133,16 +134,16 @@ fn put_anywhere(members: &[SocketAddr]) -> Result<(), Failure> {
 }
 
 /// Sends `count` messages, one at a time, and measures how long each takes to come back.
-fn echo(mut stream: TcpStream, count: usize) -> Result<Times, Failure> {
+fn echo(mut stream: TcpStream, count: usize) -> Result<LatencySummary, Failure> {
     let mut message = [0; MESSAGE_LEN];
     repeat(count, || Ok(stream.write_all(&message).and_then(|()| stream.read_exact(&mut message))?))
 }
 
 /// Returns a connection to an echo thread that has the same delay as a peer. If `block` is given, the thread
 /// syncs it before each response.
-fn far_thread(block: Option<Block>) -> io::Result<TcpStream> {
+fn delayed_echo(block: Option<Block>) -> io::Result<TcpStream> {
     let (near, mut far) = connect(|address| relay::open(address, ROUND_TRIP / 2, None))?;
-    on_each(far.try_clone()?, move |message| {
+    spawn_handler(far.try_clone()?, move |message| {
         block.iter().try_for_each(Block::write)?;
         far.write_all(message)
     });
@@ -154,21 +155,21 @@ fn far_thread(block: Option<Block>) -> io::Result<TcpStream> {
 /// The leader forwards each message to two followers, all three sync a block in `dir`, and the first follower
 /// to respond completes the write. Its latency shows how much is due to the members sharing one disk and a
 /// few CPUs.
-fn bare_cluster(dir: &Path) -> io::Result<TcpStream> {
+fn minimal_cluster(dir: &Path) -> io::Result<TcpStream> {
     let block = |member: usize| Block::create(&dir.join(format!("bare-{member}")));
     let (client, leader) = connect(Ok)?;
-    let followers = [far_thread(Some(block(1)?))?, far_thread(Some(block(2)?))?];
+    let followers = [delayed_echo(Some(block(1)?))?, delayed_echo(Some(block(2)?))?];
     let committed = Arc::new(AtomicU64::new(0));
     for follower in &followers {
-        let (mut answers, committed, mut matched) = (leader.try_clone()?, Arc::clone(&committed), 0);
-        on_each(follower.try_clone()?, move |message| {
+        let (mut responses, committed, mut matched) = (leader.try_clone()?, Arc::clone(&committed), 0);
+        spawn_handler(follower.try_clone()?, move |message| {
             matched += 1;
             let is_first = committed.fetch_max(matched, Ordering::Relaxed) < matched;
-            if is_first { answers.write_all(message) } else { Ok(()) }
+            if is_first { responses.write_all(message) } else { Ok(()) }
         });
     }
     let own = block(0)?;
-    on_each(leader, move |message| {
+    spawn_handler(leader, move |message| {
         followers.iter().try_for_each(|mut follower| follower.write_all(message))?;
         own.write()
     });
@@ -180,13 +181,13 @@ fn connect(via: impl FnOnce(SocketAddr) -> io::Result<SocketAddr>) -> io::Result
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let near = TcpStream::connect(via(listener.local_addr()?)?)?;
     let (far, _) = listener.accept()?;
-    near.set_read_timeout(Some(WRITE_MAX))?;
+    near.set_read_timeout(Some(WRITE_TIMEOUT))?;
     [&near, &far].iter().try_for_each(|end| end.set_nodelay(true))?;
     Ok((near, far))
 }
 
 /// Spawns a thread that calls `handle` for each message on `stream`, and shuts the stream down on any error.
-fn on_each(mut stream: TcpStream, mut handle: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static) {
+fn spawn_handler(mut stream: TcpStream, mut handle: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static) {
     thread::spawn(move || {
         let mut message = [0; MESSAGE_LEN];
         while stream.read_exact(&mut message).and_then(|()| handle(&message)).is_ok() {}

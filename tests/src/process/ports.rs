@@ -9,9 +9,9 @@ use crate::harness::client::Client;
 use crate::harness::scratch::free_ports;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
 
-const ANSWER_MAX: Duration = HANG_TIMEOUT;
+const READ_TIMEOUT: Duration = HANG_TIMEOUT;
 
 /// Starts the server with several listener configurations and sends requests to each listener.
 ///
@@ -21,77 +21,77 @@ const ANSWER_MAX: Duration = HANG_TIMEOUT;
 /// # Errors
 ///
 /// Fails if a listener does not serve its own requests, or serves requests meant for another listener.
-pub fn run(binary: &Binary) -> Verdict {
+pub fn run(binary: &Binary) -> CheckResult {
     let mut site = Site::new("ports")?;
-    let [metrics, pages] = free_ports()?;
-    let name = site.scratch().path().join("client.sock");
-    let clients = format!("--listen-client-urls=http://{},unix://{}", site.client(), name.display());
+    let [metrics, http_port] = free_ports()?;
+    let socket_path = site.scratch().path().join("client.sock");
+    let clients = format!("--listen-client-urls=http://{},unix://{}", site.client(), socket_path.display());
     let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics}");
     // Only the listen URL uses port 0. The advertised peer URL is still that of the site.
     let flags = [clients.as_str(), &metrics_url, "--listen-peer-urls=http://127.0.0.1:0"];
-    let pages_url = format!("--listen-client-http-urls=http://127.0.0.1:{pages}");
+    let http_url = format!("--listen-client-http-urls=http://127.0.0.1:{http_port}");
     let start = |site| Server::start_at(binary, site, &flags).map_err(|(error, _)| error);
 
     let server = start(site)?;
-    check(&get(UnixStream::connect(&name)?, "/health")?, "200", r#""health":"true""#)?;
-    check(&get(UnixStream::connect(&name)?, "/version")?, "200", "etcdserver")?;
+    check(&get(UnixStream::connect(&socket_path)?, "/health")?, "200", r#""health":"true""#)?;
+    check(&get(UnixStream::connect(&socket_path)?, "/version")?, "200", "etcdserver")?;
     let site = server.kill()?;
-    ensure(name.exists(), || format!("{} should still exist after SIGKILL", name.display()))?;
+    ensure(socket_path.exists(), || format!("{} should still exist after SIGKILL", socket_path.display()))?;
 
     let server = start(site)?;
-    check(&get(UnixStream::connect(&name)?, "/readyz")?, "200", "ok")?;
-    let ask_metrics =
+    check(&get(UnixStream::connect(&socket_path)?, "/readyz")?, "200", "ok")?;
+    let get_metrics =
         |path| -> Result<String, Failure> { get(TcpStream::connect(("127.0.0.1", metrics))?, path) };
-    check(&ask_metrics("/metrics")?, "200", "etcd_server_has_leader 1")?;
-    check(&ask_metrics("/health")?, "200", r#""health":"true""#)?;
-    check(&ask_metrics("/version")?, "404", "404 page not found")?;
+    check(&get_metrics("/metrics")?, "200", "etcd_server_has_leader 1")?;
+    check(&get_metrics("/health")?, "200", r#""health":"true""#)?;
+    check(&get_metrics("/version")?, "404", "404 page not found")?;
     server.wait_for_line("serving peer traffic", HANG_TIMEOUT);
     let peer = server.log().into_iter().find(|line| line.contains("serving peer traffic"));
     ensure(peer.as_ref().is_some_and(|line| !line.contains(":0\"")), || {
         format!("the log does not show the port that was assigned for port 0: {peer:?}")
     })?;
     let (_, site) = server.terminate()?;
-    ensure(!name.exists(), || format!("{} still exists after SIGTERM", name.display()))?;
+    ensure(!socket_path.exists(), || format!("{} still exists after SIGTERM", socket_path.display()))?;
 
     // With `--listen-client-http-urls`, the client URLs serve only gRPC.
-    let server = Server::start_at(binary, site, &[&pages_url]).map_err(|(error, _)| error)?;
-    check(&get(TcpStream::connect(("127.0.0.1", pages))?, "/version")?, "200", "etcdserver")?;
-    let answer = get(TcpStream::connect(server.client())?, "/version").unwrap_or_default();
-    ensure(!answer.starts_with("HTTP/1"), || format!("the gRPC-only port served HTTP: {answer}"))?;
+    let server = Server::start_at(binary, site, &[&http_url]).map_err(|(error, _)| error)?;
+    check(&get(TcpStream::connect(("127.0.0.1", http_port))?, "/version")?, "200", "etcdserver")?;
+    let response = get(TcpStream::connect(server.client())?, "/version").unwrap_or_default();
+    ensure(!response.starts_with("HTTP/1"), || format!("the gRPC-only port served HTTP: {response}"))?;
     let put = Client::open(server.client())?.put(b"a", b"b")?;
     ensure(put.is_ok(), || format!("put: {put:?}"))?;
-    let refused =
-        Client::open(SocketAddr::from(([127, 0, 0, 1], pages))).map(|mut client| client.put(b"a", b"b"));
-    ensure(!matches!(refused, Ok(Ok(_))), || format!("the HTTP-only port served a put: {refused:?}"))?;
+    let result =
+        Client::open(SocketAddr::from(([127, 0, 0, 1], http_port))).map(|mut client| client.put(b"a", b"b"));
+    ensure(!matches!(result, Ok(Ok(_))), || format!("the HTTP-only port served a put: {result:?}"))?;
     Ok("Unix socket, metrics port, separate HTTP and gRPC ports, port 0".to_owned())
 }
 
-fn check(answer: &str, code: &str, says: &str) -> Result<(), Failure> {
-    let good = answer.starts_with(&format!("HTTP/1.1 {code}")) && answer.contains(says);
-    ensure(good, || format!("expected {code} with {says:?}, got: {answer}"))
+fn check(response: &str, code: &str, expected_text: &str) -> Result<(), Failure> {
+    let good = response.starts_with(&format!("HTTP/1.1 {code}")) && response.contains(expected_text);
+    ensure(good, || format!("expected {code} with {expected_text:?}, got: {response}"))
 }
 
 fn get(mut stream: impl Read + Write + Timeout, path: &str) -> Result<String, Failure> {
-    stream.limit(ANSWER_MAX)?;
+    stream.set_timeout(READ_TIMEOUT)?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// A stream with a configurable read timeout.
 trait Timeout {
-    fn limit(&self, time: Duration) -> std::io::Result<()>;
+    fn set_timeout(&self, time: Duration) -> std::io::Result<()>;
 }
 
 impl Timeout for TcpStream {
-    fn limit(&self, time: Duration) -> std::io::Result<()> {
+    fn set_timeout(&self, time: Duration) -> std::io::Result<()> {
         self.set_read_timeout(Some(time))
     }
 }
 
 impl Timeout for UnixStream {
-    fn limit(&self, time: Duration) -> std::io::Result<()> {
+    fn set_timeout(&self, time: Duration) -> std::io::Result<()> {
         self.set_read_timeout(Some(time))
     }
 }

@@ -16,21 +16,21 @@ use crate::harness::server::{Binary, Server};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
 
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 const CONTENDERS: u64 = 8;
 /// The number of transactions that each client has in flight.
-const WINDOW: u64 = 64;
+const PIPELINE_DEPTH: u64 = 64;
 
 /// One client's result for one key: the ID of the creator, and whether this client was the creator.
-type Seen = (Bytes, bool);
+type Observation = (Bytes, bool);
 
 /// Runs `count` transactions, rounded up to a multiple of the number of clients.
 ///
 /// # Errors
 ///
 /// Fails if a key does not have exactly one creator, or if the clients disagree about the creator.
-pub fn run(binary: &Binary, count: u64) -> Verdict {
+pub fn run(binary: &Binary, count: u64) -> CheckResult {
     let keys = count.div_ceil(CONTENDERS);
     let server = Server::start(binary, &[])?;
     let address = server.client();
@@ -44,8 +44,8 @@ pub fn run(binary: &Binary, count: u64) -> Verdict {
     let contenders = contenders.collect::<Vec<_>>();
     let seen = contenders
         .into_iter()
-        .map(|contender| contender.join().expect("a client thread panicked").map_err(Failure::Wrong))
-        .collect::<Result<Vec<Vec<Seen>>, _>>()?;
+        .map(|contender| contender.join().expect("a client thread panicked").map_err(Failure::Violation))
+        .collect::<Result<Vec<Vec<Observation>>, _>>()?;
     for key in 0..keys as usize {
         let views = seen.iter().map(|views| &views[key]).collect::<Vec<_>>();
         let winners = views.iter().filter(|(_, won)| *won).count();
@@ -60,19 +60,24 @@ pub fn run(binary: &Binary, count: u64) -> Verdict {
     ))
 }
 
-fn contend(address: SocketAddr, contender: u64, keys: u64, barrier: &Barrier) -> Result<Vec<Seen>, Failure> {
+fn contend(
+    address: SocketAddr,
+    contender: u64,
+    keys: u64,
+    barrier: &Barrier,
+) -> Result<Vec<Observation>, Failure> {
     let mut client = Client::open(address)?;
     let mut seen = Vec::new();
-    for first in (0..keys).step_by(WINDOW as usize) {
+    for first in (0..keys).step_by(PIPELINE_DEPTH as usize) {
         // Keep all clients on the same keys at the same time.
         barrier.wait();
-        let last = (first + WINDOW).min(keys);
+        let last = (first + PIPELINE_DEPTH).min(keys);
         let streams = (first..last)
             .map(|key| client.start("/etcdserverpb.KV/Txn", &create(key, contender)))
             .collect::<Result<Vec<_>, _>>()?;
         for stream in streams {
             let response = client.finish::<pb::TxnResponse>(stream)?;
-            let response = response.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+            let response = response.map_err(|status| Failure::Violation(format!("{status:?}")))?;
             seen.push(view(contender, response)?);
         }
     }
@@ -86,7 +91,7 @@ fn create(key: u64, contender: u64) -> pb::TxnRequest {
     txn([absent], [op(put(key.as_str(), contender.to_string()))], [op(get(key.as_str()))])
 }
 
-fn view(contender: u64, response: pb::TxnResponse) -> Result<Seen, Failure> {
+fn view(contender: u64, response: pb::TxnResponse) -> Result<Observation, Failure> {
     if response.succeeded {
         return Ok((contender.to_string().into(), true));
     }
@@ -94,6 +99,8 @@ fn view(contender: u64, response: pb::TxnResponse) -> Result<Seen, Failure> {
         Some(Response::ResponseRange(range)) if range.kvs.len() == 1 => {
             Ok((range.kvs[0].value.clone(), false))
         }
-        other => Err(Failure::Wrong(format!("the compare found the key, but the read returned {other:?}"))),
+        other => {
+            Err(Failure::Violation(format!("the compare found the key, but the read returned {other:?}")))
+        }
     }
 }

@@ -27,22 +27,22 @@ pub fn read(
     mut take: impl FnMut(KeyValue) -> Result<(), Failure>,
 ) -> Result<i64, Failure> {
     let stream = client.conn().start(&Request::grpc("/etcdserverpb.KV/Range", &request.encode_to_vec()))?;
-    let (mut unread, mut begun) = (Vec::new(), false);
-    let (mut revision, mut taken, mut count) = (0, 0, 0);
+    let (mut unread, mut prefix_skipped) = (Vec::new(), false);
+    let (mut revision, mut received, mut count) = (0, 0, 0);
     while let Some(bytes) = client.conn().take_body(stream)? {
         pause();
         unread.extend_from_slice(&bytes);
         let mut rest = &unread[..];
         // Skip the five-byte gRPC message prefix.
-        if !begun && rest.len() >= 5 {
-            (begun, rest) = (true, &rest[5..]);
+        if !prefix_skipped && rest.len() >= 5 {
+            (prefix_skipped, rest) = (true, &rest[5..]);
         }
-        while begun && let Some((field, len)) = Field::take(rest)? {
+        while prefix_skipped && let Some((field, len)) = Field::decode(rest)? {
             match field {
                 Field::Header(bytes) => revision = pb::ResponseHeader::decode(bytes)?.revision,
                 Field::Pair(bytes) => {
                     take(KeyValue::decode(bytes)?)?;
-                    taken += 1;
+                    received += 1;
                 }
                 Field::Count(number) => count = number,
             }
@@ -51,12 +51,12 @@ pub fn read(
         unread.drain(..unread.len() - rest.len());
     }
     ensure(unread.is_empty(), || format!("{} trailing bytes after the last field", unread.len()))?;
-    let answer = client.conn().finish(stream)?;
-    let status = answer.status();
+    let response = client.conn().finish(stream)?;
+    let status = response.status();
     ensure(status.as_ref().is_some_and(|status| status.code == 0), || {
-        format!("the range failed: {status:?}, {:?}", answer.end)
+        format!("the range failed: {status:?}, {:?}", response.end)
     })?;
-    ensure(count == taken, || format!("received {taken} of {count} objects"))?;
+    ensure(count == received, || format!("received {received} of {count} objects"))?;
     Ok(revision)
 }
 
@@ -70,17 +70,17 @@ enum Field<'a> {
 impl Field<'_> {
     /// Decodes the first field of `bytes` and returns it with its encoded length, or `None` if it is
     /// incomplete.
-    fn take(bytes: &[u8]) -> Result<Option<(Field<'_>, usize)>, Failure> {
-        let Some((tag, at)) = varint(bytes) else { return Ok(None) };
-        let Some((number, len)) = varint(&bytes[at..]) else { return Ok(None) };
-        let at = at + len;
-        let content = bytes.get(at..).and_then(|rest| rest.get(..number as usize));
+    fn decode(bytes: &[u8]) -> Result<Option<(Field<'_>, usize)>, Failure> {
+        let Some((tag, offset)) = varint(bytes) else { return Ok(None) };
+        let Some((number, len)) = varint(&bytes[offset..]) else { return Ok(None) };
+        let offset = offset + len;
+        let content = bytes.get(offset..).and_then(|rest| rest.get(..number as usize));
         Ok(match (tag, content) {
             (0x0a | 0x12, None) => None,
-            (0x0a, Some(content)) => Some((Field::Header(content), at + content.len())),
-            (0x12, Some(content)) => Some((Field::Pair(content), at + content.len())),
-            (0x20, _) => Some((Field::Count(number as i64), at)),
-            (tag, _) => return Err(Failure::Wrong(format!("unexpected tag {tag} in a range response"))),
+            (0x0a, Some(content)) => Some((Field::Header(content), offset + content.len())),
+            (0x12, Some(content)) => Some((Field::Pair(content), offset + content.len())),
+            (0x20, _) => Some((Field::Count(number as i64), offset)),
+            (tag, _) => return Err(Failure::Violation(format!("unexpected tag {tag} in a range response"))),
         })
     }
 }
@@ -88,10 +88,10 @@ impl Field<'_> {
 /// Decodes the varint at the start of `bytes` and returns it with its length, or `None` if it is incomplete.
 fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut number = 0;
-    for (at, byte) in bytes.iter().take(10).enumerate() {
-        number |= u64::from(byte & 0x7f) << (7 * at);
+    for (offset, byte) in bytes.iter().take(10).enumerate() {
+        number |= u64::from(byte & 0x7f) << (7 * offset);
         if byte & 0x80 == 0 {
-            return Some((number, at + 1));
+            return Some((number, offset + 1));
         }
     }
     None
@@ -103,25 +103,25 @@ mod tests {
 
     #[test]
     fn field_is_decoded_only_when_complete() {
-        let answer = pb::RangeResponse {
+        let response = pb::RangeResponse {
             header: Some(pb::ResponseHeader { revision: 7, ..Default::default() }),
             kvs: vec![KeyValue { key: "k".into(), mod_revision: 5, ..Default::default() }],
             more: false,
             count: 1,
         };
-        let bytes = answer.encode_to_vec();
-        let mut at = 0;
+        let bytes = response.encode_to_vec();
+        let mut offset = 0;
         let mut seen = Vec::new();
         for end in 0..=bytes.len() {
-            while let Ok(Some((field, len))) = Field::take(&bytes[at..end]) {
+            while let Ok(Some((field, len))) = Field::decode(&bytes[offset..end]) {
                 seen.push(match field {
                     Field::Header(header) => pb::ResponseHeader::decode(header).unwrap().revision,
                     Field::Pair(pair) => KeyValue::decode(pair).unwrap().mod_revision,
                     Field::Count(count) => count,
                 });
-                at += len;
+                offset += len;
             }
         }
-        assert_eq!((seen, at), (vec![7, 5, 1], bytes.len()));
+        assert_eq!((seen, offset), (vec![7, 5, 1], bytes.len()));
     }
 }

@@ -17,122 +17,123 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::StreamId;
 
-use super::latency::Times;
+use super::latency::LatencySummary;
 use super::targets::Targets;
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 /// One key in this many is kept.
-const KEEP: u64 = 5;
+const KEEP_ONE_IN: u64 = 5;
 /// The number of keys that one transaction writes or deletes.
-const BATCH: u64 = 100;
+const BATCH_KEYS: u64 = 100;
 /// The number of transactions in flight at a time.
-const DEPTH: usize = 16;
+const PIPELINE_DEPTH: usize = 16;
 const VALUE_LEN: usize = 256;
 /// The target for the time until the size is within `SIZE_PERCENT_MAX`. `Defragment` may take twice as long.
-const WITHIN: Duration = Duration::from_secs(60);
+const RECLAIM_TARGET: Duration = Duration::from_secs(60);
 /// The time after which reclaim is considered to hang.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum final size, as a percentage of the size of a new server with the same keys.
-const SIZE_MAX: i64 = 130;
+const SIZE_PERCENT_MAX: i64 = 130;
 /// The duration of the baseline latency measurement.
-const MEASURE: Duration = Duration::from_secs(10);
+const BASELINE_DURATION: Duration = Duration::from_secs(10);
 /// The minimum duration of the measurement during reclaim. A shorter one has too few samples for a p99.
-const BESIDE_MIN: Duration = Duration::from_secs(2);
+const MEASUREMENT_MIN: Duration = Duration::from_secs(2);
 /// The allowance for noise in runs with fewer than `SMALL_RUN_KEYS` keys. Reclaim then takes about a second,
 /// so the p99 is decided by the ten slowest puts on a shared machine.
-const NOISE_OF_FEW: Duration = Duration::from_millis(50);
-const FEW: u64 = 1_000_000;
+const SMALL_RUN_NOISE: Duration = Duration::from_millis(50);
+const SMALL_RUN_KEYS: u64 = 1_000_000;
 /// The delay between measured puts. A client that never pauses would mostly measure its own load.
-const PUT_EVERY: Duration = Duration::from_millis(2);
+const PUT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs the check with `keys` initial keys.
 ///
 /// # Errors
 ///
 /// Fails if a request fails, or if the database does not shrink or `Defragment` does not return.
-pub fn run(binary: &Binary, keys: u64, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, keys: u64, targets: &mut Targets) -> CheckResult {
     let fresh = fresh_size(binary, keys)?;
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
     let address = server.client();
     fill(address, 0..keys, |number| op(put(key(number), value(number))))?;
     let full = status(address)?.db_size;
-    let quiet = measure(address, MEASURE, || false)?;
-    let gone = (0..keys).filter(|number| number % KEEP != 0);
-    fill(address, gone, |number| op(del(key(number))))?;
+    let baseline = measure(address, BASELINE_DURATION, || false)?;
+    let deleted = (0..keys).filter(|number| number % KEEP_ONE_IN != 0);
+    fill(address, deleted, |number| op(del(key(number))))?;
     let done = Arc::new(AtomicBool::new(false));
-    let putting = {
+    let writer = {
         let done = Arc::clone(&done);
         thread::spawn(move || {
-            measure(address, BESIDE_MIN, || !done.load(Ordering::Relaxed))
+            measure(address, MEASUREMENT_MIN, || !done.load(Ordering::Relaxed))
                 .map_err(|failure| failure.to_string())
         })
     };
-    let begun = Instant::now();
-    let outcome = compact_and_wait(address, fresh, begun);
+    let started = Instant::now();
+    let outcome = compact_and_wait(address, fresh, started);
     done.store(true, Ordering::Relaxed);
-    let beside = putting.join().expect("the writer thread panicked").map_err(Failure::Wrong)?;
-    let Shrunk { small_after, defragmented_after, size } = outcome?;
+    let under_load = writer.join().expect("the writer thread panicked").map_err(Failure::Violation)?;
+    let ReclaimOutcome { small_after, defragmented_after, size } = outcome?;
     let summary = format!(
         "{keys} keys shrank from {full} to {size} bytes, {}% of a new server's size; puts before: \
-         {quiet}, during: {beside}",
+         {baseline}, during: {under_load}",
         size * 100 / fresh
     );
-    let noise = if keys < FEW { NOISE_OF_FEW } else { Duration::ZERO };
-    targets.at_most("reclaim time", small_after, WITHIN);
-    targets.at_most("Defragment time", defragmented_after, 2 * WITHIN);
-    targets.at_most("put p99 during reclaim", beside.p99, quiet.p99 * 2 + noise);
+    let noise = if keys < SMALL_RUN_KEYS { SMALL_RUN_NOISE } else { Duration::ZERO };
+    targets.at_most("reclaim time", small_after, RECLAIM_TARGET);
+    targets.at_most("Defragment time", defragmented_after, 2 * RECLAIM_TARGET);
+    targets.at_most("put p99 during reclaim", under_load.p99, baseline.p99 * 2 + noise);
     Ok(summary)
 }
 
 /// The times from the compaction until the size was small enough and until `Defragment` returned, and the
 /// final size in bytes.
-struct Shrunk {
+struct ReclaimOutcome {
     small_after: Duration,
     defragmented_after: Duration,
     size: i64,
 }
 
 /// Compacts at the newest revision, calls `Defragment`, and waits for both its response and the smaller size.
-fn compact_and_wait(address: SocketAddr, fresh: i64, begun: Instant) -> Result<Shrunk, Failure> {
+fn compact_and_wait(address: SocketAddr, fresh: i64, started: Instant) -> Result<ReclaimOutcome, Failure> {
     let mut client = Client::open(address)?;
     let head = status(address)?.header.map_or(0, |header| header.revision);
-    client.compact(head, false)?.map_err(|status| Failure::Wrong(format!("compact: {status:?}")))?;
-    let defragment = thread::spawn(move || defragment(address, begun).map_err(|failure| failure.to_string()));
+    client.compact(head, false)?.map_err(|status| Failure::Violation(format!("compact: {status:?}")))?;
+    let defragment =
+        thread::spawn(move || defragment(address, started).map_err(|failure| failure.to_string()));
     let small_after = loop {
         let size = status(address)?.db_size;
-        if size * 100 <= fresh * SIZE_MAX {
-            break begun.elapsed();
+        if size * 100 <= fresh * SIZE_PERCENT_MAX {
+            break started.elapsed();
         }
-        ensure(begun.elapsed() < RECLAIM_TIMEOUT, || {
+        ensure(started.elapsed() < RECLAIM_TIMEOUT, || {
             format!("still {size} bytes after {RECLAIM_TIMEOUT:?}; a new server needs {fresh}")
         })?;
         thread::sleep(Duration::from_millis(100));
     };
     let defragmented_after =
-        defragment.join().expect("the Defragment thread panicked").map_err(Failure::Wrong)?;
-    Ok(Shrunk { small_after, defragmented_after, size: status(address)?.db_size })
+        defragment.join().expect("the Defragment thread panicked").map_err(Failure::Violation)?;
+    Ok(ReclaimOutcome { small_after, defragmented_after, size: status(address)?.db_size })
 }
 
 /// Calls `Defragment` until it returns. Reclaim may outlast the client's read timeout, so the call is
 /// retried.
-fn defragment(address: SocketAddr, begun: Instant) -> Result<Duration, Failure> {
+fn defragment(address: SocketAddr, started: Instant) -> Result<Duration, Failure> {
     loop {
         let mut client = Client::open(address)?;
         let request = pb::DefragmentRequest::default();
-        if let Ok(answer) =
+        if let Ok(response) =
             client.call::<_, pb::DefragmentResponse>("/etcdserverpb.Maintenance/Defragment", &request)
         {
-            answer.map_err(|status| Failure::Wrong(format!("defragment: {status:?}")))?;
-            return Ok(begun.elapsed());
+            response.map_err(|status| Failure::Violation(format!("defragment: {status:?}")))?;
+            return Ok(started.elapsed());
         }
-        ensure(begun.elapsed() < RECLAIM_TIMEOUT, || "Defragment did not return".to_owned())?;
+        ensure(started.elapsed() < RECLAIM_TIMEOUT, || "Defragment did not return".to_owned())?;
     }
 }
 
 /// Returns the database size in bytes of a new server that holds only the kept keys.
 fn fresh_size(binary: &Binary, keys: u64) -> Result<i64, Failure> {
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
-    let kept = (0..keys).filter(|number| number % KEEP == 0);
+    let kept = (0..keys).filter(|number| number % KEEP_ONE_IN == 0);
     fill(server.client(), kept, |number| op(put(key(number), value(number))))?;
     Ok(status(server.client())?.db_size)
 }
@@ -150,25 +151,25 @@ fn value(number: u64) -> Vec<u8> {
 /// Applies `operation` to each of the key numbers, in large pipelined transactions.
 pub(super) fn fill(
     address: SocketAddr,
-    numbers: impl IntoIterator<Item = u64>,
+    key_numbers: impl IntoIterator<Item = u64>,
     operation: impl Fn(u64) -> pb::RequestOp,
 ) -> Result<(), Failure> {
     let mut client = Client::open(address)?;
     let mut sent: Vec<StreamId> = Vec::new();
     let mut batch = Vec::new();
     let finish = |client: &mut Client, stream| -> Result<(), Failure> {
-        let answer = client.finish::<pb::TxnResponse>(stream)?;
-        answer.map(|_| ()).map_err(|status| Failure::Wrong(format!("bulk write failed: {status:?}")))
+        let response = client.finish::<pb::TxnResponse>(stream)?;
+        response.map(|_| ()).map_err(|status| Failure::Violation(format!("bulk write failed: {status:?}")))
     };
-    let mut numbers = numbers.into_iter().peekable();
-    while let Some(number) = numbers.next() {
+    let mut key_numbers = key_numbers.into_iter().peekable();
+    while let Some(number) = key_numbers.next() {
         batch.push(operation(number));
-        if batch.len() as u64 == BATCH || numbers.peek().is_none() {
+        if batch.len() as u64 == BATCH_KEYS || key_numbers.peek().is_none() {
             let mut request = txn([], [], []);
             request.success = std::mem::take(&mut batch);
             sent.push(client.start("/etcdserverpb.KV/Txn", &request)?);
         }
-        if sent.len() == DEPTH {
+        if sent.len() == PIPELINE_DEPTH {
             for stream in sent.drain(..) {
                 finish(&mut client, stream)?;
             }
@@ -178,24 +179,28 @@ pub(super) fn fill(
 }
 
 fn status(address: SocketAddr) -> Result<pb::StatusResponse, Failure> {
-    Client::open(address)?.status()?.map_err(|status| Failure::Wrong(format!("status: {status:?}")))
+    Client::open(address)?.status()?.map_err(|status| Failure::Violation(format!("status: {status:?}")))
 }
 
 /// Measures sequential puts to 100 keys for at least `min_duration`, and then while `keep_going` returns
 /// true.
-fn measure(address: SocketAddr, least: Duration, on: impl Fn() -> bool) -> Result<Times, Failure> {
+fn measure(
+    address: SocketAddr,
+    min_duration: Duration,
+    keep_going: impl Fn() -> bool,
+) -> Result<LatencySummary, Failure> {
     let mut client = Client::open(address)?;
-    let (mut times, begun) = (Vec::new(), Instant::now());
+    let (mut times, started) = (Vec::new(), Instant::now());
     for number in (0..100_u64).cycle() {
         let at = Instant::now();
         client
-            .put(&key(number * KEEP), &value(number))?
-            .map_err(|status| Failure::Wrong(format!("put: {status:?}")))?;
+            .put(&key(number * KEEP_ONE_IN), &value(number))?
+            .map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
         times.push(at.elapsed());
-        if begun.elapsed() >= least && !on() {
+        if started.elapsed() >= min_duration && !keep_going() {
             break;
         }
-        thread::sleep(PUT_EVERY);
+        thread::sleep(PUT_INTERVAL);
     }
-    Ok(Times::of(times))
+    Ok(LatencySummary::from_samples(times))
 }

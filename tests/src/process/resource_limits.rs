@@ -15,60 +15,60 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use crate::differential::build::get;
 use crate::harness::client::Client;
 use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, START_MAX, Server, Site};
+use crate::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
 
 use super::memory::MemoryGroup;
-use super::{Failure, Verdict, answered, ensure, wait_until};
+use super::{CheckResult, Failure, ensure, expect_ok, wait_until};
 
 /// The duration of the writes while the log output is blocked.
-const UNHEARD: Duration = Duration::from_secs(2);
+const BLOCKED_LOG_DURATION: Duration = Duration::from_secs(2);
 /// The limit on the member's open files.
 const FILES_MAX: usize = 256;
 /// The number of idle connections to each port. It exceeds the limit on open files.
-const CROWD: usize = 300;
+const IDLE_CONNECTIONS: usize = 300;
 const VALUE_LEN: usize = 1 << 20;
 /// The memory limit that the member sees at startup.
 const MEMORY_BYTES: u64 = 1 << 30;
 /// The additional memory that the member may use once the limit is lowered.
-const MEMORY_BYTES_LEFT: u64 = 64 << 20;
+const MEMORY_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// Runs all scenarios. `mib` is the amount of data, in MiB, that is read while descriptors are scarce.
 ///
 /// # Errors
 ///
 /// Fails if the member stops serving or loses an acknowledged write.
-pub fn run(binary: &Binary, mib: u64) -> Verdict {
-    let said = [
-        unheard(binary, |pipe| format!("exec \"$0\" \"$@\" 2>'{pipe}'"))?,
-        unheard(binary, |pipe| format!("exec \"$0\" \"$@\" --log-outputs='{pipe}'"))?,
+pub fn run(binary: &Binary, mib: u64) -> CheckResult {
+    let put_counts = [
+        blocked_log(binary, |pipe| format!("exec \"$0\" \"$@\" 2>'{pipe}'"))?,
+        blocked_log(binary, |pipe| format!("exec \"$0\" \"$@\" --log-outputs='{pipe}'"))?,
     ];
     Ok(format!(
         "{} puts with stderr blocked, {} with the log file blocked; {}; {}",
-        said[0],
-        said[1],
-        crowded(binary, mib)?,
+        put_counts[0],
+        put_counts[1],
+        scarce_descriptors(binary, mib)?,
         out_of_memory(binary)?
     ))
 }
 
 /// Returns a copy of `binary` that is started by the shell command `script`.
-fn by_shell(binary: &Binary, script: String) -> Binary {
+fn via_shell(binary: &Binary, script: String) -> Binary {
     Binary { launcher: vec!["sh".to_owned(), "-c".to_owned(), script], ..binary.clone() }
 }
 
 /// Writes to a server that logs every request into a full pipe, and returns the number of completed puts.
 ///
 /// `script` returns the shell command that directs the log to the pipe with the given path.
-fn unheard(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64, Failure> {
+fn blocked_log(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64, Failure> {
     let scratch = Scratch::new("blocked-log")?;
     let path = scratch.path().join("pipe");
     let _pipe = full_pipe(&path)?;
-    let binary = by_shell(binary, script(&path.display().to_string()));
+    let binary = via_shell(binary, script(&path.display().to_string()));
     let server = Server::launch(&binary, Site::new("blocked-log")?, &["--warning-apply-duration=1ns"])?;
-    ensure(lets_in(&server), || "the server does not start while its log is blocked".to_owned())?;
-    let (mut client, begun, mut puts) = (Client::open(server.client())?, Instant::now(), 0);
-    while begun.elapsed() < UNHEARD {
-        answered(client.put(b"key", b"value"))?;
+    ensure(accepts_clients(&server), || "the server does not start while its log is blocked".to_owned())?;
+    let (mut client, started, mut puts) = (Client::open(server.client())?, Instant::now(), 0);
+    while started.elapsed() < BLOCKED_LOG_DURATION {
+        expect_ok(client.put(b"key", b"value"))?;
         puts += 1;
     }
     Ok(puts)
@@ -90,51 +90,53 @@ fn full_pipe(path: &Path) -> Result<File, Failure> {
 ///
 /// The member must still be able to open every file that it needs, and must accept new clients once the
 /// connections are closed.
-fn crowded(binary: &Binary, mib: u64) -> Verdict {
+fn scarce_descriptors(binary: &Binary, mib: u64) -> CheckResult {
     /// Enough data to require new WAL and history files and a checkpoint.
     const WRITTEN_MIB: u64 = 160;
-    let mut binary = by_shell(binary, format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\""));
+    let mut binary = via_shell(binary, format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\""));
     binary.flags.push("--quota-backend-bytes=-1".to_owned());
     let mut server = Server::start(&binary, &[])?;
     write(&mut Client::open(server.client())?, mib)?;
     // After the restart, no data is cached and no data file is open.
     server.kill_and_restart(&binary)?;
     let mut client = Client::open(server.client())?;
-    answered(client.status())?;
+    expect_ok(client.status())?;
     let ports = [server.client(), server.site().peer()];
     // Send one request on each connection, because the server closes silent ones after ten seconds.
-    let crowd = ports.into_iter().flat_map(|port| [port; CROWD]).map(|port| {
+    let idle_connections = ports.into_iter().flat_map(|port| [port; IDLE_CONNECTIONS]).map(|port| {
         let mut stream = TcpStream::connect(port)?;
         let _ = stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n");
         Ok(stream)
     });
-    let crowd = crowd.collect::<Result<Vec<_>, Failure>>()?;
-    let is_told = server.wait_for_line("too many connections", START_MAX);
-    ensure(is_told, || format!("the connection limit was not logged: {:#?}", server.log()))?;
-    let worked = read(&mut client, mib).and_then(|()| write(&mut client, WRITTEN_MIB));
-    worked.map_err(|failure| {
-        Failure::Wrong(format!("at the connection limit: {failure}: {:?}", server.log().last()))
+    let idle_connections = idle_connections.collect::<Result<Vec<_>, Failure>>()?;
+    let is_logged = server.wait_for_line("too many connections", SERVER_START_TIMEOUT);
+    ensure(is_logged, || format!("the connection limit was not logged: {:#?}", server.log()))?;
+    let result = read(&mut client, mib).and_then(|()| write(&mut client, WRITTEN_MIB));
+    result.map_err(|failure| {
+        Failure::Violation(format!("at the connection limit: {failure}: {:?}", server.log().last()))
     })?;
     let open = std::fs::read_dir(format!("/proc/{}/fd", server.id()))?.count();
-    drop(crowd);
-    ensure(lets_in(&server), || "new clients are rejected after the idle connections closed".to_owned())?;
+    drop(idle_connections);
+    ensure(accepts_clients(&server), || {
+        "new clients are rejected after the idle connections closed".to_owned()
+    })?;
     Ok(format!("{mib} MiB read and {WRITTEN_MIB} MiB written with {open} of {FILES_MAX} descriptors in use"))
 }
 
 /// Lowers the cgroup limit so that the kernel kills the member during writes, and checks that every
 /// acknowledged write survives.
-fn out_of_memory(binary: &Binary) -> Verdict {
+fn out_of_memory(binary: &Binary) -> CheckResult {
     let group = match MemoryGroup::new(MEMORY_BYTES) {
         Ok(group) => group,
-        Err(why) => return Ok(format!("the OOM scenario was skipped: {why}")),
+        Err(reason) => return Ok(format!("the OOM scenario was skipped: {reason}")),
     };
-    let mut server = Server::start(&group.around(binary)?, &[])?;
+    let mut server = Server::start(&group.wrap(binary)?, &[])?;
     let (mut client, mut written) = (Client::open(server.client())?, 0);
-    group.leave(MEMORY_BYTES_LEFT)?;
+    group.limit_headroom(MEMORY_HEADROOM_BYTES)?;
     while written < MEMORY_BYTES >> 20 && matches!(client.put(&key(written), &value(written)), Ok(Ok(_))) {
         written += 1;
     }
-    let is_killed = wait_until(START_MAX, || group.kills() != Some(0)).is_some();
+    let is_killed = wait_until(SERVER_START_TIMEOUT, || group.oom_kills() != Some(0)).is_some();
     ensure(is_killed, || format!("no OOM kill happened after writing {written} MiB"))?;
     server.kill_and_restart(binary)?;
     read(&mut Client::open(server.client())?, written)?;
@@ -142,22 +144,22 @@ fn out_of_memory(binary: &Binary) -> Verdict {
 }
 
 /// Waits until the server serves a new connection. Returns false on timeout.
-fn lets_in(server: &Server) -> bool {
+fn accepts_clients(server: &Server) -> bool {
     let serves = || Client::open(server.client()).is_ok_and(|mut client| client.status().is_ok());
-    wait_until(START_MAX, serves).is_some()
+    wait_until(SERVER_START_TIMEOUT, serves).is_some()
 }
 
 fn write(client: &mut Client, count: u64) -> Result<(), Failure> {
     (0..count).try_for_each(|number| {
-        answered(client.put(&key(number), &value(number)))?;
-        answered(client.put(&mark(number), b"short")).map(drop)
+        expect_ok(client.put(&key(number), &value(number)))?;
+        expect_ok(client.put(&short_value_key(number), b"short")).map(drop)
     })
 }
 
 fn read(client: &mut Client, count: u64) -> Result<(), Failure> {
     (0..count).try_for_each(|number| {
-        answered(client.range(&get(mark(number))))?;
-        let found = answered(client.range(&get(key(number))))?.kvs;
+        expect_ok(client.range(&get(short_value_key(number))))?;
+        let found = expect_ok(client.range(&get(key(number))))?.kvs;
         ensure(found.len() == 1 && found[0].value == value(number), || format!("value {number} is wrong"))
     })
 }
@@ -168,7 +170,7 @@ fn key(number: u64) -> Vec<u8> {
 
 /// Returns the key of the short value that accompanies each long one. The server reads short values through a
 /// different path, which needs its own descriptors.
-fn mark(number: u64) -> Vec<u8> {
+fn short_value_key(number: u64) -> Vec<u8> {
     format!("mark/{number}").into_bytes()
 }
 

@@ -20,33 +20,33 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 
-use super::latency::Times;
+use super::latency::LatencySummary;
 use super::targets::Targets;
-use super::{Failure, Verdict, answered, ensure};
+use super::{CheckResult, Failure, ensure, expect_ok};
 
 const VALUE_LEN: u64 = 1000;
 /// The number of keys that one transaction writes while loading.
-const BATCH: u64 = 100;
+const BATCH_KEYS: u64 = 100;
 /// The number of clients that send sequential puts before and during the snapshot.
-const PUTTERS: u64 = 4;
+const WRITERS: u64 = 4;
 /// The duration of the baseline latency measurement.
-const ALONE: Duration = Duration::from_secs(5);
+const BASELINE_DURATION: Duration = Duration::from_secs(5);
 /// The number of puts during the snapshot below which the p99 is meaningless and has no target.
 const SAMPLES_MIN: usize = 2000;
 /// The allowance for noise with snapshots below `SMALL_MIB`. They take about a second, so their p99 mostly
 /// reflects stalls of a shared machine.
-const NOISE_OF_SMALL: Duration = Duration::from_millis(2);
+const SMALL_RUN_NOISE: Duration = Duration::from_millis(2);
 const SMALL_MIB: u64 = 512;
 /// The maximum growth of the server's anonymous memory during a snapshot of any size, in KiB.
 const MEMORY_KIB_MAX: u64 = 64 << 10;
 /// The number of revisions whose hashes are compared.
 const HASHES: i64 = 5;
 /// The timeout for `HashKV`. etcd scans its whole database, and may have to read it from disk first.
-const HASH_MAX: Duration = Duration::from_secs(120);
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for a restore.
-const RESTORE_MAX: Duration = Duration::from_secs(600);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of keys per request when two stores are compared.
-const PAGE: i64 = 1000;
+const PAGE_LIMIT: i64 = 1000;
 
 /// Runs the check with `mib` MiB of values.
 ///
@@ -54,26 +54,28 @@ const PAGE: i64 = 1000;
 ///
 /// Fails if etcd has not been built, if a tool rejects a snapshot, if a restored store differs from the
 /// original, or if the snapshot uses too much memory.
-pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> Verdict {
-    let tools = Tools::find()?;
+pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
+    let tools = EtcdTools::find()?;
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
     let keys = (mib << 20) / VALUE_LEN;
     load(server.client(), keys)?;
     let scratch = Scratch::new("snapshot")?;
     let file = scratch.path().join("snapshot.db");
 
-    let alone = Putters::start(server.client());
-    thread::sleep(ALONE);
-    let alone = alone.stop()?;
+    let baseline = Writers::start(server.client());
+    thread::sleep(BASELINE_DURATION);
+    let baseline = baseline.stop()?;
     let memory_before = anonymous_kib(server.id());
-    let putters = Putters::start(server.client());
-    let begun = Instant::now();
+    let writers = Writers::start(server.client());
+    let started = Instant::now();
     let memory = tools.save(&server, &file)?;
-    let took = begun.elapsed();
-    let beside = putters.stop()?;
-    let grown = memory.saturating_sub(memory_before);
+    let elapsed = started.elapsed();
+    let under_load = writers.stop()?;
+    let growth_kib = memory.saturating_sub(memory_before);
 
-    println!("snapshot: took {took:.1?} and {grown} KiB; puts before: {alone}, during: {beside}");
+    println!(
+        "snapshot: took {elapsed:.1?} and {growth_kib} KiB; puts before: {baseline}, during: {under_load}"
+    );
     let status = tools.status(&file)?;
     let revision = status["revision"].as_i64().unwrap_or_default();
     let restored = tools.restore(&file)?;
@@ -84,22 +86,22 @@ pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> Verdict {
     })?;
     let file = scratch.path().join("etcd.db");
     tools.save(&restored, &file)?;
-    let back = restore(binary, binary, &["utl"], &file)?;
-    same_hashes(&back, &restored, revision)?;
-    same_keys(&back, &restored, revision)?;
-    let numbers = format!(
-        "{} bytes, {same} keys in {took:.1?} with {grown} KiB; puts before: {alone}, \
-         during: {beside}",
+    let round_tripped = restore(binary, binary, &["utl"], &file)?;
+    same_hashes(&round_tripped, &restored, revision)?;
+    same_keys(&round_tripped, &restored, revision)?;
+    let summary = format!(
+        "{} bytes, {same} keys in {elapsed:.1?} with {growth_kib} KiB; puts before: {baseline}, \
+         during: {under_load}",
         status["totalSize"]
     );
-    ensure(grown <= MEMORY_KIB_MAX, || format!("the snapshot used too much memory: {numbers}"))?;
-    let noise = if mib < SMALL_MIB { NOISE_OF_SMALL } else { Duration::ZERO };
-    if beside.count >= SAMPLES_MIN {
-        targets.at_most("put p99 during the snapshot", beside.p99, alone.p99 * 2 + noise);
+    ensure(growth_kib <= MEMORY_KIB_MAX, || format!("the snapshot used too much memory: {summary}"))?;
+    let noise = if mib < SMALL_MIB { SMALL_RUN_NOISE } else { Duration::ZERO };
+    if under_load.count >= SAMPLES_MIN {
+        targets.at_most("put p99 during the snapshot", under_load.p99, baseline.p99 * 2 + noise);
     } else {
         println!("snapshot: the put p99 has no target with fewer than {SAMPLES_MIN} samples");
     }
-    Ok(numbers)
+    Ok(summary)
 }
 
 /// Writes `keys` keys, and adds overwrites and deletes both before and after a compaction.
@@ -108,22 +110,24 @@ fn load(address: SocketAddr, keys: u64) -> Result<(), Failure> {
     let mut client = Client::open(address)?;
     write(address, 0, keys / 20)?;
     let response = client.delete(&del_range(key(keys / 40), key(keys / 30)))?;
-    let deleted = response.map_err(|status| Failure::Wrong(format!("deleting: {status:?}")))?;
+    let deleted = response.map_err(|status| Failure::Violation(format!("deleting: {status:?}")))?;
     let revision = deleted.header.unwrap_or_default().revision;
-    client.compact(revision - 10, false)?.map_err(|status| Failure::Wrong(format!("compact: {status:?}")))?;
+    client
+        .compact(revision - 10, false)?
+        .map_err(|status| Failure::Violation(format!("compact: {status:?}")))?;
     write(address, keys / 30, keys / 25)?;
-    answered(client.delete(&del_range(key(0), key(20))))?;
+    expect_ok(client.delete(&del_range(key(0), key(20))))?;
     Ok(())
 }
 
 fn write(address: SocketAddr, from: u64, to: u64) -> Result<(), Failure> {
     let mut client = Client::open(address)?;
-    for first in (from..to).step_by(BATCH as usize) {
+    for first in (from..to).step_by(BATCH_KEYS as usize) {
         let mut request = txn([], [], []);
         let value = |number: u64| vec![b'a' + (number % 26) as u8; VALUE_LEN as usize];
-        let batch = first..to.min(first + BATCH);
+        let batch = first..to.min(first + BATCH_KEYS);
         request.success = batch.map(|number| op(put(key(number), value(number)))).collect();
-        client.txn(&request)?.map_err(|status| Failure::Wrong(format!("loading: {status:?}")))?;
+        client.txn(&request)?.map_err(|status| Failure::Violation(format!("loading: {status:?}")))?;
     }
     Ok(())
 }
@@ -133,16 +137,16 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 /// The etcd server and the directory that holds `etcdctl` and `etcdutl`.
-struct Tools {
+struct EtcdTools {
     etcd: Binary,
     dir: PathBuf,
 }
 
-impl Tools {
-    fn find() -> Result<Tools, Failure> {
+impl EtcdTools {
+    fn find() -> Result<EtcdTools, Failure> {
         let etcd = Binary::etcd()?;
         let dir = etcd.path.parent().expect("an executable has a parent directory").to_path_buf();
-        Ok(Tools { etcd, dir })
+        Ok(EtcdTools { etcd, dir })
     }
 
     fn command(&self, tool: &str, args: &[&str]) -> Command {
@@ -194,16 +198,16 @@ impl Tools {
 /// Restores `file` into a new data directory and starts `binary` on it.
 ///
 /// The restore is done by `tool`, with `subcommand` placed before the arguments that `etcdutl` would take.
-fn restore(binary: &Binary, tool: &Binary, words: &[&str], file: &Path) -> Result<Server, Failure> {
+fn restore(binary: &Binary, tool: &Binary, subcommand: &[&str], file: &Path) -> Result<Server, Failure> {
     let site = Site::new("restored")?;
     let peer = format!("http://{}", site.peer());
     let file = file.display().to_string();
     let data = format!("--data-dir={}", site.data_dir().display());
     let cluster = format!("--initial-cluster=m0={peer}");
     let advertise = format!("--initial-advertise-peer-urls={peer}");
-    let order = ["snapshot", "restore", &file, "--name=m0", &data, &cluster, &advertise];
-    let ended = tool.run(&[words, &order].concat(), RESTORE_MAX)?;
-    ensure(ended.status.success(), || format!("{} {order:?}: {:?}", tool.name, ended.output))?;
+    let args = ["snapshot", "restore", &file, "--name=m0", &data, &cluster, &advertise];
+    let exit = tool.run(&[subcommand, &args].concat(), RESTORE_TIMEOUT)?;
+    ensure(exit.status.success(), || format!("{} {args:?}: {:?}", tool.name, exit.output))?;
     Ok(Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?)
 }
 
@@ -211,7 +215,7 @@ fn restore(binary: &Binary, tool: &Binary, words: &[&str], file: &Path) -> Resul
 fn same_hashes(ours: &Server, theirs: &Server, revision: i64) -> Result<(), Failure> {
     let mut clients = [Client::open(ours.client())?, Client::open(theirs.client())?];
     for client in &mut clients {
-        client.conn().set_patience(HASH_MAX)?;
+        client.conn().set_read_timeout(HASH_TIMEOUT)?;
     }
     let newest = hash(&mut clients[1], 0)?;
     ensure(newest.hash_revision == revision, || format!("etcd is not at revision {revision}: {newest:?}"))?;
@@ -227,7 +231,9 @@ fn same_hashes(ours: &Server, theirs: &Server, revision: i64) -> Result<(), Fail
 }
 
 fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse, Failure> {
-    client.hash_kv(revision)?.map_err(|status| Failure::Wrong(format!("HashKV at {revision}: {status:?}")))
+    client
+        .hash_kv(revision)?
+        .map_err(|status| Failure::Violation(format!("HashKV at {revision}: {status:?}")))
 }
 
 /// Compares all key-value pairs of two servers at `revision`, and returns their number.
@@ -236,11 +242,11 @@ fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64, Failu
     let mut from = b"\0".to_vec();
     let mut seen = 0;
     loop {
-        let request = pb::RangeRequest { revision, limit: PAGE, ..range(from, "\0") };
+        let request = pb::RangeRequest { revision, limit: PAGE_LIMIT, ..range(from, "\0") };
         let [ours, theirs] = clients.each_mut().map(|client| client.range(&request));
         let (ours, theirs) = (ours?, theirs?);
         let (Ok(ours), Ok(theirs)) = (ours, theirs) else {
-            return Err(Failure::Wrong(format!("a range request at revision {revision} failed")));
+            return Err(Failure::Violation(format!("a range request at revision {revision} failed")));
         };
         ensure(ours.kvs == theirs.kvs, || {
             format!("the stores differ in the page that starts at {:?}", request.key)
@@ -262,30 +268,30 @@ fn anonymous_kib(id: u32) -> u64 {
 }
 
 /// Background clients that measure put latency. Each sends at least one put, however soon it is stopped.
-struct Putters {
+struct Writers {
     stop: Arc<AtomicBool>,
     workers: Vec<JoinHandle<Result<Vec<Duration>, String>>>,
 }
 
-impl Putters {
-    fn start(address: SocketAddr) -> Putters {
+impl Writers {
+    fn start(address: SocketAddr) -> Writers {
         let stop = Arc::new(AtomicBool::new(false));
-        let workers = (0..PUTTERS)
+        let workers = (0..WRITERS)
             .map(|worker| {
                 let stop = stop.clone();
                 thread::spawn(move || puts(address, worker, &stop).map_err(|error| error.to_string()))
             })
             .collect();
-        Putters { stop, workers }
+        Writers { stop, workers }
     }
 
-    fn stop(self) -> Result<Times, Failure> {
+    fn stop(self) -> Result<LatencySummary, Failure> {
         self.stop.store(true, Ordering::Relaxed);
         let mut times = Vec::new();
         for worker in self.workers {
-            times.extend(worker.join().expect("a client thread panicked").map_err(Failure::Wrong)?);
+            times.extend(worker.join().expect("a client thread panicked").map_err(Failure::Violation)?);
         }
-        Ok(Times::of(times))
+        Ok(LatencySummary::from_samples(times))
     }
 }
 
@@ -297,9 +303,11 @@ fn puts(address: SocketAddr, worker: u64, stop: &AtomicBool) -> Result<Vec<Durat
             break;
         }
         let key = format!("put/{worker}/{}", number % 1000);
-        let begun = Instant::now();
-        client.put(key.as_bytes(), b"value")?.map_err(|status| Failure::Wrong(format!("put: {status:?}")))?;
-        times.push(begun.elapsed());
+        let started = Instant::now();
+        client
+            .put(key.as_bytes(), b"value")?
+            .map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
+        times.push(started.elapsed());
     }
     Ok(times)
 }

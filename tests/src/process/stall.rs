@@ -15,20 +15,20 @@ use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Server};
 
-use super::latency::Times;
+use super::latency::LatencySummary;
 use super::targets::Targets;
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 const KEYS: u64 = 100_000;
 /// The number of keys that one transaction writes while loading.
-const BATCH: u64 = 100;
+const BATCH_KEYS: u64 = 100;
 const VALUE_LEN: usize = 100;
 /// The number of keys, at the start of the key space, that are loaded into memory and measured.
-const RESIDENT: u64 = 50;
+const RESIDENT_KEYS: u64 = 50;
 /// Delays each cold read by five seconds.
-const STALL: &str = "--kontiki-stall-reads=5s";
+const STALL_FLAG: &str = "--kontiki-stall-reads=5s";
 /// Makes checkpoints frequent enough to occur during the measurements.
-const CHECKPOINTS: &str = "--kontiki-checkpoint-entries=400";
+const CHECKPOINT_FLAG: &str = "--kontiki-checkpoint-entries=400";
 /// The size of the measured puts. It is large enough that the WAL needs new space during a measurement.
 const PUT_LEN: usize = 32 << 10;
 /// The number of clients that read cold keys, each with one request in flight.
@@ -37,9 +37,9 @@ const COLD_CLIENTS: u64 = 24;
 const COLD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for loading the resident keys. One key may need several cold reads in sequence: index pages,
 /// the table of its history chunk, and the record.
-const RESIDENT_WITHIN: Duration = Duration::from_secs(60);
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The duration of each measurement.
-const MEASURE: Duration = Duration::from_secs(12);
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(12);
 /// The allowance for noise that is added to the target.
 const NOISE: Duration = Duration::from_millis(1);
 
@@ -48,22 +48,24 @@ const NOISE: Duration = Duration::from_millis(1);
 /// # Errors
 ///
 /// Fails if the resident keys cannot be loaded or a request for one of them fails.
-pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
     let server = Server::start(binary, &[])?;
     load(server.client())?;
     let (_, site) = server.terminate()?;
-    let server = Server::start_at(binary, site, &[STALL, CHECKPOINTS]).map_err(|(error, _)| error)?;
-    bring_in(server.client())?;
-    let alone = measure(server.client())?;
+    let server =
+        Server::start_at(binary, site, &[STALL_FLAG, CHECKPOINT_FLAG]).map_err(|(error, _)| error)?;
+    warm_up(server.client())?;
+    let baseline = measure(server.client())?;
     let cold = ColdClients::start(server.client());
     thread::sleep(Duration::from_secs(1));
-    let beside = measure(server.client())?;
-    let answers = cold.stop();
-    let numbers =
-        format!("baseline: {alone}; with {COLD_CLIENTS} cold readers: {beside}; {answers} cold reads done");
-    targets.at_most("get p99 during cold reads", beside.gets.p99, alone.gets.p99 * 2 + NOISE);
-    targets.at_most("put p99 during cold reads", beside.puts.p99, alone.puts.p99 * 2 + NOISE);
-    Ok(numbers)
+    let under_load = measure(server.client())?;
+    let completed = cold.stop();
+    let summary = format!(
+        "baseline: {baseline}; with {COLD_CLIENTS} cold readers: {under_load}; {completed} cold reads done"
+    );
+    targets.at_most("get p99 during cold reads", under_load.gets.p99, baseline.gets.p99 * 2 + NOISE);
+    targets.at_most("put p99 during cold reads", under_load.puts.p99, baseline.puts.p99 * 2 + NOISE);
+    Ok(summary)
 }
 
 fn key(number: u64) -> Vec<u8> {
@@ -72,40 +74,40 @@ fn key(number: u64) -> Vec<u8> {
 
 fn load(address: SocketAddr) -> Result<(), Failure> {
     let mut client = Client::open(address)?;
-    for first in (0..KEYS).step_by(BATCH as usize) {
+    for first in (0..KEYS).step_by(BATCH_KEYS as usize) {
         let mut request = txn([], [], []);
         request.success =
-            (first..first + BATCH).map(|number| op(put(key(number), vec![b'v'; VALUE_LEN]))).collect();
-        client.txn(&request)?.map_err(|status| Failure::Wrong(format!("loading: {status:?}")))?;
+            (first..first + BATCH_KEYS).map(|number| op(put(key(number), vec![b'v'; VALUE_LEN]))).collect();
+        client.txn(&request)?.map_err(|status| Failure::Violation(format!("loading: {status:?}")))?;
     }
     Ok(())
 }
 
 /// Reads and writes the resident keys until all requests succeed. Everything they need is then in memory.
-fn bring_in(address: SocketAddr) -> Result<(), Failure> {
-    let deadline = Instant::now() + RESIDENT_WITHIN;
+fn warm_up(address: SocketAddr) -> Result<(), Failure> {
+    let deadline = Instant::now() + WARM_UP_TIMEOUT;
     // A slow response causes a read timeout, but the next attempt finds more data in memory.
-    while !all_answer(address)? {
-        ensure(Instant::now() < deadline, || format!("the keys were not loaded within {RESIDENT_WITHIN:?}"))?;
+    while !touch_resident_keys(address)? {
+        ensure(Instant::now() < deadline, || format!("the keys were not loaded within {WARM_UP_TIMEOUT:?}"))?;
     }
     Ok(())
 }
 
 /// Reads all resident keys concurrently and then writes them. Returns whether every request succeeded.
-fn all_answer(address: SocketAddr) -> Result<bool, Failure> {
+fn touch_resident_keys(address: SocketAddr) -> Result<bool, Failure> {
     let mut client = Client::open(address)?;
     let mut all = true;
     let sent: Vec<_> =
-        (0..RESIDENT).map(|number| client.start(RANGE, &get(key(number)))).collect::<Result<_, _>>()?;
+        (0..RESIDENT_KEYS).map(|number| client.start(RANGE, &get(key(number)))).collect::<Result<_, _>>()?;
     for stream in sent {
-        all &= client.finish::<pb::RangeResponse>(stream).is_ok_and(|answer| answer.is_ok());
+        all &= client.finish::<pb::RangeResponse>(stream).is_ok_and(|response| response.is_ok());
     }
     let mut client = Client::open(address)?;
-    let sent: Vec<_> = (0..RESIDENT)
+    let sent: Vec<_> = (0..RESIDENT_KEYS)
         .map(|number| client.start(PUT, &put(key(number), "resident")))
         .collect::<Result<_, _>>()?;
     for stream in sent {
-        all &= client.finish::<pb::PutResponse>(stream).is_ok_and(|answer| answer.is_ok());
+        all &= client.finish::<pb::PutResponse>(stream).is_ok_and(|response| response.is_ok());
     }
     Ok(all)
 }
@@ -114,76 +116,76 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 
 #[derive(Clone, Copy)]
-struct Measured {
-    gets: Times,
-    puts: Times,
+struct Latencies {
+    gets: LatencySummary,
+    puts: LatencySummary,
 }
 
-impl std::fmt::Display for Measured {
+impl std::fmt::Display for Latencies {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "gets {}, puts {}", self.gets, self.puts)
     }
 }
 
 /// Measures alternating gets and puts of the resident keys, one request at a time.
-fn measure(address: SocketAddr) -> Result<Measured, Failure> {
+fn measure(address: SocketAddr) -> Result<Latencies, Failure> {
     let mut client = Client::open(address)?;
     let value = vec![b'a'; PUT_LEN];
     let (mut gets, mut puts) = (Vec::new(), Vec::new());
-    let begun = Instant::now();
-    for number in (0..RESIDENT).cycle() {
+    let started = Instant::now();
+    for number in (0..RESIDENT_KEYS).cycle() {
         let get_at = Instant::now();
-        client.range(&get(key(number)))?.map_err(|status| Failure::Wrong(format!("get: {status:?}")))?;
+        client.range(&get(key(number)))?.map_err(|status| Failure::Violation(format!("get: {status:?}")))?;
         let put_at = Instant::now();
-        client.put(&key(number), &value)?.map_err(|status| Failure::Wrong(format!("put: {status:?}")))?;
+        client.put(&key(number), &value)?.map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
         gets.push(put_at - get_at);
         puts.push(put_at.elapsed());
-        if begun.elapsed() >= MEASURE {
+        if started.elapsed() >= MEASUREMENT_DURATION {
             break;
         }
     }
-    Ok(Measured { gets: Times::of(gets), puts: Times::of(puts) })
+    Ok(Latencies { gets: LatencySummary::from_samples(gets), puts: LatencySummary::from_samples(puts) })
 }
 
 /// Background clients that read keys that have not been read since the restart.
 struct ColdClients {
     stop: Arc<AtomicBool>,
-    answers: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
     workers: Vec<JoinHandle<()>>,
 }
 
 impl ColdClients {
     fn start(address: SocketAddr) -> ColdClients {
-        let (stop, answers) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
+        let (stop, completed) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
         // The stride of 1009 keeps the keys far from each other and from the resident keys, and visits each
         // once.
         let next = Arc::new(AtomicU64::new(1));
         let workers = (0..COLD_CLIENTS)
             .map(|_| {
-                let (stop, answers, next) = (stop.clone(), answers.clone(), next.clone());
+                let (stop, completed, next) = (stop.clone(), completed.clone(), next.clone());
                 thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         let Ok(mut client) = Client::open(address) else { return };
-                        if client.conn().set_patience(COLD_READ_TIMEOUT).is_err() {
+                        if client.conn().set_read_timeout(COLD_READ_TIMEOUT).is_err() {
                             return;
                         }
-                        let number =
-                            next.fetch_add(1, Ordering::Relaxed) * 1009 % (KEYS - RESIDENT) + RESIDENT;
+                        let number = next.fetch_add(1, Ordering::Relaxed) * 1009 % (KEYS - RESIDENT_KEYS)
+                            + RESIDENT_KEYS;
                         // A cold read that is queued behind many others may exceed the read timeout.
-                        if client.range(&get(key(number))).is_ok_and(|answer| answer.is_ok()) {
-                            answers.fetch_add(1, Ordering::Relaxed);
+                        if client.range(&get(key(number))).is_ok_and(|response| response.is_ok()) {
+                            completed.fetch_add(1, Ordering::Relaxed);
                         }
                     }
                 })
             })
             .collect();
-        ColdClients { stop, answers, workers }
+        ColdClients { stop, completed, workers }
     }
 
     /// Stops the clients and returns the number of cold reads that completed.
     fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.workers.into_iter().for_each(|worker| worker.join().expect("a client thread panicked"));
-        self.answers.load(Ordering::Relaxed)
+        self.completed.load(Ordering::Relaxed)
     }
 }

@@ -13,29 +13,29 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::server::{Binary, START_MAX, Server, Site};
+use crate::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
 
 use super::targets::Targets;
-use super::{Failure, Verdict, ensure};
+use super::{CheckResult, Failure, ensure};
 
 /// The number of starts in [`run`]. The fastest one counts, because other load can only slow a start down.
 const STARTS: usize = 5;
 /// The number of starts in [`health`], where the median counts.
 const HEALTH_STARTS: usize = 15;
 /// The target for the time from exec to the first successful `/health` response.
-const READY_WITHIN: Duration = Duration::from_millis(100);
+const READY_TARGET: Duration = Duration::from_millis(100);
 /// The maximum number of bytes written before that response.
-const WRITTEN_MAX: u64 = 16 << 20;
+const WRITTEN_BYTES_MAX: u64 = 16 << 20;
 /// The maximum disk usage of the data directory at that time, in bytes.
-const SPACE_MAX: u64 = 32 << 20;
+const DISK_BYTES_MAX: u64 = 32 << 20;
 
 /// Starts the server a few times and evaluates the best start.
 ///
 /// # Errors
 ///
 /// Fails if the server does not become healthy, writes too much, or uses too much disk space.
-pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
-    let costs = Costs::of(binary, STARTS)?;
+pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
+    let costs = StartupCosts::measure(binary, STARTS)?;
     costs.check(0, targets)?;
     Ok(costs.to_string())
 }
@@ -45,9 +45,9 @@ pub fn run(binary: &Binary, targets: &mut Targets) -> Verdict {
 /// # Errors
 ///
 /// Fails if the server does not become healthy, writes too much, or uses too much disk space.
-pub fn health(binary: &Binary, drivers: &[&str], targets: &mut Targets) -> Verdict {
+pub fn health(binary: &Binary, drivers: &[&str], targets: &mut Targets) -> CheckResult {
     if drivers.is_empty() {
-        let costs = Costs::of(binary, HEALTH_STARTS)?;
+        let costs = StartupCosts::measure(binary, HEALTH_STARTS)?;
         costs.check(HEALTH_STARTS / 2, targets)?;
         return Ok(costs.to_string());
     }
@@ -61,7 +61,7 @@ pub fn health(binary: &Binary, drivers: &[&str], targets: &mut Targets) -> Verdi
 }
 
 /// The measurements of several starts, each in a new data directory.
-struct Costs {
+struct StartupCosts {
     /// The times until `/health` succeeded, in ascending order.
     times: Vec<Duration>,
     /// The bytes written until then, in ascending order. A sample that is taken late includes later writes.
@@ -70,24 +70,24 @@ struct Costs {
     space: u64,
 }
 
-impl Costs {
+impl StartupCosts {
     /// Starts the server `starts` times in sequence.
-    fn of(binary: &Binary, starts: usize) -> Result<Costs, Failure> {
-        let mut costs = Costs { times: Vec::new(), written: Vec::new(), space: 0 };
+    fn measure(binary: &Binary, starts: usize) -> Result<StartupCosts, Failure> {
+        let mut costs = StartupCosts { times: Vec::new(), written: Vec::new(), space: 0 };
         for _ in 0..starts {
             let site = Site::new("start")?;
             let (address, data) = (site.client(), site.data_dir());
-            let begun = Instant::now();
+            let started = Instant::now();
             let server = Server::launch(binary, site, &[])?;
             while !is_healthy(address) {
-                ensure(begun.elapsed() < START_MAX, || {
+                ensure(started.elapsed() < SERVER_START_TIMEOUT, || {
                     format!("the server never became healthy: {:?}", server.log())
                 })?;
                 thread::sleep(Duration::from_millis(1));
             }
-            costs.times.push(begun.elapsed());
+            costs.times.push(started.elapsed());
             costs.written.push(bytes_written(server.id())?);
-            costs.space = costs.space.max(room_of(&data)?);
+            costs.space = costs.space.max(disk_usage(&data)?);
         }
         costs.times.sort_unstable();
         costs.written.sort_unstable();
@@ -97,13 +97,17 @@ impl Costs {
     /// Evaluates the `nth` best start, counting from zero.
     fn check(&self, nth: usize, targets: &mut Targets) -> Result<(), Failure> {
         let (time, written) = (self.times[nth], self.written[nth]);
-        targets.at_most("time until healthy", time, READY_WITHIN);
-        ensure(written <= WRITTEN_MAX, || format!("wrote more than {} MiB: {self}", mib(WRITTEN_MAX)))?;
-        ensure(self.space <= SPACE_MAX, || format!("used more than {} MiB on disk: {self}", mib(SPACE_MAX)))
+        targets.at_most("time until healthy", time, READY_TARGET);
+        ensure(written <= WRITTEN_BYTES_MAX, || {
+            format!("wrote more than {} MiB: {self}", mib(WRITTEN_BYTES_MAX))
+        })?;
+        ensure(self.space <= DISK_BYTES_MAX, || {
+            format!("used more than {} MiB on disk: {self}", mib(DISK_BYTES_MAX))
+        })
     }
 }
 
-impl fmt::Display for Costs {
+impl fmt::Display for StartupCosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (middle, last) = (self.times.len() / 2, self.times.len() - 1);
         write!(
@@ -127,15 +131,16 @@ fn mib(bytes: u64) -> f64 {
 
 /// Returns whether `GET /health` currently reports a healthy server.
 fn is_healthy(address: SocketAddr) -> bool {
-    let ask = || -> io::Result<String> {
+    let probe = || -> io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(Duration::from_secs(1)))?;
         write!(stream, "GET /health HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     };
-    ask().is_ok_and(|answer| answer.starts_with("HTTP/1.1 200") && answer.contains(r#""health":"true""#))
+    probe()
+        .is_ok_and(|response| response.starts_with("HTTP/1.1 200") && response.contains(r#""health":"true""#))
 }
 
 /// Returns the number of bytes that the process has sent to the storage layer.
@@ -143,16 +148,16 @@ fn bytes_written(process: u32) -> Result<u64, Failure> {
     let io = fs::read_to_string(format!("/proc/{process}/io"))?;
     let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     let bytes = line.and_then(|number| number.parse().ok());
-    bytes.ok_or_else(|| Failure::Broken(format!("no write_bytes in /proc/{process}/io: {io:?}").into()))
+    bytes.ok_or_else(|| Failure::Inconclusive(format!("no write_bytes in /proc/{process}/io: {io:?}").into()))
 }
 
 /// Returns the disk space in bytes that is allocated to the files under `path`.
-fn room_of(path: &Path) -> io::Result<u64> {
+fn disk_usage(path: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let meta = entry.metadata()?;
-        bytes += if meta.is_dir() { room_of(&entry.path())? } else { meta.blocks() * 512 };
+        bytes += if meta.is_dir() { disk_usage(&entry.path())? } else { meta.blocks() * 512 };
     }
     Ok(bytes)
 }

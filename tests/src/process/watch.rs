@@ -17,7 +17,7 @@ use crate::harness::server::{Binary, Server};
 use crate::harness::watch::{Watch, watch_key, watch_range};
 
 use super::targets::Targets;
-use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
 
 /// The number of distinct keys that are written.
 const KEYS: u64 = 1000;
@@ -25,21 +25,21 @@ const WRITERS: u64 = 4;
 const WRITES_PER_SECOND: u64 = 1000;
 const STREAMS: u64 = 20;
 /// The number of clients that stop reading for a while.
-const STALLED: u64 = 8;
+const STALLED_CLIENTS: u64 = 8;
 /// The number of watchers on each stalled client. Each of them watches all keys.
 const STALLED_WATCHERS: u64 = 20;
 /// The number of recent revisions that each compaction keeps.
-const KEPT: i64 = 500;
+const KEPT_REVISIONS: i64 = 500;
 /// The maximum server memory, in bytes, that one stalled client may cost.
 const STALLED_BYTES_MAX: i64 = 1 << 20;
 /// Once the writers have stopped, a stream that is silent for this long is taken to be complete.
-const SILENCE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of events that a watcher requests from before a restart.
-const COLD: i64 = 200;
+const COLD_EVENTS: i64 = 200;
 /// The size of their values in bytes. It is large enough that each one needs its own disk read.
-const COLD_LEN: usize = 20 << 10;
+const COLD_VALUE_LEN: usize = 20 << 10;
 /// The target for the time to deliver all of those events.
-const COLD_WITHIN: Duration = Duration::from_secs(4);
+const COLD_DELIVERY_TARGET: Duration = Duration::from_secs(4);
 
 /// The number of watchers and the length of the stall.
 #[derive(Clone, Copy, Debug)]
@@ -52,9 +52,9 @@ pub struct Size {
 
 impl Size {
     /// 2,000 watchers and a stall of 6 s.
-    pub const SHORT: Size = Size { watchers: 2000, stall: Duration::from_secs(6) };
+    pub const DEFAULT: Size = Size { watchers: 2000, stall: Duration::from_secs(6) };
     /// 10,000 watchers and a stall of 60 s.
-    pub const LONG: Size = Size { watchers: 10_000, stall: Duration::from_secs(60) };
+    pub const FULL: Size = Size { watchers: 10_000, stall: Duration::from_secs(60) };
 }
 
 /// Runs the check.
@@ -63,82 +63,84 @@ impl Size {
 ///
 /// Fails if a watcher is canceled or its events differ from the writes, or if stalled clients cost too much
 /// memory.
-pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     let server = Server::start(binary, &[])?;
     let address = server.client();
     let shared = Arc::new(Shared::default());
     let streams: Vec<_> = (0..STREAMS)
         .map(|n| Stream::open(address, keys_of(n, size.watchers / STREAMS), &shared, false))
         .collect::<Result<_, _>>()?;
-    let stalled: Vec<_> = (0..STALLED)
-        .map(|_| Stream::open(address, vec![Keys::All; STALLED_WATCHERS as usize], &shared, true))
+    let stalled: Vec<_> = (0..STALLED_CLIENTS)
+        .map(|_| Stream::open(address, vec![WatchedKeys::All; STALLED_WATCHERS as usize], &shared, true))
         .collect::<Result<_, _>>()?;
     let writers: Vec<_> = (0..WRITERS).map(|n| spawn_writer(address, n, &shared)).collect();
     let compactor = spawn_compactor(address, &shared);
     // Measure how much memory grows in half of the stall time without a stall. Twice that amount is later
     // subtracted from the growth during the stall.
-    let warm = size.stall / 2;
-    thread::sleep(warm);
+    let half_stall = size.stall / 2;
+    thread::sleep(half_stall);
     let before = resident(server.id());
-    thread::sleep(warm);
-    let alone = resident(server.id()) - before;
+    thread::sleep(half_stall);
+    let baseline_growth = resident(server.id()) - before;
     shared.stalled.store(true, Ordering::Relaxed);
     let before = resident(server.id());
     thread::sleep(size.stall);
-    let beside = resident(server.id()) - before;
+    let stalled_growth = resident(server.id()) - before;
     shared.stalled.store(false, Ordering::Relaxed);
-    thread::sleep(warm);
+    thread::sleep(half_stall);
     shared.stop.store(true, Ordering::Relaxed);
     let mut written = BTreeMap::new();
     for writer in writers {
         written.extend(join(writer)?);
     }
     join(compactor)?;
-    let (mut told, mut count) = (0, 0);
+    let (mut received, mut count) = (0, 0);
     for stream in streams.into_iter().chain(stalled) {
         count += stream.watchers;
-        told += stream.check(&written).map_err(|failure| {
-            Failure::Wrong(format!(
+        received += stream.check(&written).map_err(|failure| {
+            Failure::Violation(format!(
                 "{failure}; the server's last warning: {:?}",
                 server.log().iter().rfind(|line| line.contains("warn"))
             ))
         })?;
     }
-    let each = (beside - 2 * alone).max(0) / STALLED as i64;
-    let numbers = format!(
-        "{count} watchers received {told} events for {} writes; a stall of {:?} cost {} KiB \
+    let bytes_per_client = (stalled_growth - 2 * baseline_growth).max(0) / STALLED_CLIENTS as i64;
+    let summary = format!(
+        "{count} watchers received {received} events for {} writes; a stall of {:?} cost {} KiB \
          per client",
         written.len(),
         size.stall,
-        each >> 10
+        bytes_per_client >> 10
     );
-    ensure(each < STALLED_BYTES_MAX, || format!("stalled clients cost too much memory: {numbers}"))?;
-    let cold = tell_the_past(binary)?;
-    targets.at_most("delivery of events from disk", cold, COLD_WITHIN);
-    Ok(format!("{numbers}; {COLD} events from before a restart took {} ms", cold.as_millis()))
+    ensure(bytes_per_client < STALLED_BYTES_MAX, || {
+        format!("stalled clients cost too much memory: {summary}")
+    })?;
+    let cold = time_cold_events(binary)?;
+    targets.at_most("delivery of events from disk", cold, COLD_DELIVERY_TARGET);
+    Ok(format!("{summary}; {COLD_EVENTS} events from before a restart took {} ms", cold.as_millis()))
 }
 
 /// Returns how long a watcher takes to receive events that were written before a restart.
-fn tell_the_past(binary: &Binary) -> Result<Duration, Failure> {
+fn time_cold_events(binary: &Binary) -> Result<Duration, Failure> {
     let mut server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
-    for n in 0..COLD {
-        let answer = client.put(&name(n as u64), &[b'c'; COLD_LEN])?;
-        answer.map_err(|status| Failure::Wrong(format!("put: {status:?}")))?;
+    for n in 0..COLD_EVENTS {
+        let response = client.put(&key_name(n as u64), &[b'c'; COLD_VALUE_LEN])?;
+        response.map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
     }
     server.restart(binary)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut watch = Watch::open(server.client())?;
-    watch.create(pb::WatchCreateRequest { start_revision: 2, ..Keys::All.create() })?;
-    let mut told = 0;
-    while told < COLD {
-        let heard = watch.hear(HANG_TIMEOUT)?;
-        ensure(heard.is_some(), || {
-            format!("after a restart, a watcher received only {told} of {COLD} old events")
+    watch.create(pb::WatchCreateRequest { start_revision: 2, ..WatchedKeys::All.create() })?;
+    let mut received = 0;
+    while received < COLD_EVENTS {
+        let response = watch.recv(HANG_TIMEOUT)?;
+        ensure(response.is_some(), || {
+            format!("after a restart, a watcher received only {received} of {COLD_EVENTS} old events")
         })?;
-        told += heard.map_or(0, |heard| heard.events.len() as i64);
+        received += response.map_or(0, |response| response.events.len() as i64);
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
 /// The state shared by all client threads.
@@ -153,42 +155,44 @@ struct Shared {
 
 /// The keys that a watcher watches: one key, a group of ten consecutive keys, or all keys.
 #[derive(Clone, Copy, Debug)]
-enum Keys {
+enum WatchedKeys {
     One(u64),
     Ten(u64),
     All,
 }
 
-impl Keys {
+impl WatchedKeys {
     fn contain(self, key: u64) -> bool {
         match self {
-            Keys::One(one) => key == one,
-            Keys::Ten(ten) => key / 10 == ten,
-            Keys::All => true,
+            WatchedKeys::One(one) => key == one,
+            WatchedKeys::Ten(ten) => key / 10 == ten,
+            WatchedKeys::All => true,
         }
     }
 
     fn create(self) -> pb::WatchCreateRequest {
         match self {
-            Keys::One(one) => watch_key(name(one)),
-            Keys::Ten(ten) => watch_range(name(ten * 10), [name(ten * 10 + 9), vec![0]].concat()),
-            Keys::All => watch_range("watched/", "watched0"),
+            WatchedKeys::One(one) => watch_key(key_name(one)),
+            WatchedKeys::Ten(ten) => {
+                watch_range(key_name(ten * 10), [key_name(ten * 10 + 9), vec![0]].concat())
+            }
+            WatchedKeys::All => watch_range("watched/", "watched0"),
         }
     }
 }
 
 /// Chooses the keys for `count` watchers on one stream. The first watches all keys, one in a hundred watches
 /// ten keys, and the others watch one.
-fn keys_of(stream: u64, count: u64) -> Vec<Keys> {
+fn keys_of(stream: u64, count: u64) -> Vec<WatchedKeys> {
     let keys = |n: u64| match n {
-        0 => Keys::All,
-        n if n % 100 == 1 => Keys::Ten((stream * 7 + n) % (KEYS / 10)),
-        n => Keys::One((stream * 31 + n) % KEYS),
+        0 => WatchedKeys::All,
+        n if n % 100 == 1 => WatchedKeys::Ten((stream * 7 + n) % (KEYS / 10)),
+        n => WatchedKeys::One((stream * 31 + n) % KEYS),
     };
     (0..count).map(keys).collect()
 }
 
-fn name(key: u64) -> Vec<u8> {
+fn key_name(key: u64) -> Vec<u8> {
     format!("watched/{key:04}").into_bytes()
 }
 
@@ -203,17 +207,17 @@ fn spawn_writer(
     let shared = Arc::clone(shared);
     thread::spawn(move || {
         let mut client = Client::open(address)?;
-        let (mut written, begun) = (Written::new(), Instant::now());
+        let (mut written, started) = (Written::new(), Instant::now());
         for n in 0u64.. {
             if shared.stop.load(Ordering::Relaxed) {
                 break;
             }
             let due = Duration::from_secs(1) * n as u32 * WRITERS as u32 / WRITES_PER_SECOND as u32;
-            thread::sleep(due.saturating_sub(begun.elapsed()));
+            thread::sleep(due.saturating_sub(started.elapsed()));
             let key = (n * WRITERS + writer) * 7 % KEYS;
-            let answer = client.put(&name(key), format!("value {n} of {writer}").as_bytes())?;
-            let answer = answer.map_err(|status| Failure::Wrong(format!("put: {status:?}")))?;
-            let revision = answer.header.unwrap_or_default().revision;
+            let response = client.put(&key_name(key), format!("value {n} of {writer}").as_bytes())?;
+            let response = response.map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
+            let revision = response.header.unwrap_or_default().revision;
             written.insert(revision, key);
             shared.revision.fetch_max(revision, Ordering::Relaxed);
         }
@@ -227,7 +231,7 @@ fn spawn_compactor(address: SocketAddr, shared: &Arc<Shared>) -> JoinHandle<Resu
         let mut client = Client::open(address)?;
         while !shared.stop.load(Ordering::Relaxed) {
             thread::sleep(Duration::from_secs(1));
-            let revision = shared.revision.load(Ordering::Relaxed) - KEPT;
+            let revision = shared.revision.load(Ordering::Relaxed) - KEPT_REVISIONS;
             if revision > 0 {
                 // Compacting twice at the same revision fails, which is harmless.
                 let _ = client.compact(revision, false)?;
@@ -244,14 +248,14 @@ fn join<T>(worker: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
 /// A client with one watch stream, which a background thread reads.
 struct Stream {
     watchers: u64,
-    keys: Vec<Keys>,
+    keys: Vec<WatchedKeys>,
     reader: JoinHandle<Result<Vec<Vec<i64>>, Failure>>,
 }
 
 impl Stream {
     fn open(
         address: SocketAddr,
-        keys: Vec<Keys>,
+        keys: Vec<WatchedKeys>,
         shared: &Arc<Shared>,
         stalls: bool,
     ) -> Result<Stream, Failure> {
@@ -260,7 +264,7 @@ impl Stream {
             watch.create(keys.create())?;
         }
         for n in 0..keys.len() {
-            let created = watch.hear(HANG_TIMEOUT)?.filter(|response| response.created);
+            let created = watch.recv(HANG_TIMEOUT)?.filter(|response| response.created);
             ensure(created.is_some_and(|response| response.watch_id == n as i64), || {
                 format!("watcher {n} was not created")
             })?;
@@ -272,44 +276,48 @@ impl Stream {
 
     /// Compares each watcher's events with the writes, and returns the total number of events.
     fn check(self, written: &Written) -> Result<usize, Failure> {
-        let told = join(self.reader)?;
-        for (keys, told) in self.keys.iter().zip(&told) {
+        let received = join(self.reader)?;
+        for (keys, received) in self.keys.iter().zip(&received) {
             let expected: Vec<i64> = written
                 .iter()
                 .filter(|(_, key)| keys.contain(**key))
                 .map(|(revision, _)| *revision)
                 .collect();
-            ensure(*told == expected, || {
-                let at = told.iter().zip(&expected).take_while(|(told, expected)| told == expected).count();
+            ensure(*received == expected, || {
+                let at = received
+                    .iter()
+                    .zip(&expected)
+                    .take_while(|(received, expected)| received == expected)
+                    .count();
                 format!(
                     "{keys:?} received {} of {} events; first difference at {at}",
-                    told.len(),
+                    received.len(),
                     expected.len()
                 )
             })?;
         }
-        Ok(told.iter().map(Vec::len).sum())
+        Ok(received.iter().map(Vec::len).sum())
     }
 }
 
 /// Reads the stream until it is complete, and returns the event revisions that each watcher received.
 fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result<Vec<Vec<i64>>, Failure> {
-    let mut told = vec![Vec::new(); count];
+    let mut received = vec![Vec::new(); count];
     loop {
         if stalls && shared.stalled.load(Ordering::Relaxed) {
             thread::sleep(Duration::from_millis(10));
             continue;
         }
-        let over = shared.stop.load(Ordering::Relaxed);
-        let limit = if over { SILENCE } else { Duration::from_millis(50) };
-        let Some(response) = watch.hear(limit)? else {
-            if over {
-                return Ok(told);
+        let done = shared.stop.load(Ordering::Relaxed);
+        let limit = if done { DRAIN_TIMEOUT } else { Duration::from_millis(50) };
+        let Some(response) = watch.recv(limit)? else {
+            if done {
+                return Ok(received);
             }
             continue;
         };
         ensure(!response.canceled, || format!("a watcher was canceled: {response:?}"))?;
-        let revisions = &mut told[response.watch_id as usize];
+        let revisions = &mut received[response.watch_id as usize];
         let last = revisions.last().copied().unwrap_or(0);
         for event in &response.events {
             revisions.push(event.kv.as_ref().map_or(0, |kv| kv.mod_revision));

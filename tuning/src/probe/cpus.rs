@@ -32,7 +32,7 @@ pub struct DiskInterrupt {
 pub fn disk_interrupt(dir: &Path) -> Option<DiskInterrupt> {
     let device = fs::metadata(dir).ok()?.dev();
     let names = device_names(Path::new("/sys/dev/block"), device)?;
-    busiest(&fs::read_to_string("/proc/interrupts").ok()?, &names)
+    busiest_cpu(&fs::read_to_string("/proc/interrupts").ok()?, &names)
 }
 
 /// Returns the components of a block device's path in `/sys`, which name its controller, disk and partition.
@@ -54,7 +54,7 @@ fn components(path: &Path) -> BTreeSet<String> {
 
 /// Finds the CPU with the most interrupts in the rows of `/proc/interrupts` that belong to a device in
 /// `names`.
-fn busiest(interrupts: &str, names: &BTreeSet<String>) -> Option<DiskInterrupt> {
+fn busiest_cpu(interrupts: &str, names: &BTreeSet<String>) -> Option<DiskInterrupt> {
     let mut lines = interrupts.lines();
     let cpus: Vec<usize> = lines
         .next()?
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn cpu_with_most_interrupts_of_the_disk_is_found() {
-        for (table, names, found) in [
+        for (table, names, expected) in [
             (VIRTIO, &["virtio1", "vda"] as &[&str], Some((1, 1))),
             (VIRTIO, &["virtio2"], None),
             (NVME, &["nvme0", "nvme0n1"], Some((2, 3))),
@@ -121,8 +121,8 @@ mod tests {
             ("CPU0\nnonsense nvme0q1\n", &["nvme0"], None),
         ] {
             let names = names.iter().map(|name| (*name).to_owned()).collect();
-            let found = found.map(|(cpu, queues)| DiskInterrupt { cpu, queues });
-            assert_eq!(busiest(table, &names), found, "{names:?}");
+            let expected = expected.map(|(cpu, queues)| DiskInterrupt { cpu, queues });
+            assert_eq!(busiest_cpu(table, &names), expected, "{names:?}");
         }
     }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{OFlags, fstatfs};
 
-use crate::Obstacle;
+use crate::ProbeError;
 
 /// The alignments to try, in ascending order. They are the sector sizes of older and newer disks.
 const UNITS: [usize; 2] = [512, 4096];
@@ -27,37 +27,38 @@ const RAMFS_MAGIC: u64 = 0x8584_58f6;
 ///
 /// Returns a [`ProbeError`] if `dir` is not writable, is on an in-memory file system, or does not support
 /// direct I/O.
-pub fn unit(dir: &Path) -> Result<usize, Obstacle> {
-    let refuse = |what: &str, error: &dyn std::fmt::Display| {
+pub fn unit(dir: &Path) -> Result<usize, ProbeError> {
+    let probe_error = |problem: &str, error: &dyn std::fmt::Display| {
         let dir = dir.display();
-        Obstacle(format!(
-            "{what} {dir} ({error}): set --data-dir to a directory on a local disk (ext4 or XFS)"
+        ProbeError(format!(
+            "{problem} {dir} ({error}): set --data-dir to a directory on a local disk (ext4 or XFS)"
         ))
     };
-    let path = scratch(dir);
+    let path = scratch_path(dir);
     let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
-    drop(created.map_err(|error| refuse("cannot create a file in", &error))?);
+    drop(created.map_err(|error| probe_error("cannot create a file in", &error))?);
     let opened = open_direct(&path);
     // Unlink the file before checking the result, so that no error path leaves it behind.
-    std::fs::remove_file(&path).map_err(|error| refuse("cannot remove a file in", &error))?;
-    let file = opened.map_err(|error| refuse("cannot use direct I/O in", &error))?;
+    std::fs::remove_file(&path).map_err(|error| probe_error("cannot remove a file in", &error))?;
+    let file = opened.map_err(|error| probe_error("cannot use direct I/O in", &error))?;
     let kind = fstatfs(&file).map(|stat| stat.f_type as u64).unwrap_or(0);
     if [TMPFS_MAGIC, RAMFS_MAGIC].contains(&kind) {
-        return Err(refuse(
+        return Err(probe_error(
             "cannot use direct I/O in",
             &"it is an in-memory file system, which loses its contents when the host restarts",
         ));
     }
-    smallest(|unit| write_unit(&file, unit)).map_err(|error| refuse("direct writes fail in", &error))
+    smallest_unit(|unit| write_unit(&file, unit))
+        .map_err(|error| probe_error("direct writes fail in", &error))
 }
 
 /// Returns the smallest alignment for which `write` succeeds.
-fn smallest(write: impl Fn(usize) -> io::Result<()>) -> io::Result<usize> {
+fn smallest_unit(write: impl Fn(usize) -> io::Result<()>) -> io::Result<usize> {
     let [small, large] = UNITS;
     match write(small).map(|()| small).or_else(|_| write(large).map(|()| large)) {
         // A full disk does not rule out direct I/O, and every current disk accepts the larger alignment.
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(large),
-        answer => answer,
+        result => result,
     }
 }
 
@@ -65,7 +66,7 @@ fn smallest(write: impl Fn(usize) -> io::Result<()>) -> io::Result<usize> {
 ///
 /// Any existing file at that path is removed. Process IDs repeat in a container, so an earlier run that was
 /// killed may have left one.
-pub(super) fn scratch(dir: &Path) -> PathBuf {
+pub(super) fn scratch_path(dir: &Path) -> PathBuf {
     let path = dir.join(format!(".probe-{}-{:?}", std::process::id(), std::thread::current().id()));
     // The file usually does not exist. If it exists and cannot be removed, creating it reports the error.
     let _ = std::fs::remove_file(&path);
@@ -111,7 +112,7 @@ mod tests {
         // The probe fails if the temporary directory is on an in-memory file system.
         if let Ok(unit) = unit(dir.path()) {
             assert!(UNITS.contains(&unit));
-            std::fs::write(scratch(dir.path()), "left over").unwrap();
+            std::fs::write(scratch_path(dir.path()), "left over").unwrap();
             assert_eq!(super::unit(dir.path()).ok(), Some(unit));
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -119,15 +120,16 @@ mod tests {
 
     #[test]
     fn smallest_working_alignment_is_chosen_even_on_a_full_disk() {
-        let answer = |small: Option<ErrorKind>, large: Option<ErrorKind>| {
+        let result = |small: Option<ErrorKind>, large: Option<ErrorKind>| {
             let outcome = |kind: Option<ErrorKind>| kind.map_or(Ok(()), |kind| Err(kind.into()));
-            smallest(|unit| outcome(if unit == 512 { small } else { large })).map_err(|error| error.kind())
+            smallest_unit(|unit| outcome(if unit == 512 { small } else { large }))
+                .map_err(|error| error.kind())
         };
         let (full, invalid) = (Some(ErrorKind::StorageFull), Some(ErrorKind::InvalidInput));
-        assert_eq!(answer(None, None), Ok(512));
-        assert_eq!(answer(invalid, None), Ok(4096));
-        assert_eq!(answer(full, full), Ok(4096));
-        assert_eq!(answer(invalid, invalid), Err(ErrorKind::InvalidInput));
+        assert_eq!(result(None, None), Ok(512));
+        assert_eq!(result(invalid, None), Ok(4096));
+        assert_eq!(result(full, full), Ok(4096));
+        assert_eq!(result(invalid, invalid), Err(ErrorKind::InvalidInput));
     }
 
     #[test]

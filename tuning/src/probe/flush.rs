@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 
-use super::direct::{AlignedBuf, scratch};
+use super::direct::{AlignedBuf, scratch_path};
 
 /// The size of each write, which is that of the smallest WAL block.
 pub(crate) const BLOCK_BYTES: usize = 4096;
@@ -50,8 +50,8 @@ pub struct FlushTimes {
 pub fn measure(dir: &Path, budget: Duration) -> io::Result<FlushTimes> {
     let (dsync, plain) = open_both(dir)?;
     let buf = AlignedBuf::new(BLOCK_BYTES, BLOCK_BYTES);
-    best_of_turns(budget, |turn| {
-        let write = |file: &File| file.write_all_at(buf.as_slice(), turn % BLOCKS * BLOCK_BYTES as u64);
+    best_of_samples(budget, |sample| {
+        let write = |file: &File| file.write_all_at(buf.as_slice(), sample % BLOCKS * BLOCK_BYTES as u64);
         Ok([timed(|| write(&dsync))?, timed(|| write(&plain).and_then(|()| plain.sync_data()))?])
     })
 }
@@ -59,7 +59,7 @@ pub fn measure(dir: &Path, budget: Duration) -> io::Result<FlushTimes> {
 /// Creates an unlinked file in `dir` and fills it with [`BLOCKS`] blocks. Returns two direct I/O handles to
 /// it: the first with `O_DSYNC`, and the second without.
 pub(crate) fn open_both(dir: &Path) -> io::Result<(File, File)> {
-    let path = scratch(dir);
+    let path = scratch_path(dir);
     let opened = open_named(&path);
     let removed = std::fs::remove_file(&path);
     let (dsync, plain) = opened?;
@@ -87,14 +87,14 @@ fn open_named(path: &Path) -> io::Result<(File, File)> {
     Ok((open(OFlags::DSYNC, false)?, plain))
 }
 
-fn best_of_turns(
+fn best_of_samples(
     budget: Duration,
-    mut turn: impl FnMut(u64) -> io::Result<[Duration; 2]>,
+    mut sample: impl FnMut(u64) -> io::Result<[Duration; 2]>,
 ) -> io::Result<FlushTimes> {
     let mut best = FlushTimes { dsync: Duration::MAX, fdatasync: Duration::MAX, samples: 0 };
-    let begun = Instant::now();
-    while best.samples < SAMPLES_MIN || (begun.elapsed() < budget && best.samples < SAMPLES_MAX) {
-        let [dsync, fdatasync] = turn(best.samples as u64)?;
+    let start = Instant::now();
+    while best.samples < SAMPLES_MIN || (start.elapsed() < budget && best.samples < SAMPLES_MAX) {
+        let [dsync, fdatasync] = sample(best.samples as u64)?;
         best.dsync = best.dsync.min(dsync);
         best.fdatasync = best.fdatasync.min(fdatasync);
         best.samples += 1;
@@ -103,8 +103,8 @@ fn best_of_turns(
 }
 
 fn timed(work: impl FnOnce() -> io::Result<()>) -> io::Result<Duration> {
-    let begun = Instant::now();
-    work().map(|()| begun.elapsed())
+    let start = Instant::now();
+    work().map(|()| start.elapsed())
 }
 
 #[cfg(test)]
@@ -115,9 +115,10 @@ mod tests {
     /// the slower method for the whole run.
     #[test]
     fn slow_samples_do_not_affect_the_result() {
-        let turns = [[261, 170], [838, 95], [91, 213], [412, 186], [335, 2000]];
-        let best = best_of_turns(Duration::ZERO, |turn| Ok(turns[turn as usize].map(Duration::from_micros)))
-            .unwrap();
+        let samples = [[261, 170], [838, 95], [91, 213], [412, 186], [335, 2000]];
+        let best =
+            best_of_samples(Duration::ZERO, |sample| Ok(samples[sample as usize].map(Duration::from_micros)))
+                .unwrap();
         assert_eq!([best.dsync, best.fdatasync], [91, 95].map(Duration::from_micros));
     }
 

@@ -5,7 +5,7 @@ use std::fs;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::Obstacle;
+use crate::ProbeError;
 
 /// The minimum limit on locked memory, in bytes. The io_uring runtime does not start with less.
 pub const MEMLOCK_BYTES_MIN: u64 = 512 * 1024;
@@ -16,7 +16,7 @@ const FDS_RESERVED: u64 = 150;
 
 /// The maximum number of additional descriptors for the files of a large store. The store receives a quarter
 /// of the unreserved descriptors, up to this number.
-const FDS_OF_STORE_MAX: u64 = 512;
+const STORE_FDS_MAX: u64 = 512;
 
 /// The number of the capability that exempts a process from the limit on locked memory.
 const CAP_IPC_LOCK: u32 = 14;
@@ -26,7 +26,7 @@ const CAP_IPC_LOCK: u32 = 14;
 /// If clients could use every descriptor, the store would fail to open its next file, which is fatal for the
 /// member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Descriptors {
+pub struct DescriptorBudget {
     /// The maximum number of client connections, across all threads.
     pub clients: u64,
     /// The maximum number of history files that are kept open for reads from the page cache. This covers at
@@ -34,15 +34,15 @@ pub struct Descriptors {
     ///
     /// The same number of descriptors is left for WAL segments and for deleted files whose space is still
     /// being freed.
-    pub peeks: usize,
+    pub history_files: usize,
 }
 
-impl Descriptors {
+impl DescriptorBudget {
     /// Divides `limit`, as returned by [`open_files`]. `None` means that there is no limit.
-    pub fn of(limit: Option<u64>) -> Descriptors {
+    pub fn from_limit(limit: Option<u64>) -> DescriptorBudget {
         let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED);
-        let of_store = (rest / 4).min(FDS_OF_STORE_MAX);
-        Descriptors { clients: rest - of_store, peeks: (of_store as usize / 2).max(1) }
+        let for_store = (rest / 4).min(STORE_FDS_MAX);
+        DescriptorBudget { clients: rest - for_store, history_files: (for_store as usize / 2).max(1) }
     }
 }
 
@@ -74,9 +74,9 @@ pub fn raise_open_files() {
 /// # Errors
 ///
 /// Returns a [`ProbeError`] if the limit is below [`MEMLOCK_BYTES_MIN`].
-pub fn check_memlock(bytes: Option<u64>) -> Result<(), Obstacle> {
+pub fn check_memlock(bytes: Option<u64>) -> Result<(), ProbeError> {
     match bytes {
-        Some(bytes) if bytes < MEMLOCK_BYTES_MIN => Err(Obstacle(format!(
+        Some(bytes) if bytes < MEMLOCK_BYTES_MIN => Err(ProbeError(format!(
             "the locked memory limit is {} KiB, but io_uring needs {} KiB: raise the limit \
              (ulimit -l, LimitMEMLOCK=) or grant the IPC_LOCK capability",
             bytes / 1024,
@@ -92,9 +92,9 @@ pub fn check_memlock(bytes: Option<u64>) -> Result<(), Obstacle> {
 /// # Errors
 ///
 /// Returns a [`ProbeError`] if the limit is 150 or less. The message starts with etcd's text for this case.
-pub fn check_open_files(limit: Option<u64>) -> Result<(), Obstacle> {
+pub fn check_open_files(limit: Option<u64>) -> Result<(), ProbeError> {
     match limit {
-        Some(limit) if limit <= FDS_RESERVED => Err(Obstacle(format!(
+        Some(limit) if limit <= FDS_RESERVED => Err(ProbeError(format!(
             "file descriptor limit of etcd process is too low; please set higher: it is {limit} \
              and must be above {FDS_RESERVED} (ulimit -n, LimitNOFILE=)"
         ))),
@@ -117,13 +117,13 @@ mod tests {
 
     #[test]
     fn limits_below_the_minimum_are_rejected_with_a_remedy() {
-        for (bytes, fine) in
+        for (bytes, is_ok) in
             [(None, true), (Some(8 << 20), true), (Some(512 << 10), true), (Some(64 << 10), false)]
         {
-            assert_eq!(check_memlock(bytes).is_ok(), fine, "{bytes:?}");
+            assert_eq!(check_memlock(bytes).is_ok(), is_ok, "{bytes:?}");
         }
-        for (files, fine) in [(None, true), (Some(1024), true), (Some(151), true), (Some(150), false)] {
-            assert_eq!(check_open_files(files).is_ok(), fine, "{files:?}");
+        for (files, is_ok) in [(None, true), (Some(1024), true), (Some(151), true), (Some(150), false)] {
+            assert_eq!(check_open_files(files).is_ok(), is_ok, "{files:?}");
         }
         let text = check_memlock(Some(64 << 10)).unwrap_err().to_string();
         assert!(text.contains("64 KiB") && text.contains("LimitMEMLOCK="), "{text}");
@@ -133,8 +133,14 @@ mod tests {
     /// range read exhausted the descriptors and stopped the member.
     #[test]
     fn clients_leave_descriptors_for_the_files_of_a_large_store() {
-        for (limit, clients, peeks) in [(151, 1, 1), (256, 80, 13), (1024, 656, 109), (65_536, 64_874, 256)] {
-            assert_eq!(Descriptors::of(Some(limit)), Descriptors { clients, peeks }, "{limit}");
+        for (limit, clients, history_files) in
+            [(151, 1, 1), (256, 80, 13), (1024, 656, 109), (65_536, 64_874, 256)]
+        {
+            assert_eq!(
+                DescriptorBudget::from_limit(Some(limit)),
+                DescriptorBudget { clients, history_files },
+                "{limit}"
+            );
         }
     }
 

@@ -6,7 +6,7 @@ use std::fs;
 /// lower. Returns `None` if it cannot be determined.
 pub fn memory_bytes() -> Option<u64> {
     let read = |path: &str| fs::read_to_string(path).ok();
-    least(&read("/proc/meminfo")?, &read("/proc/self/cgroup").unwrap_or_default(), read)
+    lowest_limit(&read("/proc/meminfo")?, &read("/proc/self/cgroup").unwrap_or_default(), read)
 }
 
 /// Returns the minimum of the total in `/proc/meminfo` and the memory limits of the cgroups in
@@ -14,7 +14,7 @@ pub fn memory_bytes() -> Option<u64> {
 ///
 /// The limits of a cgroup's ancestors apply too. Inside a container the cgroup's own path may not exist, and
 /// the limit is then found at the root.
-fn least(meminfo: &str, groups: &str, read: impl Fn(&str) -> Option<String>) -> Option<u64> {
+fn lowest_limit(meminfo: &str, groups: &str, read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let total = total.and_then(|text| text.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     let mut all: Vec<u64> = total.map(|kib| kib << 10).into_iter().collect();
@@ -55,7 +55,7 @@ mod tests {
                 let found = files.iter().find(|(name, _)| path == *name);
                 found.map(|(_, text)| (*text).to_owned())
             };
-            assert_eq!(least(meminfo, groups, read), expected, "{groups} {files:?}");
+            assert_eq!(lowest_limit(meminfo, groups, read), expected, "{groups} {files:?}");
         };
         check("", &[], Some(16 << 30));
         let v2 = "0::/kubepods/pod1/c1\n";
@@ -73,6 +73,6 @@ mod tests {
             Some(16 << 30),
         );
         check(v1, &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "4096\n")], Some(4096));
-        assert_eq!(least("", "nonsense\n", |_| None), None);
+        assert_eq!(lowest_limit("", "nonsense\n", |_| None), None);
     }
 }

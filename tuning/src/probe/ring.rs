@@ -9,7 +9,7 @@ use std::fs;
 use rustix::io::Errno;
 
 use super::ring_driver;
-use crate::Obstacle;
+use crate::ProbeError;
 
 /// The sysctl that controls io_uring: 0 allows it, 1 restricts it to one user group, and 2 disables it.
 const SYSCTL: &str = "/proc/sys/kernel/io_uring_disabled";
@@ -23,14 +23,14 @@ const KERNEL_MIN: (u32, u32) = (5, 8);
 ///
 /// Returns a [`ProbeError`] that names the likely cause and its remedy if the kernel is older than 5.8 or the
 /// instance cannot be created.
-pub fn allowed() -> Result<(), Obstacle> {
+pub fn allowed() -> Result<(), ProbeError> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let sysctl = fs::read_to_string(SYSCTL).ok().and_then(|text| text.trim().parse().ok());
     explain(ring_driver::set_up().map(drop), &release, sysctl)
 }
 
 /// Interprets the result of `io_uring_setup`, given the kernel release and the value of [`SYSCTL`].
-fn explain(result: Result<(), Errno>, release: &str, sysctl: Option<u32>) -> Result<(), Obstacle> {
+fn explain(result: Result<(), Errno>, release: &str, sysctl: Option<u32>) -> Result<(), ProbeError> {
     let is_old = kernel_version(release).is_some_and(|version| version < KERNEL_MIN);
     let text = match (result, sysctl) {
         (Ok(()), _) if !is_old => return Ok(()),
@@ -69,7 +69,7 @@ fn explain(result: Result<(), Errno>, release: &str, sysctl: Option<u32>) -> Res
         (Err(error), _) => format!("cannot set up io_uring ({error}): see the kernel's log for the reason"),
         (Ok(()), _) => unreachable!("success on a supported kernel is handled by the first arm"),
     };
-    Err(Obstacle(text))
+    Err(ProbeError(text))
 }
 
 /// Parses the major and minor version from a kernel release. For example, `6.18.44-generic` gives `(6, 18)`.
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn every_setup_failure_names_a_remedy() {
-        for (result, release, sysctl, cure) in [
+        for (result, release, sysctl, remedy) in [
             (Err(Errno::PERM), "6.1.0", Some(2), "set the sysctl kernel.io_uring_disabled to 0"),
             (Err(Errno::PERM), "6.6.0", Some(1), "kernel.io_uring_group"),
             (Err(Errno::PERM), "6.6.0", Some(0), "seccomp profile: allow io_uring_setup"),
@@ -97,7 +97,7 @@ mod tests {
             (Err(Errno::INVAL), "6.6.0", Some(0), "see the kernel's log"),
         ] {
             let text = explain(result, release, sysctl).unwrap_err().to_string();
-            assert!(text.contains(cure), "{text}");
+            assert!(text.contains(remedy), "{text}");
         }
         for release in ["5.8.0", "6.18.44-fc-v595", "nonsense"] {
             assert_eq!(explain(Ok(()), release, Some(0)), Ok(()));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::resolved::{Kv, Shown};
+use super::resolved::{Kv, ResolvedResponse};
 use crate::error::ApiError;
 use crate::lease::record::Lease;
 use crate::request::{
@@ -24,7 +24,7 @@ pub struct Model {
 }
 
 /// A transaction in progress. A standalone operation is executed as a transaction too.
-struct Open {
+struct OpenTxn {
     /// The keys after the operations executed so far.
     keys: Keys,
     /// The revision before the transaction.
@@ -32,9 +32,9 @@ struct Open {
     changed: bool,
 }
 
-impl Open {
+impl OpenTxn {
     /// Returns the revision for response headers, which advances at the transaction's first change.
-    fn seen(&self) -> i64 {
+    fn header_revision(&self) -> i64 {
         self.revision + i64::from(self.changed)
     }
 }
@@ -66,14 +66,14 @@ impl Model {
         &self.leases
     }
 
-    pub fn apply(&mut self, write: &Write<'_>) -> Result<Shown, ApiError> {
+    pub fn apply(&mut self, write: &Write<'_>) -> Result<ResolvedResponse, ApiError> {
         let is_raised = |kind| self.alarms.iter().any(|(_, raised)| *raised == kind);
         if is_raised(AlarmKind::Corrupt) && !matches!(write, Write::Alarm(_) | Write::LeaseCheckpoint(_)) {
             return Err(ApiError::Corrupt);
         }
         let grows = match write {
             Write::Put(_) | Write::LeaseGrant(_) => true,
-            Write::Txn(txn) => puts(txn),
+            Write::Txn(txn) => has_puts(txn),
             _ => false,
         };
         if grows && is_raised(AlarmKind::NoSpace) {
@@ -88,36 +88,36 @@ impl Model {
             Write::DeleteRange(delete) => Ok(self.transact(|_, open| open.delete(delete))),
             Write::Txn(txn) => {
                 self.check_path(txn)?;
-                let mut shown = self.transact(|model, open| model.execute(open, txn));
-                if let Shown::Txn { revision, .. } = &mut shown {
+                let mut resolved = self.transact(|model, open| model.execute(open, txn));
+                if let ResolvedResponse::Txn { revision, .. } = &mut resolved {
                     *revision = Some(self.revision());
                 }
-                Ok(shown)
+                Ok(resolved)
             }
             Write::Compact(compact) if compact.revision <= self.compacted => Err(ApiError::Compacted),
             Write::Compact(compact) if compact.revision > self.revision() => Err(ApiError::FutureRevision),
             Write::Compact(compact) => {
                 self.compacted = compact.revision;
-                Ok(Shown::Compact { revision: self.revision() })
+                Ok(ResolvedResponse::Compact { revision: self.revision() })
             }
             Write::Alarm(alarm) => Ok(self.alarm(alarm)),
             Write::LeaseGrant(grant) => self.grant(*grant),
             Write::LeaseRevoke(id) => {
                 self.leases.remove(id).ok_or(ApiError::LeaseNotFound)?;
                 self.transact(|_, open| open.revoke(*id));
-                Ok(Shown::LeaseRevoke { revision: self.revision() })
+                Ok(ResolvedResponse::LeaseRevoke { revision: self.revision() })
             }
             Write::LeaseCheckpoint(checkpoints) => {
                 for LeaseCheckpoint { id, remaining } in checkpoints {
                     self.leases.entry(*id).and_modify(|lease| lease.remaining = *remaining);
                 }
-                Ok(Shown::LeaseCheckpoint { revision: self.revision() })
+                Ok(ResolvedResponse::LeaseCheckpoint { revision: self.revision() })
             }
             Write::Auth(request) => unreachable!("the model does not support {request:?}"),
         }
     }
 
-    fn grant(&mut self, grant: LeaseGrant) -> Result<Shown, ApiError> {
+    fn grant(&mut self, grant: LeaseGrant) -> Result<ResolvedResponse, ApiError> {
         let LeaseGrant { id, ttl } = grant;
         if id == LeaseId::NONE {
             return Err(ApiError::LeaseNotFound);
@@ -129,44 +129,47 @@ impl Model {
             return Err(ApiError::LeaseExists);
         }
         self.leases.insert(id, Lease { ttl, remaining: 0 });
-        Ok(Shown::LeaseGrant { revision: self.revision(), id, ttl })
+        Ok(ResolvedResponse::LeaseGrant { revision: self.revision(), id, ttl })
     }
 
     fn has_lease(&self, id: LeaseId) -> bool {
         id == LeaseId::NONE || self.leases.contains_key(&id)
     }
 
-    fn transact(&mut self, execute: impl FnOnce(&Model, &mut Open) -> Shown) -> Shown {
+    fn transact(
+        &mut self,
+        execute: impl FnOnce(&Model, &mut OpenTxn) -> ResolvedResponse,
+    ) -> ResolvedResponse {
         let revision = self.revision();
-        let mut open = Open { keys: self.keys_at(revision).clone(), revision, changed: false };
-        let shown = execute(self, &mut open);
+        let mut open = OpenTxn { keys: self.keys_at(revision).clone(), revision, changed: false };
+        let resolved = execute(self, &mut open);
         if open.changed {
             self.revisions.push(open.keys);
         }
-        shown
+        resolved
     }
 
     /// Executes a range outside a transaction.
-    pub fn range(&self, range: &Range<'_>) -> Result<Shown, ApiError> {
+    pub fn range(&self, range: &Range<'_>) -> Result<ResolvedResponse, ApiError> {
         let current = self.revision();
         match range.revision {
-            ..=0 => Ok(list(self.keys_at(current), range, current)),
-            asked if asked > current => Err(ApiError::FutureRevision),
-            asked if asked < self.compacted => Err(ApiError::Compacted),
-            asked => Ok(list(self.keys_at(asked), range, current)),
+            ..=0 => Ok(range_response(self.keys_at(current), range, current)),
+            requested if requested > current => Err(ApiError::FutureRevision),
+            requested if requested < self.compacted => Err(ApiError::Compacted),
+            requested => Ok(range_response(self.keys_at(requested), range, current)),
         }
     }
 
     /// Executes a read-only transaction.
-    pub fn read(&self, txn: &Txn<'_>) -> Result<Shown, ApiError> {
+    pub fn read(&self, txn: &Txn<'_>) -> Result<ResolvedResponse, ApiError> {
         self.check_path(txn)?;
         let revision = self.revision();
-        let mut open = Open { keys: self.keys_at(revision).clone(), revision, changed: false };
-        let mut shown = self.execute(&mut open, txn);
-        if let Shown::Txn { revision, .. } = &mut shown {
+        let mut open = OpenTxn { keys: self.keys_at(revision).clone(), revision, changed: false };
+        let mut resolved = self.execute(&mut open, txn);
+        if let ResolvedResponse::Txn { revision, .. } = &mut resolved {
             *revision = Some(self.revision());
         }
-        Ok(shown)
+        Ok(resolved)
     }
 
     fn succeeds(&self, txn: &Txn<'_>) -> bool {
@@ -182,14 +185,14 @@ impl Model {
     }
 
     /// Checks the operations of a branch in execution order. `remaining` tracks the keys that still exist.
-    fn check_ops(&self, ops: &[Op<'_>], left: &mut Keys) -> Result<(), ApiError> {
+    fn check_ops(&self, ops: &[Op<'_>], remaining: &mut Keys) -> Result<(), ApiError> {
         ops.iter().try_for_each(|op| match op {
-            Op::Txn(nested) => self.check_ops(self.branch(nested), left),
+            Op::Txn(nested) => self.check_ops(self.branch(nested), remaining),
             Op::DeleteRange(delete) => {
-                left.retain(|key, _| !delete.keys.contains(key));
+                remaining.retain(|key, _| !delete.keys.contains(key));
                 Ok(())
             }
-            Op::Put(put) if (put.ignore_value || put.ignore_lease) && !left.contains_key(put.key) => {
+            Op::Put(put) if (put.ignore_value || put.ignore_lease) && !remaining.contains_key(put.key) => {
                 Err(ApiError::KeyNotFound)
             }
             op => self.check(op),
@@ -216,27 +219,27 @@ impl Model {
         }
     }
 
-    fn execute(&self, open: &mut Open, txn: &Txn<'_>) -> Shown {
+    fn execute(&self, open: &mut OpenTxn, txn: &Txn<'_>) -> ResolvedResponse {
         let succeeded = self.succeeds(txn);
         let ops = self.branch(txn).iter().map(|op| match op {
             Op::Range(range) if range.revision > 0 && range.revision <= open.revision => {
-                list(self.keys_at(range.revision), range, open.seen())
+                range_response(self.keys_at(range.revision), range, open.header_revision())
             }
-            Op::Range(range) => list(&open.keys, range, open.seen()),
+            Op::Range(range) => range_response(&open.keys, range, open.header_revision()),
             Op::Put(put) => open.put(put),
             Op::DeleteRange(delete) => open.delete(delete),
             Op::Txn(nested) => self.execute(open, nested),
             Op::Unset => unreachable!("an unset operation is rejected before execution"),
         });
-        Shown::Txn { revision: None, succeeded, ops: ops.collect() }
+        ResolvedResponse::Txn { revision: None, succeeded, ops: ops.collect() }
     }
 
-    fn alarm(&mut self, alarm: &Alarm) -> Shown {
+    fn alarm(&mut self, alarm: &Alarm) -> ResolvedResponse {
         let Alarm { action, member, kind } = *alarm;
         let alarms = match action {
             AlarmAction::Get => {
-                let wanted = |raised: &AlarmKind| kind == AlarmKind::None || *raised == kind;
-                self.alarms.iter().copied().filter(|(_, raised)| wanted(raised)).collect()
+                let is_selected = |raised: &AlarmKind| kind == AlarmKind::None || *raised == kind;
+                self.alarms.iter().copied().filter(|(_, raised)| is_selected(raised)).collect()
             }
             _ if kind == AlarmKind::None => Vec::new(),
             AlarmAction::Activate => {
@@ -245,12 +248,12 @@ impl Model {
             }
             AlarmAction::Deactivate => self.alarms.take(&(member, kind)).into_iter().collect(),
         };
-        Shown::Alarm { revision: self.revision(), alarms }
+        ResolvedResponse::Alarm { revision: self.revision(), alarms }
     }
 }
 
-impl Open {
-    fn put(&mut self, put: &Put<'_>) -> Shown {
+impl OpenTxn {
+    fn put(&mut self, put: &Put<'_>) -> ResolvedResponse {
         let main = self.revision + 1;
         let prev = self.keys.get(put.key).cloned();
         let (created, version) = prev.as_ref().map_or((main, 1), |kv| (kv.created, kv.version + 1));
@@ -265,40 +268,44 @@ impl Open {
         let kv = Kv { key: put.key.to_vec(), value, created, modified: main, version, lease };
         self.keys.insert(put.key.to_vec(), kv);
         self.changed = true;
-        Shown::Put { revision: main, prev: prev.filter(|_| put.prev_kv) }
+        ResolvedResponse::Put { revision: main, prev: prev.filter(|_| put.prev_kv) }
     }
 
-    fn revoke(&mut self, id: LeaseId) -> Shown {
+    fn revoke(&mut self, id: LeaseId) -> ResolvedResponse {
         let before = self.keys.len();
         self.keys.retain(|_, kv| kv.lease != id);
         self.changed = self.keys.len() < before;
-        Shown::LeaseRevoke { revision: self.seen() }
+        ResolvedResponse::LeaseRevoke { revision: self.header_revision() }
     }
 
-    fn delete(&mut self, delete: &DeleteRange<'_>) -> Shown {
-        let gone: Vec<Kv> = inside(&self.keys, delete.keys).cloned().collect();
-        for kv in &gone {
+    fn delete(&mut self, delete: &DeleteRange<'_>) -> ResolvedResponse {
+        let removed: Vec<Kv> = keys_in_range(&self.keys, delete.keys).cloned().collect();
+        for kv in &removed {
             self.keys.remove(&kv.key);
         }
-        self.changed |= !gone.is_empty();
-        let deleted = gone.len() as i64;
-        Shown::Delete { revision: self.seen(), deleted, prev: if delete.prev_kv { gone } else { Vec::new() } }
+        self.changed |= !removed.is_empty();
+        let deleted = removed.len() as i64;
+        ResolvedResponse::Delete {
+            revision: self.header_revision(),
+            deleted,
+            prev: if delete.prev_kv { removed } else { Vec::new() },
+        }
     }
 }
 
-fn puts(txn: &Txn<'_>) -> bool {
+fn has_puts(txn: &Txn<'_>) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
-        Op::Txn(nested) => puts(nested),
+        Op::Txn(nested) => has_puts(nested),
         op => matches!(op, Op::Put(_)),
     })
 }
 
-fn inside<'k>(keys: &'k Keys, range: KeyRange<'_>) -> impl Iterator<Item = &'k Kv> {
+fn keys_in_range<'k>(keys: &'k Keys, range: KeyRange<'_>) -> impl Iterator<Item = &'k Kv> {
     keys.values().filter(move |kv| range.contains(&kv.key))
 }
 
 fn holds(keys: &Keys, compare: &Compare<'_>) -> bool {
-    let found: Vec<&Kv> = inside(keys, compare.keys).collect();
+    let found: Vec<&Kv> = keys_in_range(keys, compare.keys).collect();
     let holds = |kv: Option<&Kv>| {
         let number = |of: fn(&Kv) -> i64| kv.map_or(0, of);
         let order = match compare.target {
@@ -324,14 +331,14 @@ fn holds(keys: &Keys, compare: &Compare<'_>) -> bool {
 }
 
 /// Computes a range response with etcd's steps in etcd's order: fetch, filter, sort, and apply the limit.
-fn list(keys: &Keys, range: &Range<'_>, revision: i64) -> Shown {
-    let mut kvs: Vec<Kv> = inside(keys, range.keys).cloned().collect();
+fn range_response(keys: &Keys, range: &Range<'_>, revision: i64) -> ResolvedResponse {
+    let mut kvs: Vec<Kv> = keys_in_range(keys, range.keys).cloned().collect();
     let count = kvs.len() as i64;
     let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
     let filter = range.filter;
     if let Some(limit) = limit
         && range.order == SortOrder::None
-        && filter.is_off()
+        && filter.is_disabled()
     {
         kvs.truncate(limit.saturating_add(1));
     }
@@ -359,5 +366,5 @@ fn list(keys: &Keys, range: &Range<'_>, revision: i64) -> Shown {
     if range.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value.clear());
     }
-    Shown::Range { revision, kvs, more, count }
+    ResolvedResponse::Range { revision, kvs, more, count }
 }

@@ -2,8 +2,8 @@
 //! evictions.
 
 use super::model::Model;
-use super::resolved::Shown;
-use super::world::{Reading, World};
+use super::resolved::ResolvedResponse;
+use super::world::{PendingRead, World};
 use crate::apply::read_txn;
 use crate::error::ApiError;
 use crate::mvcc::index::tests::pages::Random;
@@ -51,14 +51,14 @@ impl Pool {
 }
 
 /// Generates random requests that pass validation.
-struct Maker<'p> {
+struct RequestGenerator<'p> {
     pool: &'p Pool,
     random: Random,
     revision: i64,
     compacted: i64,
 }
 
-impl<'p> Maker<'p> {
+impl<'p> RequestGenerator<'p> {
     fn one_in(&mut self, n: usize) -> bool {
         self.random.below(n) == 0
     }
@@ -165,7 +165,7 @@ impl<'p> Maker<'p> {
         Txn { compare, success, failure }
     }
 
-    fn checked_txn(&mut self) -> Txn<'p> {
+    fn valid_txn(&mut self) -> Txn<'p> {
         loop {
             let txn = self.txn(2);
             if validate::check_txn(&txn, 128).is_ok() {
@@ -194,7 +194,7 @@ impl<'p> Maker<'p> {
             13 if self.one_in(2) => Write::LeaseRevoke(self.lease()),
             13 => Write::LeaseCheckpoint(self.checkpoints()),
             14..16 => Write::LeaseGrant(self.grant()),
-            _ => Write::Txn(self.checked_txn()),
+            _ => Write::Txn(self.valid_txn()),
         }
     }
 
@@ -207,10 +207,10 @@ impl<'p> Maker<'p> {
 }
 
 /// A read in progress, and the response that the model gave when it began.
-struct Expected {
-    reading: Reading,
-    shown: Result<Shown, ApiError>,
-    what: String,
+struct ExpectedRead {
+    read: PendingRead,
+    expected: Result<ResolvedResponse, ApiError>,
+    description: String,
 }
 
 /// Applies `commands` random writes to the store and the model, with reads in between, and compares the
@@ -219,47 +219,48 @@ fn run(seed: u64, commands: usize, slice_max: usize, evict_one_in: usize, reside
     let pool = Pool::new();
     let mut world = World::new(seed, slice_max, evict_one_in, resident_bytes);
     let mut model = Model::new();
-    let mut readings: Vec<Expected> = Vec::new();
-    let mut maker = Maker { pool: &pool, random: Random(!seed), revision: 1, compacted: -1 };
-    let mut answers = Vec::new();
+    let mut reads: Vec<ExpectedRead> = Vec::new();
+    let mut generator = RequestGenerator { pool: &pool, random: Random(!seed), revision: 1, compacted: -1 };
+    let mut responses = Vec::new();
     for n in 0..commands {
-        (maker.revision, maker.compacted) = (model.revision(), model.compacted());
-        let write = if n % 40 == 39 { lower_alarms(n) } else { maker.write() };
+        (generator.revision, generator.compacted) = (model.revision(), model.compacted());
+        let write = if n % 40 == 39 { deactivate_alarm(n) } else { generator.write() };
         let mut pending = world.begin(&write);
         let published = world.store.view().revision.0;
-        let answer = loop {
-            if let Some(answer) = world.slice(&mut pending) {
-                break answer;
+        let response = loop {
+            if let Some(response) = world.apply_slice(&mut pending) {
+                break response;
             }
             // While a command is partly applied, readers must see the last published version.
-            let key = pool.key(&mut maker.random);
+            let key = pool.key(&mut generator.random);
             check_published(&mut world, &model, published, key);
-            advance_readings(&mut world, &mut readings, &mut maker.random);
+            advance_reads(&mut world, &mut reads, &mut generator.random);
         };
-        answers.push((answer, model.apply(&write), format!("seed {seed}: {write:?}")));
-        if maker.one_in(3) {
+        responses.push((response, model.apply(&write), format!("seed {seed}: {write:?}")));
+        if generator.one_in(3) {
             world.publish();
-            for (answer, expected, what) in answers.drain(..) {
-                let answer: Result<Shown, ApiError> = answer.map(|answer| world.show(answer));
-                assert_eq!(answer, expected, "{what}");
+            for (response, expected, description) in responses.drain(..) {
+                let response: Result<ResolvedResponse, ApiError> =
+                    response.map(|response| world.resolve(response));
+                assert_eq!(response, expected, "{description}");
             }
-            check_published(&mut world, &model, model.revision(), pool.key(&mut maker.random));
+            check_published(&mut world, &model, model.revision(), pool.key(&mut generator.random));
             check_leases(&mut world, &model);
-            begin_reading(&mut world, &model, &mut readings, &mut maker);
+            begin_read(&mut world, &model, &mut reads, &mut generator);
         }
     }
     world.publish();
-    while !readings.is_empty() {
-        advance_readings(&mut world, &mut readings, &mut maker.random);
+    while !reads.is_empty() {
+        advance_reads(&mut world, &mut reads, &mut generator.random);
     }
-    world.store.pages_mut().bring_in_all();
+    world.store.pages_mut().load_all();
     world.store.view().index.check().unwrap();
     world
 }
 
 /// Returns the request that deactivates one of the possible alarms, so that most of a run has no active
 /// alarm.
-fn lower_alarms(n: usize) -> Write<'static> {
+fn deactivate_alarm(n: usize) -> Write<'static> {
     let kind = if n % 80 < 40 { AlarmKind::NoSpace } else { AlarmKind::Corrupt };
     Write::Alarm(Alarm { action: AlarmAction::Deactivate, member: (n / 80 % 2) as u64, kind })
 }
@@ -286,34 +287,39 @@ fn check_leases(world: &mut World, model: &Model) {
     }
 }
 
-fn begin_reading(world: &mut World, model: &Model, readings: &mut Vec<Expected>, maker: &mut Maker<'_>) {
-    (maker.revision, maker.compacted) = (model.revision(), model.compacted());
-    let (reading, expected, what) = if maker.one_in(4) {
-        let txn = maker.read_txn();
+fn begin_read(
+    world: &mut World,
+    model: &Model,
+    reads: &mut Vec<ExpectedRead>,
+    generator: &mut RequestGenerator<'_>,
+) {
+    (generator.revision, generator.compacted) = (model.revision(), model.compacted());
+    let (read, expected, description) = if generator.one_in(4) {
+        let txn = generator.read_txn();
         (Ok(world.begin_txn(&txn)), model.read(&txn), format!("{txn:?}"))
     } else {
-        let range = maker.range();
+        let range = generator.range();
         if crate::mvcc::range::is_single(&range) {
             assert_eq!(world.range(&range), model.range(&range), "{range:?}");
         }
         (world.begin_range(&range), model.range(&range), format!("{range:?}"))
     };
-    match reading {
-        Ok(reading) => readings.push(Expected { reading, shown: expected, what }),
-        Err(error) => assert_eq!(Err(error), expected, "{what}"),
+    match read {
+        Ok(read) => reads.push(ExpectedRead { read, expected, description }),
+        Err(error) => assert_eq!(Err(error), expected, "{description}"),
     }
 }
 
 /// Advances each read by one slice with probability one half, and checks those that finish.
-fn advance_readings(world: &mut World, readings: &mut Vec<Expected>, random: &mut Random) {
+fn advance_reads(world: &mut World, reads: &mut Vec<ExpectedRead>, random: &mut Random) {
     let mut at = 0;
-    while at < readings.len() {
-        let answer = if random.below(2) == 0 { world.read_slice(&mut readings[at].reading) } else { None };
-        match answer {
+    while at < reads.len() {
+        let response = if random.below(2) == 0 { world.read_slice(&mut reads[at].read) } else { None };
+        match response {
             None => at += 1,
-            Some(answer) => {
-                let Expected { shown, what, .. } = readings.swap_remove(at);
-                assert_eq!(answer.map(|answer| world.show(answer)), shown, "{what}");
+            Some(response) => {
+                let ExpectedRead { expected, description, .. } = reads.swap_remove(at);
+                assert_eq!(response.map(|response| world.resolve(response)), expected, "{description}");
             }
         }
     }
@@ -329,12 +335,12 @@ fn random_commands_match_the_model_in_memory() {
 #[test]
 fn random_commands_match_the_model_in_tiny_slices() {
     let worlds = (100..140).map(|seed| run(seed, 160, 1 + seed as usize % 5, 0, 1 << 30));
-    assert!(worlds.map(|world| world.stops).sum::<u64>() > 10_000);
+    assert!(worlds.map(|world| world.interrupted_slices).sum::<u64>() > 10_000);
 }
 
 #[test]
 fn random_commands_match_the_model_with_cache_misses() {
     let worlds: Vec<World> = (200..230).map(|seed| run(seed, 200, 1 + seed as usize % 50, 2, 0)).collect();
-    assert!(worlds.iter().map(|world| world.cold_records).sum::<u64>() > 100);
+    assert!(worlds.iter().map(|world| world.history_misses).sum::<u64>() > 100);
     assert!(worlds.iter().map(|world| world.store.pages().misses.get()).sum::<u64>() > 1000);
 }

@@ -4,13 +4,13 @@
 
 use bytes::Bytes;
 
-use super::resolved::Shown;
+use super::resolved::ResolvedResponse;
 use super::world::World;
-use crate::apply::{Applying, authorize, read_txn};
-use crate::auth::By;
+use crate::apply::{ApplyTask, authorize, read_txn};
+use crate::auth::Principal;
 use crate::auth::tests::enabled;
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::scan::Budget;
 use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
@@ -30,11 +30,11 @@ fn range<'a>(key: &'a str, end: &'a str) -> Range<'a> {
     Range::of(KeyRange::new(key.as_bytes(), end.as_bytes()))
 }
 
-fn at(key: &str, revision: i64) -> Range<'_> {
+fn range_at(key: &str, revision: i64) -> Range<'_> {
     Range { revision, ..range(key, "") }
 }
 
-fn then<'a>(success: impl Into<Vec<Op<'a>>>) -> Txn<'a> {
+fn txn_of<'a>(success: impl Into<Vec<Op<'a>>>) -> Txn<'a> {
     Txn { success: success.into(), ..Txn::default() }
 }
 
@@ -52,13 +52,13 @@ fn alarm(action: AlarmAction, member: u64, kind: AlarmKind) -> Write<'static> {
 
 const MISSING_LEASE: LeaseId = LeaseId(77);
 
-fn text(answer: Result<Shown, ApiError>) -> String {
-    answer.map_or_else(|error| format!("{error:?}"), |shown| shown.to_string())
+fn format_result(response: Result<ResolvedResponse, ApiError>) -> String {
+    response.map_or_else(|error| format!("{error:?}"), |resolved| resolved.to_string())
 }
 
 impl World {
     fn check(&mut self, write: Write<'_>, expected: &str) {
-        assert_eq!(text(self.run(&write)), expected, "{write:?}");
+        assert_eq!(format_result(self.run(&write)), expected, "{write:?}");
     }
 
     fn check_put(&mut self, put: Put<'_>, expected: &str) {
@@ -71,19 +71,21 @@ impl World {
 
     fn check_txn(&mut self, txn: Txn<'_>, expected: &str) {
         if read_txn::is_read_only(&txn) {
-            assert_eq!(text(self.read_txn(&txn)), expected, "{txn:?}");
+            assert_eq!(format_result(self.read_txn(&txn)), expected, "{txn:?}");
         } else {
             self.check(Write::Txn(txn), expected);
         }
     }
 
     fn check_range(&mut self, range: Range<'_>, expected: &str) {
-        assert_eq!(text(self.range(&range)), expected, "{range:?}");
+        assert_eq!(format_result(self.range(&range)), expected, "{range:?}");
     }
 
     /// Checks only the keys, the `more` flag and the count of a range response.
     fn check_keys(&mut self, range: Range<'_>, expected: &str) {
-        let Ok(Shown::Range { kvs, more, count, .. }) = self.range(&range) else { panic!("{range:?}") };
+        let Ok(ResolvedResponse::Range { kvs, more, count, .. }) = self.range(&range) else {
+            panic!("{range:?}")
+        };
         let keys: String = kvs.iter().map(|kv| format!("{} ", kv.key.escape_ascii())).collect();
         assert_eq!(format!("{keys}{}{count}", if more { "more " } else { "" }), expected, "{range:?}");
     }
@@ -91,7 +93,7 @@ impl World {
 
 #[test]
 fn puts_and_deletes_update_revisions_and_versions() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     world.check_range(range("a", ""), "range@1 0");
     world.check_put(put("a", "1"), "put@2");
     world.check_put(put("a", "1"), "put@3");
@@ -103,20 +105,20 @@ fn puts_and_deletes_update_revisions_and_versions() {
     world.check_delete(delete("a", ""), "delete@6 0");
     world.check_put(Put { prev_kv: true, ..put("a", "3") }, "put@7");
     world.check_range(range("a", ""), "range@7 a=3 7.7.1 1");
-    world.check_range(at("a", 2), "range@7 a=1 2.2.1 1");
-    world.check_range(at("a", 6), "range@7 0");
+    world.check_range(range_at("a", 2), "range@7 a=1 2.2.1 1");
+    world.check_range(range_at("a", 6), "range@7 0");
     world.check_put(Put { ignore_value: true, prev_kv: true, ..put("a", "") }, "put@8 a=3 7.7.1");
     world.check_put(Put { ignore_lease: true, ..put("a", "4") }, "put@9");
     world.check_range(range("a", ""), "range@9 a=4 7.9.3 1");
     world.check_put(Put { ignore_value: true, ..put("x", "") }, "KeyNotFound");
     world.check_put(Put { ignore_lease: true, ..put("x", "") }, "KeyNotFound");
     world.check_put(Put { lease: MISSING_LEASE, ..put("a", "") }, "LeaseNotFound");
-    world.check_txn(then([]), "txn@9 then");
+    world.check_txn(txn_of([]), "txn@9 then");
 }
 
 #[test]
 fn range_end_selects_the_keys_to_read_or_delete() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     for key in ["a", "a\0", "aa", "b", "c"] {
         world.run(&Write::Put(put(key, ""))).unwrap();
     }
@@ -140,7 +142,7 @@ fn range_end_selects_the_keys_to_read_or_delete() {
 
 #[test]
 fn range_results_are_filtered_sorted_and_limited() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     for (key, value) in [("ce", "v"), ("cd", "w"), ("cc", "x"), ("cb", "y"), ("ca", "z")] {
         world.run(&Write::Put(put(key, value))).unwrap();
     }
@@ -192,12 +194,12 @@ fn range_results_are_filtered_sorted_and_limited() {
 
 #[test]
 fn reads_reject_compacted_and_future_revisions() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     for value in ["1", "2", "3", "4"] {
         world.run(&Write::Put(put("a", value))).unwrap();
     }
-    world.check_txn(then([Op::Range(at("a", -1))]), "txn@5 then [range@5 a=4 2.5.4 1]");
-    world.check_txn(then([Op::Range(at("a", -2))]), "Compacted");
+    world.check_txn(txn_of([Op::Range(range_at("a", -1))]), "txn@5 then [range@5 a=4 2.5.4 1]");
+    world.check_txn(txn_of([Op::Range(range_at("a", -2))]), "Compacted");
     world.check(compact(3), "compact@5");
     let rows = [
         (0, "range@5 a=4 2.5.4 1"),
@@ -208,21 +210,21 @@ fn reads_reject_compacted_and_future_revisions() {
         (6, "FutureRevision"),
     ];
     for (revision, expected) in rows {
-        world.check_range(at("a", revision), expected);
+        world.check_range(range_at("a", revision), expected);
         world.check_keys(Range { revision: revision.clamp(3, 5), count_only: true, ..range("a", "b") }, "1");
     }
     for (revision, expected) in [(1, "Compacted"), (100, "FutureRevision")] {
         world.check_range(Range { revision, count_only: true, ..range("a", "b") }, expected);
     }
     // A negative revision means the current one outside a transaction, but is checked inside one.
-    world.check_txn(then([Op::Range(at("a", -1))]), "Compacted");
-    world.check_txn(then([Op::Txn(then([Op::Range(at("a", -1))]))]), "Compacted");
-    world.check_txn(then([Op::Range(at("a", 3))]), "txn@5 then [range@5 a=2 2.3.2 1]");
+    world.check_txn(txn_of([Op::Range(range_at("a", -1))]), "Compacted");
+    world.check_txn(txn_of([Op::Txn(txn_of([Op::Range(range_at("a", -1))]))]), "Compacted");
+    world.check_txn(txn_of([Op::Range(range_at("a", 3))]), "txn@5 then [range@5 a=2 2.3.2 1]");
 }
 
 #[test]
 fn compaction_must_advance_and_not_exceed_the_current_revision() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     for value in ["1", "2", "3"] {
         world.run(&Write::Put(put("a", value))).unwrap();
     }
@@ -243,13 +245,13 @@ fn compaction_must_advance_and_not_exceed_the_current_revision() {
     }
     world.check_delete(delete("a", ""), "delete@5 1");
     world.check(compact(5), "compact@5");
-    world.check_range(at("a", 5), "range@5 0");
-    world.check_range(at("a", 4), "Compacted");
+    world.check_range(range_at("a", 5), "range@5 0");
+    world.check_range(range_at("a", 4), "Compacted");
 }
 
 #[test]
 fn transaction_fails_with_the_error_of_its_first_invalid_operation() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     world.run(&Write::Put(put("a", ""))).unwrap();
     world.check(compact(2), "compact@2");
     let leased = Put { lease: MISSING_LEASE, ..put("k", "") };
@@ -257,37 +259,37 @@ fn transaction_fails_with_the_error_of_its_first_invalid_operation() {
     let both = Put { lease: MISSING_LEASE, ..kept };
     // A standalone put checks the lease first. A put in a transaction checks the key first.
     world.check_put(both, "LeaseNotFound");
-    world.check_txn(then([Op::Put(both)]), "KeyNotFound");
-    let (early, late) = (Op::Range(at("a", 1)), Op::Range(at("a", 99)));
-    let nest = |op: Op<'static>| Op::Txn(then([op]));
+    world.check_txn(txn_of([Op::Put(both)]), "KeyNotFound");
+    let (compacted_read, future_read) = (Op::Range(range_at("a", 1)), Op::Range(range_at("a", 99)));
+    let nest = |op: Op<'static>| Op::Txn(txn_of([op]));
     let rows = [
         (Op::Put(leased), Op::Put(kept), "LeaseNotFound"),
         (Op::Put(kept), Op::Put(leased), "KeyNotFound"),
-        (Op::Put(leased), late.clone(), "LeaseNotFound"),
-        (late.clone(), Op::Put(leased), "FutureRevision"),
-        (early.clone(), late.clone(), "Compacted"),
-        (late.clone(), early, "FutureRevision"),
+        (Op::Put(leased), future_read.clone(), "LeaseNotFound"),
+        (future_read.clone(), Op::Put(leased), "FutureRevision"),
+        (compacted_read.clone(), future_read.clone(), "Compacted"),
+        (future_read.clone(), compacted_read, "FutureRevision"),
         (nest(Op::Put(leased)), Op::Put(kept), "LeaseNotFound"),
-        (nest(late.clone()), Op::Put(leased), "FutureRevision"),
-        (Op::Put(leased), nest(late.clone()), "LeaseNotFound"),
+        (nest(future_read.clone()), Op::Put(leased), "FutureRevision"),
+        (Op::Put(leased), nest(future_read.clone()), "LeaseNotFound"),
         (Op::Put(put("k", "")), Op::Unset, "KeyNotFound"),
         // A key that was created earlier in the same transaction does not satisfy `ignore_value`.
         (Op::Put(put("missing", "")), Op::Put(kept), "KeyNotFound"),
     ];
     for (first, second, expected) in rows {
-        world.check_txn(then([first, second]), expected);
+        world.check_txn(txn_of([first, second]), expected);
     }
     world.check_range(range("\0", "\0"), "range@2 a= 2.2.1 1");
     // The branch that is not taken is not checked.
-    let failure = vec![late, Op::Put(leased)];
-    world.check_txn(Txn { failure, ..then([Op::Put(put("a", "1"))]) }, "txn@3 then [put@3]");
+    let failure = vec![future_read, Op::Put(leased)];
+    world.check_txn(Txn { failure, ..txn_of([Op::Put(put("a", "1"))]) }, "txn@3 then [put@3]");
 }
 
 #[test]
 fn compares_select_the_same_branch_as_etcd() {
     use CompareResult::{Equal, Greater, Less, NotEqual, Unknown};
     use CompareTarget::{Create, Lease, Mod, Value, Version};
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     for (key, value) in [("a", "1"), ("b", "2"), ("b", "3")] {
         world.run(&Write::Put(put(key, value))).unwrap();
     }
@@ -324,29 +326,29 @@ fn compares_select_the_same_branch_as_etcd() {
         ("c", "a", Equal, Mod(0), true),
     ];
     for (key, end, result, target, holds) in rows {
-        let txn = Txn { compare: vec![compare(key, end, result, target)], ..then([]) };
+        let txn = Txn { compare: vec![compare(key, end, result, target)], ..txn_of([]) };
         world.check_txn(txn, if holds { "txn@4 then" } else { "txn@4 else" });
     }
     let both = |result| compare("a", "", result, Version(1));
-    let txn = Txn { compare: vec![both(Equal), both(NotEqual)], ..then([]) };
+    let txn = Txn { compare: vec![both(Equal), both(NotEqual)], ..txn_of([]) };
     world.check_txn(txn, "txn@4 else");
     // A nested compare does not see what the parent wrote.
     let absent = vec![compare("n", "", Equal, Version(0))];
-    let nested = Txn { compare: absent, ..then([Op::Put(put("m", "then"))]) };
-    let txn = then([Op::Put(put("n", "")), Op::Txn(nested)]);
+    let nested = Txn { compare: absent, ..txn_of([Op::Put(put("m", "then"))]) };
+    let txn = txn_of([Op::Put(put("n", "")), Op::Txn(nested)]);
     world.check_txn(txn, "txn@5 then [put@5] [txn then [put@5]]");
 }
 
 #[test]
 fn operations_in_a_transaction_see_its_earlier_writes() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     for key in ["b1", "b2"] {
         world.run(&Write::Put(put(key, ""))).unwrap();
     }
     let none = || Op::DeleteRange(delete("nothing", ""));
     let get = |key| Op::Range(range(key, ""));
-    let innermost = then([get("e2"), Op::DeleteRange(delete("e1x", ""))]);
-    let nested = then([get("e1"), Op::Put(put("e2", "2")), Op::Txn(innermost)]);
+    let innermost = txn_of([get("e2"), Op::DeleteRange(delete("e1x", ""))]);
+    let nested = txn_of([get("e1"), Op::Put(put("e2", "2")), Op::Txn(innermost)]);
     let ops = [
         get("e1"),
         none(),
@@ -358,35 +360,36 @@ fn operations_in_a_transaction_see_its_earlier_writes() {
         get("e1"),
     ];
     world.check_txn(
-        then(ops),
+        txn_of(ops),
         "txn@4 then [range@3 0] [delete@3 0] [put@4] [range@4 e1=1 4.4.1 1] [delete@4 0] \
          [txn then [range@4 e1=1 4.4.1 1] [put@4] [txn then [range@4 e2=2 4.4.1 1] [delete@4 0]]] \
          [delete@4 2] [range@4 e1=1 4.4.1 1]",
     );
-    world.check_txn(then([none(), get("e1")]), "txn@4 then [delete@4 0] [range@4 e1=1 4.4.1 1]");
-    let gone = DeleteRange { prev_kv: true, ..delete("e2", "") };
-    let ops = [get("e1"), Op::DeleteRange(gone), get("e2"), Op::Put(Put { prev_kv: true, ..put("e1", "9") })];
+    world.check_txn(txn_of([none(), get("e1")]), "txn@4 then [delete@4 0] [range@4 e1=1 4.4.1 1]");
+    let deletion = DeleteRange { prev_kv: true, ..delete("e2", "") };
+    let ops =
+        [get("e1"), Op::DeleteRange(deletion), get("e2"), Op::Put(Put { prev_kv: true, ..put("e1", "9") })];
     world.check_txn(
-        then(ops),
+        txn_of(ops),
         "txn@5 then [range@4 e1=1 4.4.1 1] [delete@5 1 e2=2 4.4.1] [range@5 0] [put@5 e1=1 4.4.1]",
     );
     // A transaction can read at the preceding revision, but cannot name the revision that it creates.
-    let ops = [Op::DeleteRange(delete("e1", "")), Op::Range(at("e1", 5)), get("e1")];
-    world.check_txn(then(ops), "txn@6 then [delete@6 1] [range@6 e1=9 4.5.2 1] [range@6 0]");
-    world.check_txn(then([Op::Put(put("e1", "")), Op::Range(at("e1", 7))]), "FutureRevision");
+    let ops = [Op::DeleteRange(delete("e1", "")), Op::Range(range_at("e1", 5)), get("e1")];
+    world.check_txn(txn_of(ops), "txn@6 then [delete@6 1] [range@6 e1=9 4.5.2 1] [range@6 0]");
+    world.check_txn(txn_of([Op::Put(put("e1", "")), Op::Range(range_at("e1", 7))]), "FutureRevision");
     // A transaction with only nested reads goes through the log but does not change the revision.
-    world.check_txn(then([Op::Txn(then([get("e1")]))]), "txn@6 then [txn then [range@6 0]]");
-    world.check_txn(then([Op::Txn(then([]))]), "txn@6 then [txn then]");
+    world.check_txn(txn_of([Op::Txn(txn_of([get("e1")]))]), "txn@6 then [txn then [range@6 0]]");
+    world.check_txn(txn_of([Op::Txn(txn_of([]))]), "txn@6 then [txn then]");
     // A put and a delete that pass validation are executed in order.
     let ops = [Op::Put(put("p", "")), Op::DeleteRange(delete("a", "\0")), Op::Range(range("a", "\0"))];
-    world.check_txn(then(ops), "txn@7 then [put@7] [delete@7 1] [range@7 0]");
+    world.check_txn(txn_of(ops), "txn@7 then [put@7] [delete@7 1] [range@7 0]");
 }
 
 #[test]
 fn active_alarms_are_listed_and_reject_writes() {
     use AlarmAction::{Activate, Deactivate, Get};
     use AlarmKind::{Corrupt, NoSpace, None};
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let rows = [
         (Activate, 0, None, "alarm@1"),
         (Get, 0, None, "alarm@1"),
@@ -403,16 +406,16 @@ fn active_alarms_are_listed_and_reject_writes() {
         world.check(alarm(action, member, kind), expected);
     }
     let get = || Op::Range(range("x", ""));
-    let nested = |txn| then([Op::Txn(txn)]);
-    let either = || Txn { failure: vec![Op::Put(put("x", ""))], ..then([get()]) };
+    let nested = |txn| txn_of([Op::Txn(txn)]);
+    let either = || Txn { failure: vec![Op::Put(put("x", ""))], ..txn_of([get()]) };
     // CORRUPT rejects every request that goes through the log here, and takes precedence over NOSPACE.
     world.check_put(put("x", ""), "Corrupt");
     world.check_delete(delete("x", ""), "Corrupt");
-    world.check_txn(then([Op::DeleteRange(delete("x", ""))]), "Corrupt");
-    world.check_txn(nested(then([get()])), "Corrupt");
+    world.check_txn(txn_of([Op::DeleteRange(delete("x", ""))]), "Corrupt");
+    world.check_txn(nested(txn_of([get()])), "Corrupt");
     world.check_txn(either(), "Corrupt");
     world.check(compact(0), "Corrupt");
-    world.check_txn(then([get()]), "txn@1 then [range@1 0]");
+    world.check_txn(txn_of([get()]), "txn@1 then [range@1 0]");
     world.check(alarm(Deactivate, 4, Corrupt), "alarm@1");
     world.check(alarm(Deactivate, 3, Corrupt), "alarm@1 3:Corrupt");
     world.check(alarm(Deactivate, 3, Corrupt), "alarm@1");
@@ -422,8 +425,8 @@ fn active_alarms_are_listed_and_reject_writes() {
     world.check_txn(either(), "NoSpace");
     world.check_txn(nested(either()), "NoSpace");
     world.check_delete(delete("x", ""), "delete@1 0");
-    world.check_txn(then([Op::DeleteRange(delete("x", ""))]), "txn@1 then [delete@1 0]");
-    world.check_txn(nested(then([get()])), "txn@1 then [txn then [range@1 0]]");
+    world.check_txn(txn_of([Op::DeleteRange(delete("x", ""))]), "txn@1 then [delete@1 0]");
+    world.check_txn(nested(txn_of([get()])), "txn@1 then [txn then [range@1 0]]");
     world.check(compact(0), "compact@1");
     world.check(alarm(Deactivate, 0, NoSpace), "alarm@1");
     world.check(alarm(Deactivate, 5, NoSpace), "alarm@1 5:NoSpace");
@@ -433,15 +436,15 @@ fn active_alarms_are_listed_and_reject_writes() {
 #[test]
 fn transactions_are_classified_as_read_only_and_serializable() {
     let get = |serializable| Op::Range(Range { serializable, ..range("a", "") });
-    let failing = |failure| Txn { failure, ..then([get(true)]) };
+    let failing = |failure| Txn { failure, ..txn_of([get(true)]) };
     let rows = [
-        (then([]), true, true),
-        (then([get(true), get(true)]), true, true),
-        (then([get(true), get(false)]), true, false),
+        (txn_of([]), true, true),
+        (txn_of([get(true), get(true)]), true, true),
+        (txn_of([get(true), get(false)]), true, false),
         (failing(vec![get(false)]), true, false),
         (failing(vec![Op::Put(put("a", ""))]), false, false),
-        (then([Op::DeleteRange(delete("a", ""))]), false, false),
-        (then([Op::Txn(then([get(true)]))]), false, false),
+        (txn_of([Op::DeleteRange(delete("a", ""))]), false, false),
+        (txn_of([Op::Txn(txn_of([get(true)]))]), false, false),
     ];
     for (txn, read_only, serializable) in rows {
         assert_eq!(read_txn::is_read_only(&txn), read_only, "{txn:?}");
@@ -459,9 +462,9 @@ fn command_on_many_keys_is_applied_in_slices() {
     world.check(compact(1000), "compact@1501");
     let last = Range { limit: 1, order: SortOrder::Descend, ..range("k", "l") };
     world.check_range(last, "range@1501 k1499=value 1501.1501.1 more 1500");
-    let before = world.stops;
+    let before = world.interrupted_slices;
     world.check_txn(
-        then([
+        txn_of([
             Op::Put(put("k", "")),
             Op::Range(Range { count_only: true, ..range("k", "l") }),
             Op::DeleteRange(delete("k0", "k1")),
@@ -470,7 +473,11 @@ fn command_on_many_keys_is_applied_in_slices() {
         ]),
         "txn@1502 then [put@1502] [range@1502 1501] [delete@1502 1000] [range@1502 501] [delete@1502 501]",
     );
-    assert!(world.stops - before > 400, "only {} slices ended early", world.stops - before);
+    assert!(
+        world.interrupted_slices - before > 400,
+        "only {} slices ended early",
+        world.interrupted_slices - before
+    );
     world.check_range(Range { revision: 1501, count_only: true, ..range("k", "l") }, "range@1502 1500");
     // Skipping tombstones is also done in slices.
     world.check_delete(delete("k", "\0"), "delete@1502 0");
@@ -478,7 +485,7 @@ fn command_on_many_keys_is_applied_in_slices() {
 
 #[test]
 fn large_range_in_a_transaction_does_not_see_its_later_writes() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let keys: Vec<String> = (0..50).map(|n| format!("k{n:02}")).collect();
     for key in &keys {
         world.run(&Write::Put(put(key, "old"))).unwrap();
@@ -490,9 +497,9 @@ fn large_range_in_a_transaction_does_not_see_its_later_writes() {
         Op::Put(put("k01", "newer")),
         Op::DeleteRange(delete("k1", "k2")),
     ];
-    let shown = world.run(&Write::Txn(then(ops))).unwrap();
-    let Shown::Txn { ops, .. } = &shown else { panic!("{shown}") };
-    let Shown::Range { kvs, count: 50, .. } = &ops[1] else { panic!("{shown}") };
+    let resolved = world.run(&Write::Txn(txn_of(ops))).unwrap();
+    let ResolvedResponse::Txn { ops, .. } = &resolved else { panic!("{resolved}") };
+    let ResolvedResponse::Range { kvs, count: 50, .. } = &ops[1] else { panic!("{resolved}") };
     let values: Vec<_> = kvs.iter().map(|kv| kv.value.as_slice()).collect();
     assert_eq!(values.len(), 50);
     assert_eq!(values[0], b"new");
@@ -501,24 +508,28 @@ fn large_range_in_a_transaction_does_not_see_its_later_writes() {
 
 #[test]
 fn undecodable_entry_is_reported_as_corruption() {
-    let mut world = World::calm();
-    assert!(Applying::new(Bytes::from_static(b"short")).is_err());
-    let mut begun = Applying::new(Bytes::from_static(b"\x63\x01\0\0 request id")).unwrap();
-    let damaged = begun.advance(&mut world.store, &mut Budget(1)).unwrap_err();
-    assert!(matches!(&damaged, Cold::Damaged(what) if what.contains("cannot decode")), "{damaged:?}");
+    let mut world = World::in_memory();
+    assert!(ApplyTask::new(Bytes::from_static(b"short")).is_err());
+    let mut task = ApplyTask::new(Bytes::from_static(b"\x63\x01\0\0 request id")).unwrap();
+    let error = task.advance(&mut world.store, &mut Budget(1)).unwrap_err();
+    assert!(
+        matches!(&error, CacheMiss::Corrupt(description) if description.contains("cannot decode")),
+        "{error:?}"
+    );
 }
 
 /// Authorizing a put with a lease visits every key of that lease. If this work were not charged, one
 /// event-loop iteration could apply an unbounded amount of it.
 #[test]
 fn authorizing_the_keys_of_a_lease_is_charged_to_the_budget() {
-    let (mut world, lease) = (World::calm(), LeaseId(7));
+    let (mut world, lease) = (World::in_memory(), LeaseId(7));
     world.run(&Write::LeaseGrant(LeaseGrant { id: lease, ttl: 60 })).unwrap();
     for n in 0..100 {
         world.run(&Write::Put(Put { lease, ..put(&format!("x{n}"), "") })).unwrap();
     }
     let (auth, write, mut budget) = (enabled(), Write::Put(Put { lease, ..put("x", "") }), Budget(1000));
-    let verdict = authorize::check(&auth, &world.store.view(), By::User("ann", 12), &write, &mut budget);
-    assert!(matches!(verdict, Ok(Ok(()))));
+    let result =
+        authorize::check(&auth, &world.store.view(), Principal::User("ann", 12), &write, &mut budget);
+    assert!(matches!(result, Ok(Ok(()))));
     assert_eq!(budget, Budget(900));
 }

@@ -19,7 +19,7 @@ pub struct Kv {
 
 /// A response in which references to history records have been replaced by the key-value pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum ResolvedResponse {
     Range {
         revision: i64,
         kvs: Vec<Kv>,
@@ -39,7 +39,7 @@ pub enum Shown {
     Txn {
         revision: Option<i64>,
         succeeded: bool,
-        ops: Vec<Shown>,
+        ops: Vec<ResolvedResponse>,
     },
     Compact {
         revision: i64,
@@ -71,36 +71,38 @@ impl fmt::Display for Kv {
 }
 
 /// Formats the response as `kind@revision`, followed by its contents. A range ends with its count.
-impl fmt::Display for Shown {
+impl fmt::Display for ResolvedResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Shown::Range { revision, kvs, more, count } => {
+            ResolvedResponse::Range { revision, kvs, more, count } => {
                 write!(f, "range@{revision}")?;
                 kvs.iter().try_for_each(|kv| kv.fmt(f))?;
                 write!(f, "{} {count}", if *more { " more" } else { "" })
             }
-            Shown::Put { revision, prev } => {
+            ResolvedResponse::Put { revision, prev } => {
                 write!(f, "put@{revision}")?;
                 prev.iter().try_for_each(|kv| kv.fmt(f))
             }
-            Shown::Delete { revision, deleted, prev } => {
+            ResolvedResponse::Delete { revision, deleted, prev } => {
                 write!(f, "delete@{revision} {deleted}")?;
                 prev.iter().try_for_each(|kv| kv.fmt(f))
             }
-            Shown::Txn { revision, succeeded, ops } => {
+            ResolvedResponse::Txn { revision, succeeded, ops } => {
                 write!(f, "txn")?;
                 revision.iter().try_for_each(|revision| write!(f, "@{revision}"))?;
                 write!(f, " {}", if *succeeded { "then" } else { "else" })?;
                 ops.iter().try_for_each(|op| write!(f, " [{op}]"))
             }
-            Shown::Compact { revision } => write!(f, "compact@{revision}"),
-            Shown::Alarm { revision, alarms } => {
+            ResolvedResponse::Compact { revision } => write!(f, "compact@{revision}"),
+            ResolvedResponse::Alarm { revision, alarms } => {
                 write!(f, "alarm@{revision}")?;
                 alarms.iter().try_for_each(|(member, kind)| write!(f, " {member}:{kind:?}"))
             }
-            Shown::LeaseGrant { revision, id, ttl } => write!(f, "grant@{revision} {} for {ttl}", id.0),
-            Shown::LeaseRevoke { revision } => write!(f, "revoke@{revision}"),
-            Shown::LeaseCheckpoint { revision } => write!(f, "checkpoint@{revision}"),
+            ResolvedResponse::LeaseGrant { revision, id, ttl } => {
+                write!(f, "grant@{revision} {} for {ttl}", id.0)
+            }
+            ResolvedResponse::LeaseRevoke { revision } => write!(f, "revoke@{revision}"),
+            ResolvedResponse::LeaseCheckpoint { revision } => write!(f, "checkpoint@{revision}"),
         }
     }
 }

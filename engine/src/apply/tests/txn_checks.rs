@@ -7,7 +7,7 @@ use crate::request::{DeleteRange, KeyRange, Op, Put, Txn, Write};
 /// Applying a transaction must be safe on its own, without relying on request validation.
 #[test]
 fn put_that_needs_the_current_version_fails_without_effect_if_there_is_none() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let put = Put { key: b"a", ..Put::default() };
     world.run(&Write::Put(put)).unwrap();
     let revision = world.store.view().revision;

@@ -4,25 +4,27 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::resolved::{Kv, Shown};
-use crate::apply::Applying;
+use super::resolved::{Kv, ResolvedResponse};
+use crate::apply::ApplyTask;
 use crate::apply::read_txn::ReadTxn;
-use crate::auth::By;
+use crate::auth::Principal;
 use crate::command::{self, RequestId};
 use crate::disk::Disk;
 use crate::disk::mem::MemDisk;
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::{Config, History};
 use crate::mvcc::index::tests::pages::{Random, TestPages};
 use crate::mvcc::index::{Index, Root};
 use crate::mvcc::range::{self, Progress, RangeTask};
 use crate::mvcc::reclaim::Reclaim;
 use crate::mvcc::scan::Budget;
-use crate::mvcc::store::{State, Store};
+use crate::mvcc::store::{Store, StoreState};
 use crate::mvcc::view::View;
 use crate::request::{Range, Txn, Write};
-use crate::response::{DeleteAnswer, KvList, Kvs, OpAnswer, PutAnswer, RangeAnswer, Response, TxnAnswer};
+use crate::response::{
+    DeleteResponse, KvList, Kvs, OpResponse, PutResponse, RangeResponse, Response, TxnResponse,
+};
 use crate::types::{LeaseId, Seq};
 
 /// A store on an in-memory disk, with counters for interruptions and cache misses.
@@ -35,23 +37,23 @@ pub struct World {
     /// Each publication evicts one in this many pages. Zero disables eviction.
     evict_one_in: usize,
     /// The number of slices that ended before their task was done.
-    pub stops: u64,
+    pub interrupted_slices: u64,
     /// The number of cache misses on the history.
-    pub cold_records: u64,
+    pub history_misses: u64,
 }
 
 /// A command that has not been fully applied.
-pub struct Pending(Applying);
+pub struct PendingCommand(ApplyTask);
 
 /// A read in progress, which sees the version at which it began.
-pub enum Reading {
+pub enum PendingRead {
     Range(Box<RangeTask>),
     Txn(ReadTxn),
 }
 
 impl World {
     /// Creates a store that evicts nothing and whose budgets are large enough to avoid slicing.
-    pub fn calm() -> World {
+    pub fn in_memory() -> World {
         World::new(0, 1 << 20, 0, 1 << 30)
     }
 
@@ -69,9 +71,9 @@ impl World {
         let index = Index::new(TestPages::new(), Root::EMPTY);
         let history =
             History::new(Config { segment_bytes: 4 * chunk_bytes as u64, chunk_bytes, resident_bytes });
-        let store = Store::new(index, history, State::INITIAL, BTreeSet::new(), Reclaim::default());
+        let store = Store::new(index, history, StoreState::INITIAL, BTreeSet::new(), Reclaim::default());
         let (disk, random) = (MemDisk::default(), Random(seed));
-        World { store, disk, random, slice_max, evict_one_in, stops: 0, cold_records: 0 }
+        World { store, disk, random, slice_max, evict_one_in, interrupted_slices: 0, history_misses: 0 }
     }
 
     pub fn budget(&mut self) -> Budget {
@@ -79,13 +81,13 @@ impl World {
     }
 
     /// Loads the page or history data that caused a cache miss.
-    pub fn warm(&mut self, cold: Cold) {
-        match cold {
-            Cold::Page(no) => self.store.pages_mut().bring_in(no),
-            Cold::Damaged(what) => panic!("{what}"),
-            Cold::Record(_) | Cold::Table(_) | Cold::Run(_) | Cold::Chunk(_) => {
-                self.cold_records += 1;
-                self.store.history_mut().fetch(&cold);
+    pub fn load(&mut self, miss: CacheMiss) {
+        match miss {
+            CacheMiss::Page(page) => self.store.pages_mut().load(page),
+            CacheMiss::Corrupt(description) => panic!("{description}"),
+            CacheMiss::Record(_) | CacheMiss::Table(_) | CacheMiss::Run(_) | CacheMiss::Chunk(_) => {
+                self.history_misses += 1;
+                self.store.history_mut().fetch(&miss);
                 self.drive_history();
             }
         }
@@ -100,11 +102,11 @@ impl World {
     }
 
     /// Runs `read` on the published version, and retries it after each cache miss.
-    pub fn read<T>(&mut self, read: impl Fn(&View<'_, TestPages>) -> Result<T, Cold>) -> T {
+    pub fn read<T>(&mut self, read: impl Fn(&View<'_, TestPages>) -> Result<T, CacheMiss>) -> T {
         loop {
             match read(&self.store.view()) {
                 Ok(done) => return done,
-                Err(cold) => self.warm(cold),
+                Err(miss) => self.load(miss),
             }
         }
     }
@@ -122,52 +124,52 @@ impl World {
         })
     }
 
-    pub fn begin(&mut self, write: &Write<'_>) -> Pending {
+    pub fn begin(&mut self, write: &Write<'_>) -> PendingCommand {
         let mut entry = Vec::new();
-        command::encode(&mut entry, RequestId(7), By::Nobody, write);
-        Pending(Applying::new(Bytes::from(entry)).unwrap())
+        command::encode(&mut entry, RequestId(7), Principal::Anonymous, write);
+        PendingCommand(ApplyTask::new(Bytes::from(entry)).unwrap())
     }
 
     /// Applies one slice of a command. Returns the result if the command is done.
-    pub fn slice(&mut self, pending: &mut Pending) -> Option<Result<Response, ApiError>> {
+    pub fn apply_slice(&mut self, pending: &mut PendingCommand) -> Option<Result<Response, ApiError>> {
         let mut budget = self.budget();
         match pending.0.advance(&mut self.store, &mut budget) {
-            Ok(Progress::Done(answer)) => return Some(answer),
+            Ok(Progress::Done(response)) => return Some(response),
             Ok(Progress::More) => assert_eq!(budget.0, 0, "a slice ended early with budget left"),
-            Err(cold) => self.warm(cold),
+            Err(miss) => self.load(miss),
         }
-        self.stops += 1;
+        self.interrupted_slices += 1;
         None
     }
 
     /// Applies a write to completion, publishes it, and returns its response.
-    pub fn run(&mut self, write: &Write<'_>) -> Result<Shown, ApiError> {
+    pub fn run(&mut self, write: &Write<'_>) -> Result<ResolvedResponse, ApiError> {
         let mut pending = self.begin(write);
-        let answer = loop {
-            if let Some(answer) = self.slice(&mut pending) {
-                break answer;
+        let response = loop {
+            if let Some(response) = self.apply_slice(&mut pending) {
+                break response;
             }
         };
         self.publish();
-        Ok(self.show(answer?))
+        Ok(self.resolve(response?))
     }
 
     pub fn publish(&mut self) {
-        while let Err(cold) = self.store.publish() {
-            self.warm(cold);
+        while let Err(miss) = self.store.publish() {
+            self.load(miss);
         }
-        self.published();
+        self.after_publish();
     }
 
     /// Publishes the store together with all the state that a checkpoint needs.
     pub fn publish_for_checkpoint(&mut self) {
-        while let Err(cold) = self.store.publish_for_checkpoint() {
-            self.warm(cold);
+        while let Err(miss) = self.store.publish_for_checkpoint() {
+            self.load(miss);
         }
-        self.published();
+        self.after_publish();
     }
 
-    fn published(&mut self) {
+    fn after_publish(&mut self) {
         self.store.pages_mut().publish();
         self.store.pages_mut().reclaim();
         if self.evict_one_in > 0 {
@@ -176,134 +178,144 @@ impl World {
         self.drive_history();
     }
 
-    pub fn begin_range(&mut self, range: &Range<'_>) -> Result<Reading, ApiError> {
-        self.read(|view| RangeTask::new(view, range)).map(|task| Reading::Range(Box::new(task)))
+    pub fn begin_range(&mut self, range: &Range<'_>) -> Result<PendingRead, ApiError> {
+        self.read(|view| RangeTask::new(view, range)).map(|task| PendingRead::Range(Box::new(task)))
     }
 
-    pub fn begin_txn(&self, txn: &Txn<'_>) -> Reading {
-        Reading::Txn(ReadTxn::new(&self.store.view(), txn))
+    pub fn begin_txn(&self, txn: &Txn<'_>) -> PendingRead {
+        PendingRead::Txn(ReadTxn::new(&self.store.view(), txn))
     }
 
     /// Runs one slice of a read. Returns the result if the read is done.
-    pub fn read_slice(&mut self, reading: &mut Reading) -> Option<Result<Response, ApiError>> {
+    pub fn read_slice(&mut self, read: &mut PendingRead) -> Option<Result<Response, ApiError>> {
         let mut budget = self.budget();
         let view = self.store.view();
-        let progress = match reading {
-            Reading::Range(task) => {
-                task.advance(&view, &mut budget).map(|done| done.map(|answer| Ok(Response::Range(answer))))
-            }
-            Reading::Txn(task) => {
-                task.advance(&view, &mut budget).map(|done| done.map(|answer| answer.map(Response::Txn)))
+        let progress = match read {
+            PendingRead::Range(task) => task
+                .advance(&view, &mut budget)
+                .map(|done| done.map(|response| Ok(Response::Range(response)))),
+            PendingRead::Txn(task) => {
+                task.advance(&view, &mut budget).map(|done| done.map(|response| response.map(Response::Txn)))
             }
         };
         match progress {
-            Ok(Progress::Done(answer)) => return Some(answer),
+            Ok(Progress::Done(response)) => return Some(response),
             Ok(Progress::More) => assert_eq!(budget.0, 0, "a slice ended early with budget left"),
-            Err(cold) => self.warm(cold),
+            Err(miss) => self.load(miss),
         }
-        self.stops += 1;
+        self.interrupted_slices += 1;
         None
     }
 
     /// Runs a range to completion.
-    pub fn range(&mut self, range: &Range<'_>) -> Result<Shown, ApiError> {
+    pub fn range(&mut self, range: &Range<'_>) -> Result<ResolvedResponse, ApiError> {
         if range::is_single(range) {
-            let answer = self.read(|view| range::read_one(view, range))?;
-            return Ok(self.show(Response::Range(answer)));
+            let response = self.read(|view| range::read_one(view, range))?;
+            return Ok(self.resolve(Response::Range(response)));
         }
-        let mut reading = self.begin_range(range)?;
+        let mut read = self.begin_range(range)?;
         loop {
-            if let Some(answer) = self.read_slice(&mut reading) {
-                return Ok(self.show(answer?));
+            if let Some(response) = self.read_slice(&mut read) {
+                return Ok(self.resolve(response?));
             }
         }
     }
 
     /// Runs a read-only transaction to completion.
-    pub fn read_txn(&mut self, txn: &Txn<'_>) -> Result<Shown, ApiError> {
-        let mut reading = self.begin_txn(txn);
+    pub fn read_txn(&mut self, txn: &Txn<'_>) -> Result<ResolvedResponse, ApiError> {
+        let mut read = self.begin_txn(txn);
         loop {
-            if let Some(answer) = self.read_slice(&mut reading) {
-                return Ok(self.show(answer?));
+            if let Some(response) = self.read_slice(&mut read) {
+                return Ok(self.resolve(response?));
             }
         }
     }
 
     /// Reads the records that a response refers to, and checks the encoded lengths that it declares.
-    pub fn show(&mut self, answer: Response) -> Shown {
-        match answer {
-            Response::Range(answer) => self.show_range(answer),
-            Response::Put(answer) => self.show_put(answer),
-            Response::DeleteRange(answer) => self.show_delete(answer),
-            Response::Txn(TxnAnswer { revision, succeeded, ops }) => {
-                let ops = ops.into_iter().map(|op| self.show_op(op)).collect();
-                Shown::Txn { revision: Some(revision.0), succeeded, ops }
+    pub fn resolve(&mut self, response: Response) -> ResolvedResponse {
+        match response {
+            Response::Range(response) => self.resolve_range(response),
+            Response::Put(response) => self.resolve_put(response),
+            Response::DeleteRange(response) => self.resolve_delete(response),
+            Response::Txn(TxnResponse { revision, succeeded, ops }) => {
+                let ops = ops.into_iter().map(|op| self.resolve_op(op)).collect();
+                ResolvedResponse::Txn { revision: Some(revision.0), succeeded, ops }
             }
-            Response::Compact { revision } => Shown::Compact { revision: revision.0 },
-            Response::Alarm { revision, alarms } => Shown::Alarm { revision: revision.0, alarms },
-            Response::LeaseGrant { revision, id, ttl } => Shown::LeaseGrant { revision: revision.0, id, ttl },
-            Response::LeaseRevoke { revision, .. } => Shown::LeaseRevoke { revision: revision.0 },
-            Response::LeaseCheckpoint { revision, .. } => Shown::LeaseCheckpoint { revision: revision.0 },
+            Response::Compact { revision } => ResolvedResponse::Compact { revision: revision.0 },
+            Response::Alarm { revision, alarms } => ResolvedResponse::Alarm { revision: revision.0, alarms },
+            Response::LeaseGrant { revision, id, ttl } => {
+                ResolvedResponse::LeaseGrant { revision: revision.0, id, ttl }
+            }
+            Response::LeaseRevoke { revision, .. } => ResolvedResponse::LeaseRevoke { revision: revision.0 },
+            Response::LeaseCheckpoint { revision, .. } => {
+                ResolvedResponse::LeaseCheckpoint { revision: revision.0 }
+            }
             Response::Members { .. } => unreachable!("commands do not change the membership"),
-            Response::Auth { answer, .. } => unreachable!("unexpected auth response {answer:?}"),
+            Response::Auth { response, .. } => unreachable!("unexpected auth response {response:?}"),
         }
     }
 
-    fn show_op(&mut self, op: OpAnswer) -> Shown {
+    fn resolve_op(&mut self, op: OpResponse) -> ResolvedResponse {
         match op {
-            OpAnswer::Range(answer) => self.show_range(answer),
-            OpAnswer::Put(answer) => self.show_put(answer),
-            OpAnswer::DeleteRange(answer) => self.show_delete(answer),
-            OpAnswer::Txn(TxnAnswer { succeeded, ops, .. }) => {
-                let ops = ops.into_iter().map(|op| self.show_op(op)).collect();
-                Shown::Txn { revision: None, succeeded, ops }
+            OpResponse::Range(response) => self.resolve_range(response),
+            OpResponse::Put(response) => self.resolve_put(response),
+            OpResponse::DeleteRange(response) => self.resolve_delete(response),
+            OpResponse::Txn(TxnResponse { succeeded, ops, .. }) => {
+                let ops = ops.into_iter().map(|op| self.resolve_op(op)).collect();
+                ResolvedResponse::Txn { revision: None, succeeded, ops }
             }
         }
     }
 
-    fn show_put(&mut self, PutAnswer { revision, prev }: PutAnswer) -> Shown {
-        Shown::Put { revision: revision.0, prev: prev.map(|prev| self.kv(prev.seq, false).0) }
+    fn resolve_put(&mut self, PutResponse { revision, prev }: PutResponse) -> ResolvedResponse {
+        ResolvedResponse::Put { revision: revision.0, prev: prev.map(|prev| self.kv(prev.seq, false).0) }
     }
 
-    fn show_delete(&mut self, DeleteAnswer { revision, deleted, prev }: DeleteAnswer) -> Shown {
-        Shown::Delete { revision: revision.0, deleted, prev: self.show_list(&prev) }
+    fn resolve_delete(
+        &mut self,
+        DeleteResponse { revision, deleted, prev }: DeleteResponse,
+    ) -> ResolvedResponse {
+        ResolvedResponse::Delete { revision: revision.0, deleted, prev: self.resolve_list(&prev) }
     }
 
-    fn show_range(&mut self, RangeAnswer { revision, kvs, more, count, .. }: RangeAnswer) -> Shown {
+    fn resolve_range(
+        &mut self,
+        RangeResponse { revision, kvs, more, count, .. }: RangeResponse,
+    ) -> ResolvedResponse {
         let list = match kvs {
             Kvs::List(list) => list,
-            Kvs::Walk(mut long) => {
-                let (encoded_len, keys_only, pairs) = (long.encoded_len, long.keys_only, long.left);
+            Kvs::Scan(mut scan) => {
+                let (encoded_len, keys_only, pairs) = (scan.encoded_len, scan.keys_only, scan.remaining);
                 let mut seqs = Vec::new();
                 while (seqs.len() as u64) < pairs {
                     let (mut budget, max) = (self.budget(), 1 + self.random.below(9));
-                    match long.next(&self.store.view(), max, &mut budget) {
+                    match scan.next(&self.store.view(), max, &mut budget) {
                         Ok(batch) => {
-                            assert!(batch.len() <= max && (budget.0 == 0 || !batch.is_empty()), "{long:?}");
+                            assert!(batch.len() <= max && (budget.0 == 0 || !batch.is_empty()), "{scan:?}");
                             seqs.extend(batch);
                         }
-                        Err(cold) => self.warm(cold),
+                        Err(miss) => self.load(miss),
                     }
                 }
-                assert_eq!(long.left, 0);
-                assert_eq!(long.next(&self.store.view(), 9, &mut Budget(9)), Ok(Vec::new()));
+                assert_eq!(scan.remaining, 0);
+                assert_eq!(scan.next(&self.store.view(), 9, &mut Budget(9)), Ok(Vec::new()));
                 KvList { seqs, encoded_len, keys_only }
             }
         };
-        Shown::Range { revision: revision.0, kvs: self.show_list(&list), more, count }
+        ResolvedResponse::Range { revision: revision.0, kvs: self.resolve_list(&list), more, count }
     }
 
-    fn show_list(&mut self, list: &KvList) -> Vec<Kv> {
-        let shown: Vec<(Kv, u64)> = list.seqs.iter().map(|&seq| self.kv(seq, list.keys_only)).collect();
-        let encoded_len: u64 = shown.iter().map(|(_, len)| len).sum();
+    fn resolve_list(&mut self, list: &KvList) -> Vec<Kv> {
+        let resolved: Vec<(Kv, u64)> = list.seqs.iter().map(|&seq| self.kv(seq, list.keys_only)).collect();
+        let encoded_len: u64 = resolved.iter().map(|(_, len)| len).sum();
         assert_eq!(list.encoded_len, encoded_len, "declared and actual length of {list:?}");
-        shown.into_iter().map(|(kv, _)| kv).collect()
+        resolved.into_iter().map(|(kv, _)| kv).collect()
     }
 
     /// Returns the key-value pair of a record and its encoded length in a response.
     fn kv(&mut self, seq: Seq, keys_only: bool) -> (Kv, u64) {
         loop {
-            let cold = match self.store.history().records().record(seq) {
+            let miss = match self.store.history().records().record(seq) {
                 Ok(record) => {
                     let record = record.expect("the response refers to a missing record");
                     assert!(!record.is_tombstone(), "the response refers to tombstone {seq}");
@@ -319,9 +331,9 @@ impl World {
                     };
                     return (kv, encoded_len(record.wire().len(), fields.value.len(), keys_only));
                 }
-                Err(cold) => cold,
+                Err(miss) => miss,
             };
-            self.warm(cold);
+            self.load(miss);
         }
     }
 }

@@ -25,7 +25,7 @@ mod checkpoint;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-pub use checkpoint::NOTE_INTERVAL;
+pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
 
 use super::record::Lease;
 use crate::replica::Caller;
@@ -33,7 +33,7 @@ use crate::replica::message::LeaseTimes;
 use crate::request::LeaseCheckpoint;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
-use checkpoint::Notes;
+use checkpoint::LeaseCheckpoints;
 
 /// The time between two checks for expired leases.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,10 +45,10 @@ pub const EXPIRED_MAX: usize = 500;
 pub const REVOKES_MAX: usize = 16;
 
 /// Maximum number of leases that one check examines.
-const LOOKS_MAX: usize = 2000;
+const EXAMINED_MAX: usize = 2000;
 
 /// The delay before the next check if a check stopped at [`EXAMINED_MAX`].
-const NEXT_LOOKS: Duration = Duration::from_millis(10);
+const CHECK_CONTINUE_DELAY: Duration = Duration::from_millis(10);
 
 /// The target number of expirations per second when a new leader spreads out expiry times.
 const SPREAD_PER_SECOND: u32 = 750;
@@ -61,25 +61,25 @@ pub enum Renewal {
     /// The lease was renewed. The value is its TTL in seconds.
     Renewed(i64),
     /// The lease does not exist.
-    Gone,
+    NotFound,
     /// The renewal cannot be decided yet. The caller must wait for the given condition.
-    Later(Later),
+    Blocked(RenewalBlocker),
 }
 
 /// The condition that a blocked renewal waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Later {
+pub enum RenewalBlocker {
     /// The lease has expired, and its revocation must be applied.
-    Revoked,
+    Revocation,
     /// The lease's checkpoint must be cleared through the log.
-    Cleared,
+    CheckpointClear,
     /// This member must be the leader and have applied all entries of earlier terms.
-    Primary,
+    Promotion,
     /// Another member is the leader, and the renewal must be forwarded to it.
-    Leader,
+    ForwardToLeader,
     /// This member must confirm that it is still the leader, because a newer leader may have granted or
     /// revoked the lease.
-    Confirmed,
+    LeadershipCheck,
 }
 
 /// Lease counters since the process started, for metrics.
@@ -102,29 +102,36 @@ pub const TTLS_MAX: usize = 4096;
 
 /// The in-memory state of one lease.
 #[derive(Clone, Copy, Debug)]
-struct Timer {
+struct LeaseTimer {
     /// The granted TTL in seconds.
     ttl: i64,
     /// The remaining TTL in seconds according to the last applied checkpoint, or 0 if there is none.
     remaining: i64,
     /// Whether this primary has proposed a checkpoint that has not been cleared since.
-    noted: bool,
+    checkpoint_proposed: bool,
     /// The time of the next checkpoint, if one is scheduled.
-    note_at: Option<Instant>,
+    checkpoint_at: Option<Instant>,
     /// The expiry time. It is only known while the lessor is primary.
-    due: Option<Instant>,
+    expires_at: Option<Instant>,
     /// The time under which the lease is filed in `check_queue`.
-    look: Option<Instant>,
+    check_at: Option<Instant>,
 }
 
-impl Timer {
-    fn new(Lease { ttl, remaining }: Lease) -> Timer {
-        Timer { ttl, remaining, noted: false, note_at: None, due: None, look: None }
+impl LeaseTimer {
+    fn new(Lease { ttl, remaining }: Lease) -> LeaseTimer {
+        LeaseTimer {
+            ttl,
+            remaining,
+            checkpoint_proposed: false,
+            checkpoint_at: None,
+            expires_at: None,
+            check_at: None,
+        }
     }
 
     /// Returns the TTL in seconds that a new leader assigns: the checkpointed TTL if any, otherwise the full
     /// TTL.
-    fn left(&self) -> i64 {
+    fn initial_ttl(&self) -> i64 {
         if self.remaining > 0 { self.remaining } else { self.ttl }
     }
 }
@@ -132,18 +139,18 @@ impl Timer {
 /// The state machine that tracks all leases and decides when they expire.
 #[derive(Debug)]
 pub struct Lessor {
-    leases: HashMap<LeaseId, Timer>,
+    leases: HashMap<LeaseId, LeaseTimer>,
     /// The leases, ordered by the time at which they are next examined. It is empty unless primary.
-    looks: BTreeSet<(Instant, LeaseId)>,
+    check_queue: BTreeSet<(Instant, LeaseId)>,
     next_check: Instant,
     /// Expired leases whose revocation has not been proposed yet.
     expired: VecDeque<LeaseId>,
     /// The number of revocations that have been proposed but have not completed.
-    revokes: usize,
+    revokes_in_flight: usize,
     /// The delay before an expired lease that still exists is queued for revocation again.
     retry: Duration,
     primary: bool,
-    notes: Notes,
+    checkpoints: LeaseCheckpoints,
     /// Renewals that wait until a lease is revoked or its checkpoint is cleared.
     waiting: BTreeMap<LeaseId, Vec<Caller>>,
     /// Renewals that wait for [`Lessor::promote`], with their deadlines, oldest first.
@@ -160,17 +167,17 @@ impl Lessor {
         leases: impl Iterator<Item = (LeaseId, Lease)>,
         now: Instant,
         retry: Duration,
-        every: Option<Duration>,
+        interval: Option<Duration>,
     ) -> Lessor {
         Lessor {
-            leases: leases.map(|(id, lease)| (id, Timer::new(lease))).collect(),
-            looks: BTreeSet::new(),
+            leases: leases.map(|(id, lease)| (id, LeaseTimer::new(lease))).collect(),
+            check_queue: BTreeSet::new(),
             next_check: now + CHECK_INTERVAL,
             expired: VecDeque::new(),
-            revokes: 0,
+            revokes_in_flight: 0,
             retry,
             primary: false,
-            notes: Notes::new(every),
+            checkpoints: LeaseCheckpoints::new(interval),
             waiting: BTreeMap::new(),
             waiting_for_primary: VecDeque::new(),
             stats: Stats::default(),
@@ -183,12 +190,12 @@ impl Lessor {
     ///
     /// Panics if the lease already exists.
     pub fn on_granted(&mut self, now: Instant, id: LeaseId, ttl: i64) {
-        let due = self.primary.then(|| now + seconds(ttl));
-        let before = self.leases.insert(id, Timer::new(Lease { ttl, remaining: 0 }));
+        let expires_at = self.primary.then(|| now + ttl_duration(ttl));
+        let before = self.leases.insert(id, LeaseTimer::new(Lease { ttl, remaining: 0 }));
         assert!(before.is_none(), "lease {} was granted twice", id.0);
-        self.set_due(id, due);
+        self.set_expiry(id, expires_at);
         if self.primary {
-            self.plan_note(now, id, ttl);
+            self.schedule_checkpoint(now, id, ttl);
         }
         self.stats.granted += 1;
         if self.stats.ttls.len() == TTLS_MAX {
@@ -204,8 +211,8 @@ impl Lessor {
     /// Panics if the lease does not exist.
     pub fn on_revoked(&mut self, id: LeaseId) -> Vec<Caller> {
         let timer = self.leases.remove(&id).unwrap_or_else(|| panic!("lease {} was revoked twice", id.0));
-        if let Some(look) = timer.look {
-            self.looks.remove(&(look, id));
+        if let Some(check_at) = timer.check_at {
+            self.check_queue.remove(&(check_at, id));
         }
         // The ID may be granted again, and the new lease must not be revoked in place of this one.
         self.expired.retain(|&expired| expired != id);
@@ -225,9 +232,9 @@ impl Lessor {
         if remaining > 0 || !self.primary {
             return Vec::new();
         }
-        timer.noted = false;
+        timer.checkpoint_proposed = false;
         let ttl = timer.ttl;
-        self.plan_note(now, id, ttl);
+        self.schedule_checkpoint(now, id, ttl);
         self.waiting.remove(&id).unwrap_or_default()
     }
 
@@ -243,15 +250,15 @@ impl Lessor {
     pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<Caller> {
         assert!(!self.primary, "the lessor is already primary");
         self.primary = true;
-        let mut lefts: Vec<(Duration, LeaseId)> =
-            self.leases.iter().map(|(id, timer)| (seconds(timer.left()) + extend, *id)).collect();
-        lefts.sort_unstable();
-        if lefts.len() >= SPREAD_MIN {
-            spread(&mut lefts);
+        let mut ttls: Vec<(Duration, LeaseId)> =
+            self.leases.iter().map(|(id, timer)| (ttl_duration(timer.initial_ttl()) + extend, *id)).collect();
+        ttls.sort_unstable();
+        if ttls.len() >= SPREAD_MIN {
+            spread_expiries(&mut ttls);
         }
-        for (left, id) in lefts {
-            self.set_due(id, Some(now + left));
-            self.plan_note(now, id, self.leases[&id].left());
+        for (remaining, id) in ttls {
+            self.set_expiry(id, Some(now + remaining));
+            self.schedule_checkpoint(now, id, self.leases[&id].initial_ttl());
         }
         self.waiting_for_primary.drain(..).map(|(_, call)| call).collect()
     }
@@ -262,11 +269,11 @@ impl Lessor {
     /// because the next leader may have extended their leases.
     pub fn demote(&mut self) -> Vec<Caller> {
         self.primary = false;
-        self.forget_notes();
-        self.looks.clear();
+        self.reset_checkpoints();
+        self.check_queue.clear();
         self.expired.clear();
         for timer in self.leases.values_mut() {
-            (timer.due, timer.look) = (None, None);
+            (timer.expires_at, timer.check_at) = (None, None);
         }
         std::mem::take(&mut self.waiting).into_values().flatten().collect()
     }
@@ -279,18 +286,18 @@ impl Lessor {
     /// Resets a lease to its full TTL, or reports why that is not possible now.
     pub fn renew(&mut self, now: Instant, id: LeaseId) -> Renewal {
         if !self.primary {
-            return Renewal::Later(Later::Primary);
+            return Renewal::Blocked(RenewalBlocker::Promotion);
         }
-        let Some(timer) = self.leases.get_mut(&id) else { return Renewal::Gone };
-        let due = timer.due.expect("a primary has an expiry time for every lease");
-        if due <= now {
-            return Renewal::Later(Later::Revoked);
+        let Some(timer) = self.leases.get_mut(&id) else { return Renewal::NotFound };
+        let expires_at = timer.expires_at.expect("a primary has an expiry time for every lease");
+        if expires_at <= now {
+            return Renewal::Blocked(RenewalBlocker::Revocation);
         }
-        if (timer.noted || timer.remaining > 0) && !seeded::is(Bug::OutdatedNote) {
-            return Renewal::Later(Later::Cleared);
+        if (timer.checkpoint_proposed || timer.remaining > 0) && !seeded::is(Bug::OutdatedNote) {
+            return Renewal::Blocked(RenewalBlocker::CheckpointClear);
         }
         if !seeded::is(Bug::ForgetRenewal) {
-            timer.due = Some(now + seconds(timer.ttl));
+            timer.expires_at = Some(now + ttl_duration(timer.ttl));
         }
         self.stats.renewed += 1;
         Renewal::Renewed(timer.ttl)
@@ -309,11 +316,11 @@ impl Lessor {
 
     /// Registers `call` to be returned by [`Lessor::on_checkpoint`] when the checkpoint of lease `id` is
     /// cleared. The first waiting call queues the request to clear it.
-    pub fn wait_for_clear(&mut self, id: LeaseId, call: Caller) {
+    pub fn wait_for_checkpoint_clear(&mut self, id: LeaseId, call: Caller) {
         let waiting = self.waiting.entry(id).or_default();
         waiting.push(call);
         if waiting.len() == 1 {
-            self.void_note(id);
+            self.queue_checkpoint_clear(id);
         }
     }
 
@@ -326,28 +333,28 @@ impl Lessor {
     /// Checks for expired leases if a check is due. Returns the time at which to call again.
     pub fn handle_timeout(&mut self, now: Instant) -> Instant {
         if now >= self.next_check {
-            let more = self.check(now);
-            self.next_check = now + if more { NEXT_LOOKS } else { CHECK_INTERVAL };
+            let more = self.queue_expired(now);
+            self.next_check = now + if more { CHECK_CONTINUE_DELAY } else { CHECK_INTERVAL };
         }
         self.next_check
     }
 
     /// Queues expired leases for revocation. Returns true if it stopped at [`EXAMINED_MAX`].
-    fn check(&mut self, now: Instant) -> bool {
-        for _ in 0..LOOKS_MAX {
+    fn queue_expired(&mut self, now: Instant) -> bool {
+        for _ in 0..EXAMINED_MAX {
             if self.expired.len() >= EXPIRED_MAX {
                 return false;
             }
-            let Some(&(look, id)) = self.looks.first() else { return false };
-            if look > now {
+            let Some(&(check_at, id)) = self.check_queue.first() else { return false };
+            if check_at > now {
                 return false;
             }
             let timer = self.leases.get(&id).expect("a queued lease must exist");
-            let due = timer.due.expect("a queued lease must have an expiry time");
-            if due > now {
-                self.set_look(id, Some(due));
+            let expires_at = timer.expires_at.expect("a queued lease must have an expiry time");
+            if expires_at > now {
+                self.set_check_time(id, Some(expires_at));
             } else {
-                self.set_look(id, Some(now + self.retry));
+                self.set_check_time(id, Some(now + self.retry));
                 self.expired.push_back(id);
             }
         }
@@ -359,28 +366,28 @@ impl Lessor {
     /// Returns `None` while [`REVOKES_MAX`] revocations are in flight. The caller must report the outcome of
     /// each one with [`Lessor::on_revoke_completed`].
     pub fn poll_expired(&mut self) -> Option<LeaseId> {
-        if self.revokes == REVOKES_MAX {
+        if self.revokes_in_flight == REVOKES_MAX {
             return None;
         }
         let id = self.expired.pop_front()?;
-        self.revokes += 1;
+        self.revokes_in_flight += 1;
         Some(id)
     }
 
     /// Returns whether [`Lessor::poll_expired`] would return a lease.
     pub fn has_expired(&self) -> bool {
-        self.revokes < REVOKES_MAX && !self.expired.is_empty()
+        self.revokes_in_flight < REVOKES_MAX && !self.expired.is_empty()
     }
 
     /// Reports that a revocation requested by [`Lessor::poll_expired`] has completed. `revoked` is whether it
     /// succeeded.
-    pub fn on_revoke_answered(&mut self, revoked: bool) {
-        self.revokes -= 1;
+    pub fn on_revoke_completed(&mut self, revoked: bool) {
+        self.revokes_in_flight -= 1;
         self.stats.expired += u64::from(revoked);
     }
 
     /// Returns whether the lease exists.
-    pub fn has(&self, id: LeaseId) -> bool {
+    pub fn contains(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
 
@@ -395,25 +402,25 @@ impl Lessor {
     /// that is not primary does not know the expiry time and returns the full TTL.
     pub fn seconds_left(&self, now: Instant, id: LeaseId) -> Option<i64> {
         let timer = self.leases.get(&id)?;
-        Some(match timer.due {
+        Some(match timer.expires_at {
             None => timer.ttl,
-            Some(due) => match due.checked_duration_since(now) {
-                Some(left) => left.as_secs() as i64,
-                None => -(now.duration_since(due).as_secs() as i64),
+            Some(expires_at) => match expires_at.checked_duration_since(now) {
+                Some(remaining) => remaining.as_secs() as i64,
+                None => -(now.duration_since(expires_at).as_secs() as i64),
             },
         })
     }
 
     /// Returns the granted and remaining TTL, or `None` if the lease does not exist.
     pub fn times(&self, now: Instant, id: LeaseId) -> Option<LeaseTimes> {
-        let (granted, left) = self.ttl(id).zip(self.seconds_left(now, id))?;
-        Some(LeaseTimes { granted, left })
+        let (granted, remaining) = self.ttl(id).zip(self.seconds_left(now, id))?;
+        Some(LeaseTimes { granted_ttl: granted, remaining_ttl: remaining })
     }
 
     /// Returns the IDs of all leases, ordered by expiry time and then by ID.
-    pub fn by_due(&self) -> Vec<LeaseId> {
+    pub fn ids_by_expiry(&self) -> Vec<LeaseId> {
         let mut all: Vec<(Option<Instant>, LeaseId)> =
-            self.leases.iter().map(|(id, timer)| (timer.due, *id)).collect();
+            self.leases.iter().map(|(id, timer)| (timer.expires_at, *id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
     }
@@ -428,18 +435,18 @@ impl Lessor {
         std::mem::take(&mut self.stats.ttls)
     }
 
-    fn set_due(&mut self, id: LeaseId, due: Option<Instant>) {
-        self.leases.get_mut(&id).expect("the lease must exist").due = due;
-        self.set_look(id, due);
+    fn set_expiry(&mut self, id: LeaseId, expires_at: Option<Instant>) {
+        self.leases.get_mut(&id).expect("the lease must exist").expires_at = expires_at;
+        self.set_check_time(id, expires_at);
     }
 
-    fn set_look(&mut self, id: LeaseId, look: Option<Instant>) {
+    fn set_check_time(&mut self, id: LeaseId, check_at: Option<Instant>) {
         let timer = self.leases.get_mut(&id).expect("the lease must exist");
-        if let Some(old) = std::mem::replace(&mut timer.look, look) {
-            self.looks.remove(&(old, id));
+        if let Some(old) = std::mem::replace(&mut timer.check_at, check_at) {
+            self.check_queue.remove(&(old, id));
         }
-        if let Some(look) = look {
-            self.looks.insert((look, id));
+        if let Some(check_at) = check_at {
+            self.check_queue.insert((check_at, id));
         }
     }
 }
@@ -448,12 +455,12 @@ impl Lessor {
 ///
 /// Promotion restarts all TTLs at the same instant, so leases that were renewed at different times would
 /// otherwise expire together. `ttls` must be sorted in ascending order.
-fn spread(lefts: &mut [(Duration, LeaseId)]) {
+fn spread_expiries(ttls: &mut [(Duration, LeaseId)]) {
     const WINDOW: Duration = Duration::from_secs(1);
-    let (mut base, mut next, mut count) = (lefts[0].0, lefts[0].0 + WINDOW, 0);
-    for (left, _) in lefts {
-        if *left > next {
-            (base, next, count) = (*left, *left + WINDOW, 1);
+    let (mut base, mut next, mut count) = (ttls[0].0, ttls[0].0 + WINDOW, 0);
+    for (remaining, _) in ttls {
+        if *remaining > next {
+            (base, next, count) = (*remaining, *remaining + WINDOW, 1);
             continue;
         }
         count += 1;
@@ -461,20 +468,20 @@ fn spread(lefts: &mut [(Duration, LeaseId)]) {
             continue;
         }
         // The window starts at `base`. Move the lease to the second that corresponds to its position in it.
-        let delay = (WINDOW * (count / SPREAD_PER_SECOND)).saturating_sub(*left - base);
-        *left += delay;
+        let delay = (WINDOW * (count / SPREAD_PER_SECOND)).saturating_sub(*remaining - base);
+        *remaining += delay;
         next = base + delay;
     }
 }
 
 /// Converts a TTL in seconds to a duration. A negative TTL becomes zero.
-fn seconds(ttl: i64) -> Duration {
+fn ttl_duration(ttl: i64) -> Duration {
     let time = Duration::from_secs(u64::try_from(ttl).unwrap_or(0));
     if seeded::is(Bug::ExpireEarly) { time / 2 } else { time }
 }
 
 /// Converts a duration to seconds, rounding up.
-fn seconds_up(time: Duration) -> i64 {
+fn ceil_seconds(time: Duration) -> i64 {
     time.as_secs() as i64 + i64::from(time.subsec_nanos() > 0)
 }
 

@@ -10,24 +10,24 @@ use crate::pager;
 
 /// Chunk-sized buffers whose memory is already mapped.
 #[derive(Debug)]
-pub struct Spare {
+pub struct BufferPool {
     chunk_bytes: usize,
     ready: Vec<Vec<u8>>,
     /// Number of buffers taken so far. Prefaulting starts at `READY_MAX`, so a store with few writes
     /// allocates nothing ahead.
     taken: usize,
     /// Whether a [`PrefaultJob`] is in progress.
-    is_expecting: bool,
+    is_prefaulting: bool,
 }
 
 /// New buffers to be prefaulted on a background thread and then returned through
 /// [`BufferPool::on_prefaulted`].
 #[derive(Debug)]
-pub struct Fresh(Vec<Vec<u8>>);
+pub struct PrefaultJob(Vec<Vec<u8>>);
 
-impl Spare {
-    pub(super) fn new(chunk_bytes: usize) -> Spare {
-        Spare { chunk_bytes, ready: Vec::new(), taken: 0, is_expecting: false }
+impl BufferPool {
+    pub(super) fn new(chunk_bytes: usize) -> BufferPool {
+        BufferPool { chunk_bytes, ready: Vec::new(), taken: 0, is_prefaulting: false }
     }
 
     /// Returns a pooled buffer with arbitrary contents, or an unallocated one if the pool is empty.
@@ -44,31 +44,31 @@ impl Spare {
         if bytes.len() == self.chunk_bytes && self.ready.len() < READY_MAX && bytes.is_unique() {
             self.ready.push(Vec::from(bytes));
         } else {
-            pager::give_back(bytes);
+            pager::free_to_os(bytes);
         }
     }
 
     /// Returns a job for a background thread if the pool is running low. Calling this is optional.
-    pub fn poll_fresh(&mut self) -> Option<Fresh> {
-        if self.is_expecting || self.ready.len() >= READY_MIN || self.taken < READY_MAX {
+    pub fn poll_prefault(&mut self) -> Option<PrefaultJob> {
+        if self.is_prefaulting || self.ready.len() >= READY_MIN || self.taken < READY_MAX {
             return None;
         }
-        self.is_expecting = true;
+        self.is_prefaulting = true;
         // Allocate on this thread, which also frees the buffers. Otherwise the allocator arena of every
         // background thread would retain some memory.
-        Some(Fresh((0..READY_MIN).map(|_| Vec::with_capacity(self.chunk_bytes)).collect()))
+        Some(PrefaultJob((0..READY_MIN).map(|_| Vec::with_capacity(self.chunk_bytes)).collect()))
     }
 
     /// Adds the buffers of a completed job to the pool.
-    pub fn on_touched(&mut self, fresh: Fresh) {
-        self.is_expecting = false;
-        self.ready.extend(fresh.0);
+    pub fn on_prefaulted(&mut self, job: PrefaultJob) {
+        self.is_prefaulting = false;
+        self.ready.extend(job.0);
     }
 }
 
-impl Fresh {
+impl PrefaultJob {
     /// Writes to every page of the buffers so that the kernel maps them. This can take milliseconds.
-    pub fn touch(mut self) -> Fresh {
+    pub fn prefault(mut self) -> PrefaultJob {
         self.0.iter_mut().for_each(|buffer| buffer.resize(buffer.capacity(), 0));
         self
     }
@@ -85,17 +85,17 @@ mod tests {
 
     #[test]
     fn buffers_are_prefaulted_only_while_the_history_grows() {
-        let mut spare = Spare::new(4096);
+        let mut pool = BufferPool::new(4096);
         for _ in 0..READY_MAX {
-            assert!(spare.poll_fresh().is_none() && spare.take().is_empty());
+            assert!(pool.poll_prefault().is_none() && pool.take().is_empty());
         }
-        let fresh = spare.poll_fresh().unwrap();
-        assert!(spare.poll_fresh().is_none(), "a job is already in progress");
-        spare.on_touched(fresh.touch());
+        let job = pool.poll_prefault().unwrap();
+        assert!(pool.poll_prefault().is_none(), "a job is already in progress");
+        pool.on_prefaulted(job.prefault());
         for _ in 0..100 {
-            let buffer = spare.take();
-            spare.recycle(buffer.into());
-            assert!(spare.poll_fresh().is_none());
+            let buffer = pool.take();
+            pool.recycle(buffer.into());
+            assert!(pool.poll_prefault().is_none());
         }
     }
 }

@@ -33,18 +33,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::BLOCK_SIZE;
-use crate::mvcc::history::record::{self, Damage, NewRecord, Record};
+use crate::mvcc::history::record::{self, CorruptRecord, NewRecord, Record};
 use crate::types::{Revision, Seq};
 
 /// Default size of a chunk, in bytes. A record that does not fit starts a larger chunk.
-pub const REGION: usize = 256 * 1024;
+pub const DEFAULT_CHUNK_BYTES: usize = 256 * 1024;
 
-const HEADER: usize = 32;
-const TRAILER: usize = 16;
-const ROW: usize = 12;
+const HEADER_LEN: usize = 32;
+const TRAILER_LEN: usize = 16;
+const ROW_LEN: usize = 12;
 const MAGIC: [u8; 4] = *b"KTKC";
 const FORMAT: u16 = 1;
-const _: () = assert!(REGION.is_multiple_of(BLOCK_SIZE) && HEADER.is_multiple_of(record::ALIGN));
+const _: () =
+    assert!(DEFAULT_CHUNK_BYTES.is_multiple_of(BLOCK_SIZE) && HEADER_LEN.is_multiple_of(record::ALIGN));
 
 /// The reason why the active chunk of a checkpoint cannot be reopened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +71,7 @@ pub enum ChunkError {
         /// Byte offset of the record in the chunk.
         offset: usize,
         /// The check that failed.
-        reason: Damage,
+        reason: CorruptRecord,
     },
     /// A valid record has an unexpected sequence number or revision.
     #[error("record {seq} of revision {revision} is out of sequence at byte {offset} of the chunk")]
@@ -87,7 +88,7 @@ pub enum ChunkError {
 /// One row of a [`RecordTable`]. The sequence number and revision are stored relative to the first ones of
 /// the chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct RecordRow {
     seq: u32,
     main: u32,
     /// Byte offset of the record in its chunk.
@@ -96,15 +97,15 @@ pub struct Row {
 
 /// The index of one chunk: the sequence number, revision and offset of each record, in ascending order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
+pub struct RecordTable {
     first_seq: Seq,
     first_main: Revision,
-    rows: Vec<Row>,
+    rows: Vec<RecordRow>,
 }
 
-impl Table {
-    fn new(first_seq: Seq, first_main: Revision) -> Table {
-        Table { first_seq, first_main, rows: Vec::new() }
+impl RecordTable {
+    fn new(first_seq: Seq, first_main: Revision) -> RecordTable {
+        RecordTable { first_seq, first_main, rows: Vec::new() }
     }
 
     /// Returns the first sequence number that the chunk covers. That record itself may have been reclaimed.
@@ -145,7 +146,7 @@ impl Table {
     }
 
     /// Returns the row of record `seq`, or `None` if the chunk does not contain it.
-    pub fn find(&self, seq: Seq) -> Option<&Row> {
+    pub fn find(&self, seq: Seq) -> Option<&RecordRow> {
         let delta = u32::try_from(seq.0.checked_sub(self.first_seq.0)?).ok()?;
         // Unless reclaim has left gaps in the chunk, the row's position equals its relative sequence number.
         match self.rows.get(delta as usize) {
@@ -155,7 +156,7 @@ impl Table {
     }
 
     /// Returns the rows of all records with a sequence number of at least `seq`.
-    pub fn rows_from(&self, seq: Seq) -> &[Row] {
+    pub fn rows_from(&self, seq: Seq) -> &[RecordRow] {
         &self.rows[self.position(seq)..]
     }
 
@@ -185,7 +186,7 @@ impl Table {
             u32::try_from(n)
                 .unwrap_or_else(|_| panic!("{what} {n} does not fit in a row of the record table"))
         };
-        self.rows.push(Row {
+        self.rows.push(RecordRow {
             seq: narrow(seq.0 - self.first_seq.0, "sequence number"),
             main: narrow((main.0 - self.first_main.0) as u64, "revision"),
             offset: narrow(offset as u64, "offset"),
@@ -193,7 +194,7 @@ impl Table {
     }
 
     fn encoded_len(&self) -> usize {
-        self.rows.len() * ROW + TRAILER
+        self.rows.len() * ROW_LEN + TRAILER_LEN
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -211,45 +212,45 @@ impl Table {
 
     /// Returns the encoded size of a table of `records` rows, including the trailer, in bytes.
     pub fn tail_len(records: u32) -> usize {
-        records as usize * ROW + TRAILER
+        records as usize * ROW_LEN + TRAILER_LEN
     }
 
     /// Parses a table from the last [`RecordTable::tail_len`] bytes of a chunk.
     ///
     /// Returns `None` if the length, the checksum, the order of the rows or the last sequence number is
     /// wrong.
-    pub fn parse(tail: &[u8], first_seq: Seq, first_main: Revision) -> Option<Table> {
-        let (body, trailer) = tail.split_at_checked(tail.len().checked_sub(TRAILER)?)?;
+    pub fn parse(tail: &[u8], first_seq: Seq, first_main: Revision) -> Option<RecordTable> {
+        let (body, trailer) = tail.split_at_checked(tail.len().checked_sub(TRAILER_LEN)?)?;
         let count = u32::from_le_bytes(trailer[..4].try_into().ok()?);
         let crc = u32::from_le_bytes(trailer[4..8].try_into().ok()?);
-        if body.len() != count as usize * ROW || crc32fast::hash(body) != crc {
+        if body.len() != count as usize * ROW_LEN || crc32fast::hash(body) != crc {
             return None;
         }
         let word =
             |row: &[u8], at: usize| u32::from_le_bytes(row[at..at + 4].try_into().expect("four bytes"));
         let rows = body
-            .chunks_exact(ROW)
-            .map(|row| Row { seq: word(row, 0), main: word(row, 4), offset: word(row, 8) })
+            .chunks_exact(ROW_LEN)
+            .map(|row| RecordRow { seq: word(row, 0), main: word(row, 4), offset: word(row, 8) })
             .collect::<Vec<_>>();
         if !rows.is_sorted_by(|a, b| a.seq < b.seq && a.main <= b.main && a.offset < b.offset) {
             return None;
         }
-        let table = Table { first_seq, first_main, rows };
+        let table = RecordTable { first_seq, first_main, rows };
         (table.last_seq().0.to_le_bytes() == trailer[8..16]).then_some(table)
     }
 }
 
 /// The chunk that new records are appended to. Its buffer has the same layout as the chunk will have on disk.
 #[derive(Debug)]
-pub struct Active {
+pub struct ActiveChunk {
     bytes: Vec<u8>,
-    table: Table,
+    table: RecordTable,
     region: usize,
     /// Whether the last record still lacks its checksum.
-    open: bool,
+    has_unsealed_record: bool,
 }
 
-impl Active {
+impl ActiveChunk {
     /// Creates an empty chunk that reuses the buffer `bytes`.
     ///
     /// The chunk's size is `default_size` bytes, or more if the first record, of `first_len` bytes, needs it.
@@ -258,14 +259,19 @@ impl Active {
         first_seq: Seq,
         first_main: Revision,
         first_len: usize,
-        ordinary: usize,
-    ) -> Active {
-        let needed = HEADER + first_len.next_multiple_of(record::ALIGN) + ROW + TRAILER;
-        let region = needed.next_multiple_of(BLOCK_SIZE).max(ordinary);
+        default_size: usize,
+    ) -> ActiveChunk {
+        let needed = HEADER_LEN + first_len.next_multiple_of(record::ALIGN) + ROW_LEN + TRAILER_LEN;
+        let region = needed.next_multiple_of(BLOCK_SIZE).max(default_size);
         bytes.clear();
         bytes.reserve(region);
         put_header(&mut bytes, region, first_seq, first_main);
-        Active { bytes, table: Table::new(first_seq, first_main), region, open: false }
+        ActiveChunk {
+            bytes,
+            table: RecordTable::new(first_seq, first_main),
+            region,
+            has_unsealed_record: false,
+        }
     }
 
     /// Rebuilds the active chunk of a checkpoint.
@@ -277,19 +283,24 @@ impl Active {
     ///
     /// Returns a [`ChunkError`] if the header is invalid, or if one of the records is missing, corrupt or out
     /// of sequence.
-    pub fn reopen(bytes: Vec<u8>, records: u32) -> Result<Active, ChunkError> {
+    pub fn reopen(bytes: Vec<u8>, records: u32) -> Result<ActiveChunk, ChunkError> {
         let (region, first_seq, first_main) = parse_header(&bytes)?;
-        let mut active = Active { bytes, table: Table::new(first_seq, first_main), region, open: false };
-        let mut at = HEADER;
+        let mut active = ActiveChunk {
+            bytes,
+            table: RecordTable::new(first_seq, first_main),
+            region,
+            has_unsealed_record: false,
+        };
+        let mut at = HEADER_LEN;
         while active.table.rows.len() < records as usize {
             at = skip_padding(&active.bytes, at);
             let rest = active.bytes.get(at..).ok_or(ChunkError::MissingRecord { offset: at })?;
             let record =
                 Record::parse(rest).map_err(|reason| ChunkError::InvalidRecord { offset: at, reason })?;
             let (seq, main, len) = (record.seq(), record.main(), record.padded_len());
-            let numbered = first_seq.0.checked_add(active.table.rows.len() as u64) == Some(seq.0);
+            let is_in_sequence = first_seq.0.checked_add(active.table.rows.len() as u64) == Some(seq.0);
             let span = main.0.checked_sub(first_main.0).map(u32::try_from);
-            if !numbered || !matches!(span, Some(Ok(_))) {
+            if !is_in_sequence || !matches!(span, Some(Ok(_))) {
                 return Err(ChunkError::OutOfSequence { offset: at, seq, revision: main });
             }
             active.table.push(seq, main, at);
@@ -309,7 +320,7 @@ impl Active {
     }
 
     /// Returns the table of the records appended so far.
-    pub fn table(&self) -> &Table {
+    pub fn table(&self) -> &RecordTable {
         &self.table
     }
 
@@ -320,7 +331,8 @@ impl Active {
 
     /// Returns whether a record of `len` bytes at revision `main` still fits, together with its table row.
     pub fn fits(&self, len: usize, main: Revision) -> bool {
-        let filled = self.bytes.len() + len.next_multiple_of(record::ALIGN) + self.table.encoded_len() + ROW;
+        let filled =
+            self.bytes.len() + len.next_multiple_of(record::ALIGN) + self.table.encoded_len() + ROW_LEN;
         filled <= self.region && main.0 - self.table.first_main.0 <= i64::from(u32::MAX)
     }
 
@@ -333,7 +345,7 @@ impl Active {
         self.seal_record(false);
         self.table.push(seq, new.main, self.bytes.len());
         record::encode(&mut self.bytes, seq, jump, new);
-        self.open = true;
+        self.has_unsealed_record = true;
         assert!(
             self.bytes.len() + self.table.encoded_len() <= self.region,
             "record {seq} overflows its chunk"
@@ -343,7 +355,7 @@ impl Active {
     /// Writes the checksum of the newest record, if it has none yet. `last` marks the record as the end of
     /// its transaction.
     pub fn seal_record(&mut self, last: bool) {
-        if std::mem::take(&mut self.open) {
+        if std::mem::take(&mut self.has_unsealed_record) {
             let row = self.table.rows.last().expect("an unsealed record has a row");
             record::seal(&mut self.bytes[row.offset as usize..], last);
         }
@@ -357,7 +369,7 @@ impl Active {
     ///
     /// Panics if the last record is not sealed.
     pub fn pad(&mut self, from: usize) -> &[u8] {
-        assert!(!self.open, "cannot pad a chunk whose last record is not sealed");
+        assert!(!self.has_unsealed_record, "cannot pad a chunk whose last record is not sealed");
         // The caller has checked `is_nearly_full`, so the table still fits after the padding.
         let padded = self.bytes.len().next_multiple_of(BLOCK_SIZE).min(self.region);
         self.bytes.resize(padded, 0);
@@ -375,8 +387,8 @@ impl Active {
     /// # Panics
     ///
     /// Panics if the last record is not sealed.
-    pub fn finish(mut self) -> (Vec<u8>, Table) {
-        assert!(!self.open, "cannot finish a chunk whose last record is not sealed");
+    pub fn finish(mut self) -> (Vec<u8>, RecordTable) {
+        assert!(!self.has_unsealed_record, "cannot finish a chunk whose last record is not sealed");
         self.bytes.resize(self.region - self.table.encoded_len(), 0);
         self.table.encode(&mut self.bytes);
         assert_eq!(
@@ -401,9 +413,9 @@ impl Active {
     /// # Panics
     ///
     /// Panics if the last record is not sealed.
-    pub fn growth(&self, bytes: usize, rows: usize) -> Growth {
-        assert!(!self.open, "cannot copy from a chunk whose last record is not sealed");
-        Growth {
+    pub fn appended_since(&self, bytes: usize, rows: usize) -> ChunkAppend {
+        assert!(!self.has_unsealed_record, "cannot copy from a chunk whose last record is not sealed");
+        ChunkAppend {
             first_seq: self.table.first_seq,
             first_main: self.table.first_main,
             region: self.region,
@@ -414,7 +426,7 @@ impl Active {
     }
 
     /// Returns the record that `row` points to. The row must come from this chunk's table.
-    pub fn record(&self, row: &Row) -> Record<'_> {
+    pub fn record(&self, row: &RecordRow) -> Record<'_> {
         Record::trusted(&self.bytes[row.offset as usize..])
     }
 }
@@ -422,28 +434,28 @@ impl Active {
 /// Bytes and table rows that were appended to the active chunk. Frontend threads use them to update their
 /// copy of it.
 #[derive(Clone, Debug)]
-pub struct Growth {
+pub struct ChunkAppend {
     first_seq: Seq,
     first_main: Revision,
     region: usize,
     /// Offset of `bytes` in the chunk.
     at: usize,
     bytes: Bytes,
-    rows: Arc<[Row]>,
+    rows: Arc<[RecordRow]>,
 }
 
-impl Growth {
+impl ChunkAppend {
     /// Appends the new data to `copy` and returns it. Pass `None` for the first append of a chunk.
     ///
     /// # Panics
     ///
     /// Panics if `copy` is a different chunk, or does not end where this append starts.
-    pub fn add_to(self, copy: Option<Active>) -> Active {
-        let begin = || Active {
+    pub fn apply_to(self, copy: Option<ActiveChunk>) -> ActiveChunk {
+        let begin = || ActiveChunk {
             bytes: Vec::with_capacity(self.region),
-            table: Table::new(self.first_seq, self.first_main),
+            table: RecordTable::new(self.first_seq, self.first_main),
             region: self.region,
-            open: false,
+            has_unsealed_record: false,
         };
         let mut active = copy.unwrap_or_else(begin);
         assert_eq!(
@@ -461,19 +473,19 @@ impl Growth {
 ///
 /// The sequence numbers may have gaps, and the region is only as large as its contents need.
 #[derive(Debug)]
-pub struct Packed {
+pub struct PackedChunk {
     bytes: Vec<u8>,
-    table: Table,
+    table: RecordTable,
 }
 
-impl Packed {
+impl PackedChunk {
     /// Creates an empty chunk that covers the history from record `first_seq` at revision `first_main` on.
-    pub fn new(first_seq: Seq, first_main: Revision) -> Packed {
-        Packed { bytes: vec![0; HEADER], table: Table::new(first_seq, first_main) }
+    pub fn new(first_seq: Seq, first_main: Revision) -> PackedChunk {
+        PackedChunk { bytes: vec![0; HEADER_LEN], table: RecordTable::new(first_seq, first_main) }
     }
 
     /// Reserves memory for a region of `len` bytes.
-    pub fn with_room(mut self, len: usize) -> Packed {
+    pub fn with_capacity(mut self, len: usize) -> PackedChunk {
         self.bytes.reserve_exact(len + BLOCK_SIZE);
         self
     }
@@ -490,7 +502,7 @@ impl Packed {
 
     /// Returns whether a table row can represent `seq` and `main`. Rows store 32-bit distances from the start
     /// of the chunk.
-    pub fn reaches(&self, seq: Seq, main: Revision) -> bool {
+    pub fn can_index(&self, seq: Seq, main: Revision) -> bool {
         seq.0 - self.table.first_seq.0 <= u64::from(u32::MAX)
             && main.0 - self.table.first_main.0 <= i64::from(u32::MAX)
     }
@@ -507,13 +519,13 @@ impl Packed {
     }
 
     /// Writes the header and the table, and returns the bytes of the whole region together with the table.
-    pub fn finish(mut self) -> (Vec<u8>, Table) {
+    pub fn finish(mut self) -> (Vec<u8>, RecordTable) {
         let region = self.region();
         self.bytes.resize(region - self.table.encoded_len(), 0);
         self.table.encode(&mut self.bytes);
-        let mut header = Vec::with_capacity(HEADER);
+        let mut header = Vec::with_capacity(HEADER_LEN);
         put_header(&mut header, region, self.table.first_seq, self.table.first_main);
-        self.bytes[..HEADER].copy_from_slice(&header);
+        self.bytes[..HEADER_LEN].copy_from_slice(&header);
         (self.bytes, self.table)
     }
 }
@@ -540,13 +552,13 @@ fn put_header(out: &mut Vec<u8>, region: usize, first_seq: Seq, first_main: Revi
 fn header_crc(bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..12]);
-    hasher.update(&bytes[16..HEADER]);
+    hasher.update(&bytes[16..HEADER_LEN]);
     hasher.finalize()
 }
 
 /// Returns the region size, first sequence number and first revision from a chunk header.
 fn parse_header(bytes: &[u8]) -> Result<(usize, Seq, Revision), ChunkError> {
-    if bytes.len() < HEADER || bytes[..4] != MAGIC {
+    if bytes.len() < HEADER_LEN || bytes[..4] != MAGIC {
         return Err(ChunkError::NotAChunk);
     }
     let format = u16::from_le_bytes([bytes[4], bytes[5]]);
@@ -572,8 +584,8 @@ mod tests {
         NewRecord { main: Revision(main), sub: 0, prev: None, key: b"key", change }
     }
 
-    fn filled(records: u64) -> Active {
-        let mut active = Active::new(Vec::new(), Seq(10), Revision(5), 100, REGION);
+    fn filled(records: u64) -> ActiveChunk {
+        let mut active = ActiveChunk::new(Vec::new(), Seq(10), Revision(5), 100, DEFAULT_CHUNK_BYTES);
         for n in 0..records {
             active.append(Seq(10 + n), None, &put(5 + n as i64, b"value"));
         }
@@ -584,9 +596,9 @@ mod tests {
     #[test]
     fn finished_chunk_finds_records_by_sequence_number_and_revision() {
         let (bytes, table) = filled(100).finish();
-        assert_eq!(bytes.len(), REGION);
-        let tail = &bytes[REGION - Table::tail_len(100)..];
-        let read = Table::parse(tail, Seq(10), Revision(5)).unwrap();
+        assert_eq!(bytes.len(), DEFAULT_CHUNK_BYTES);
+        let tail = &bytes[DEFAULT_CHUNK_BYTES - RecordTable::tail_len(100)..];
+        let read = RecordTable::parse(tail, Seq(10), Revision(5)).unwrap();
         assert_eq!(read, table);
         for n in 0..100 {
             let row = read.find(Seq(10 + n)).unwrap();
@@ -605,19 +617,20 @@ mod tests {
         active.append(Seq(13), None, &put(8, b"later"));
         active.seal_record(true);
         let bytes = active.pad(0).to_vec();
-        let reopened = Active::reopen(bytes.clone(), 4).unwrap();
+        let reopened = ActiveChunk::reopen(bytes.clone(), 4).unwrap();
         assert_eq!(reopened.table(), active.table());
         assert_eq!(reopened.filled(), active.filled());
-        assert!(Active::reopen(bytes.clone(), 5).is_err(), "a fifth record was never written");
-        let mut damaged = bytes;
-        damaged[60] ^= 1;
-        assert!(Active::reopen(damaged, 4).is_err());
+        assert!(ActiveChunk::reopen(bytes.clone(), 5).is_err(), "a fifth record was never written");
+        let mut corrupt = bytes;
+        corrupt[60] ^= 1;
+        assert!(ActiveChunk::reopen(corrupt, 4).is_err());
     }
 
     #[test]
     fn oversized_record_gets_a_larger_chunk() {
         let value = vec![7; 3 << 20];
-        let mut active = Active::new(Vec::new(), Seq(1), Revision(2), value.len() + 100, REGION);
+        let mut active =
+            ActiveChunk::new(Vec::new(), Seq(1), Revision(2), value.len() + 100, DEFAULT_CHUNK_BYTES);
         assert!(active.region() > 3 << 20);
         assert!(active.fits(value.len() + 60, Revision(2)));
         active.append(Seq(1), None, &put(2, &value));
@@ -631,13 +644,13 @@ mod tests {
     fn chunk_fills_its_region_without_overflowing() {
         let mut active = filled(0);
         let (value, mut n) = (vec![1; 900], 0);
-        while active.fits(record::HEADER + put(5 + n, &value).wire_len(), Revision(5 + n)) {
+        while active.fits(record::HEADER_LEN + put(5 + n, &value).wire_len(), Revision(5 + n)) {
             active.append(Seq(10 + n as u64), None, &put(5 + n, &value));
             n += 1;
         }
         active.seal_record(true);
         assert!(active.is_nearly_full());
-        assert!(active.filled() + active.table().encoded_len() > REGION - 1100);
+        assert!(active.filled() + active.table().encoded_len() > DEFAULT_CHUNK_BYTES - 1100);
         active.finish();
     }
 
@@ -645,7 +658,7 @@ mod tests {
     fn packed_chunk_finds_records_despite_gaps() {
         let (bytes, table) = filled(100).finish();
         let kept: Vec<u64> = (0..100).filter(|n| n % 7 == 3).collect();
-        let mut packed = Packed::new(Seq(10), Revision(5));
+        let mut packed = PackedChunk::new(Seq(10), Revision(5));
         for n in &kept {
             let (_, _, offset) = table.row(*n as usize).unwrap();
             packed.push(&Record::parse(&bytes[offset..]).unwrap());
@@ -653,7 +666,9 @@ mod tests {
         let (region, records) = (packed.region(), packed.records());
         let (bytes, written) = packed.finish();
         assert_eq!((bytes.len(), region % BLOCK_SIZE), (region, 0));
-        let table = Table::parse(&bytes[region - Table::tail_len(records)..], Seq(10), Revision(5)).unwrap();
+        let table =
+            RecordTable::parse(&bytes[region - RecordTable::tail_len(records)..], Seq(10), Revision(5))
+                .unwrap();
         assert_eq!(table, written);
         for n in 0..100 {
             let found =
@@ -672,7 +687,7 @@ mod tests {
         let mut active = filled(1);
         let mut bytes = active.pad(0).to_vec();
         bytes[4] = 99;
-        let error = Active::reopen(bytes, 1).unwrap_err().to_string();
+        let error = ActiveChunk::reopen(bytes, 1).unwrap_err().to_string();
         assert!(error.contains("format 99") && error.contains("newer kontiki"), "{error}");
     }
 }

@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use bytes::Bytes;
 
 use super::History;
-use super::chunk::Table;
-use super::cold::Wanted;
-use super::delta::News;
+use super::chunk::RecordTable;
+use super::cold::LoadRequest;
+use super::delta::HistoryDelta;
 use crate::types::Seq;
 
 /// Counts the reads of one chunk, on all threads, since the clock hand last passed it.
@@ -26,27 +26,27 @@ use crate::types::Seq;
 /// The count saturates at `HOT_READS`. It is only a hint and synchronizes nothing, so accesses are relaxed
 /// and increments may be lost.
 #[derive(Clone, Debug)]
-pub struct Reads(Arc<AtomicU8>);
+pub struct ReadCounter(Arc<AtomicU8>);
 
-impl Default for Reads {
+impl Default for ReadCounter {
     /// Starts at 1, so that a new chunk survives one full pass of the clock hand.
-    fn default() -> Reads {
-        Reads(Arc::new(AtomicU8::new(1)))
+    fn default() -> ReadCounter {
+        ReadCounter(Arc::new(AtomicU8::new(1)))
     }
 }
 
-impl Reads {
+impl ReadCounter {
     /// Counts one read. A saturated counter is not written, so threads do not contend for the cache line of a
     /// hot chunk.
-    pub(super) fn count(&self) {
+    pub(super) fn increment(&self) {
         let count = self.0.load(Ordering::Relaxed);
-        if count < OFTEN {
+        if count < HOT_READS {
             self.0.store(count + 1, Ordering::Relaxed);
         }
     }
 
-    fn are_many(&self) -> bool {
-        self.0.load(Ordering::Relaxed) >= OFTEN
+    fn is_hot(&self) -> bool {
+        self.0.load(Ordering::Relaxed) >= HOT_READS
     }
 
     fn take(&self) -> u8 {
@@ -56,17 +56,17 @@ impl Reads {
 
 /// The state of the eviction policy. The chunk data itself is held by the chunk directory.
 #[derive(Debug, Default)]
-pub(super) struct Residence {
+pub(super) struct ChunkCache {
     /// Size of the resident finished chunks in bytes, as of the last eviction or reload.
     bytes: usize,
     /// The clock hand. The next chunk to examine is the first one that ends at or after this sequence number.
     hand: u64,
     /// The chunk most recently requested for reloading. Only one reload runs at a time, because reloads share
     /// a queue with the record loads that clients are waiting for.
-    returning: Option<Seq>,
+    reloading: Option<Seq>,
     /// Buffers evicted by the last sweep. They are released in the next sweep, by which time frontend threads
     /// have normally dropped their references.
-    leaving: Vec<Bytes>,
+    evicted_buffers: Vec<Bytes>,
 }
 
 impl History {
@@ -75,24 +75,24 @@ impl History {
     ///
     /// The memory of evicted chunks is recycled or released to the operating system in the following call.
     pub fn sweep(&mut self) {
-        self.residence.leaving.drain(..).for_each(|bytes| self.spare.recycle(bytes));
-        for _ in 0..self.records.finished.iter().count().div_ceil(STEPS_PER_ROUND) {
-            let Some(slot) = self.records.finished.from_seq(Seq(self.residence.hand)).first() else {
-                self.residence.hand = 0;
+        self.cache.evicted_buffers.drain(..).for_each(|bytes| self.buffer_pool.recycle(bytes));
+        for _ in 0..self.records.finished.iter().count().div_ceil(SWEEPS_PER_PASS) {
+            let Some(slot) = self.records.finished.from_seq(Seq(self.cache.hand)).first() else {
+                self.cache.hand = 0;
                 return;
             };
             let first = slot.info.first_seq;
-            self.residence.hand = slot.info.last_seq.0 + 1;
+            self.cache.hand = slot.info.last_seq.0 + 1;
             let is_unused = slot.reads.take() == 0 && slot.written;
             if is_unused
-                && self.residence.bytes > self.config.resident_bytes / KEPT_PART
+                && self.cache.bytes > self.config.resident_bytes / RESIDENT_MIN_DIVISOR
                 && let Some(bytes) =
-                    self.records.finished.of_seq_mut(first).and_then(|slot| slot.bytes.take())
+                    self.records.finished.find_by_seq_mut(first).and_then(|slot| slot.bytes.take())
             {
-                self.tell(|| News::Evicted(first));
-                self.residence.bytes = self.residence.bytes.saturating_sub(bytes.len());
-                self.residence.leaving.push(bytes);
-                if self.residence.leaving.len() == TAKEN_MAX {
+                self.push_delta(|| HistoryDelta::Evicted(first));
+                self.cache.bytes = self.cache.bytes.saturating_sub(bytes.len());
+                self.cache.evicted_buffers.push(bytes);
+                if self.cache.evicted_buffers.len() == EVICTIONS_PER_SWEEP_MAX {
                     return;
                 }
             }
@@ -101,57 +101,57 @@ impl History {
 
     /// Evicts the oldest written chunks until the resident chunks fit in the budget.
     pub(super) fn evict(&mut self) {
-        let History { records, spare, told, config, residence, .. } = self;
-        residence.bytes = records.finished.evict(config.resident_bytes, |first, bytes| {
-            if let Some(told) = told {
-                told.news.push(News::Evicted(first));
+        let History { records, buffer_pool: pool, delta_tracker: tracker, config, cache, .. } = self;
+        cache.bytes = records.finished.evict(config.resident_bytes, |first, bytes| {
+            if let Some(tracker) = tracker {
+                tracker.deltas.push(HistoryDelta::Evicted(first));
             }
-            spare.recycle(bytes);
+            pool.recycle(bytes);
         });
     }
 
     /// Handles a cache miss on record `seq` by also requesting its whole chunk, if that chunk should be
     /// resident.
-    pub(super) fn ask_back(&mut self, seq: Seq) {
+    pub(super) fn request_reload(&mut self, seq: Seq) {
         let is_busy =
-            self.residence.returning.is_some_and(|first| self.records.cold.is_wanted(Wanted::Run(first)));
-        if !is_busy && let Some(first) = self.deserving(seq) {
-            self.residence.returning = Some(first);
-            self.records.cold.want(Wanted::Run(first));
+            self.cache.reloading.is_some_and(|first| self.records.cold.is_pending(LoadRequest::Run(first)));
+        if !is_busy && let Some(first) = self.reload_candidate(seq) {
+            self.cache.reloading = Some(first);
+            self.records.cold.enqueue(LoadRequest::Run(first));
         }
     }
 
     /// Makes a chunk that was loaded and verified resident again, if it should be. Returns whether it did.
-    pub(super) fn take_back(&mut self, seq: Seq, table: &Arc<Table>, bytes: &Bytes) -> bool {
-        let Some(first) = self.deserving(seq) else { return false };
+    pub(super) fn readmit(&mut self, seq: Seq, table: &Arc<RecordTable>, bytes: &Bytes) -> bool {
+        let Some(first) = self.reload_candidate(seq) else { return false };
         let slot =
-            self.records.finished.of_seq_mut(first).expect("the chunk was just found in the directory");
+            self.records.finished.find_by_seq_mut(first).expect("the chunk was just found in the directory");
         (slot.table, slot.bytes) = (Some(Arc::clone(table)), Some(bytes.clone()));
-        let by = Some(slot.clone());
-        self.tell(|| News::Moved { first, last: first, by });
-        self.residence.bytes += bytes.len();
+        let replacement = Some(slot.clone());
+        self.push_delta(|| HistoryDelta::Replaced { first, last: first, replacement });
+        self.cache.bytes += bytes.len();
         true
     }
 
     /// Returns the first sequence number of the chunk that contains `seq`, if that chunk is cold, is read
     /// often, and fits in the budget.
-    fn deserving(&self, seq: Seq) -> Option<Seq> {
-        let slot = self.records.finished.of_seq(seq)?;
-        let has_room = self.residence.bytes + slot.info.region as usize <= self.config.resident_bytes;
-        (has_room && slot.bytes.is_none() && slot.reads.are_many()).then_some(slot.info.first_seq)
+    fn reload_candidate(&self, seq: Seq) -> Option<Seq> {
+        let slot = self.records.finished.find_by_seq(seq)?;
+        let fits_budget = self.cache.bytes + slot.info.region as usize <= self.config.resident_bytes;
+        (fits_budget && slot.bytes.is_none() && slot.reads.is_hot()).then_some(slot.info.first_seq)
     }
 }
 
 /// Number of reads from which a chunk counts as hot. This many cold reads cost about as much as loading the
 /// whole chunk.
-const OFTEN: u8 = 64;
+const HOT_READS: u8 = 64;
 
 /// Number of calls to [`History::sweep`] that one pass over all chunks is divided into.
-const STEPS_PER_ROUND: usize = 200;
+const SWEEPS_PER_PASS: usize = 200;
 
 /// Maximum number of chunks that one sweep evicts. Releasing a chunk's memory takes about 30 us.
-const TAKEN_MAX: usize = 8;
+const EVICTIONS_PER_SWEEP_MAX: usize = 8;
 
 /// Sweeps stop evicting when the resident size falls to the budget divided by this, so a small store always
 /// stays in memory.
-const KEPT_PART: usize = 128;
+const RESIDENT_MIN_DIVISOR: usize = 128;

@@ -12,38 +12,38 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::chunk::{Growth, Table};
-use super::directory::{ChunkInfo, Slot};
+use super::chunk::{ChunkAppend, RecordTable};
+use super::directory::{ChunkInfo, FinishedChunk};
 use super::{History, Records};
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::types::Seq;
 
 /// One change to the history that a frontend thread must apply to its [`Records`].
 #[derive(Clone, Debug)]
-pub enum News {
+pub enum HistoryDelta {
     /// Records or padding were appended to the active chunk.
-    Grown(Growth),
+    Appended(ChunkAppend),
     /// The active chunk was finished.
-    Finished(Slot),
+    Finished(FinishedChunk),
     /// The chunk that starts at this sequence number was evicted from memory.
     Evicted(Seq),
     /// A range of chunks was replaced or removed by reclaim, or one chunk became resident again and replaces
     /// its own entry.
-    Moved {
+    Replaced {
         /// First sequence number of the first chunk in the range.
         first: Seq,
         /// First sequence number of the last chunk in the range.
         last: Seq,
         /// The new chunk, or `None` if all records in the range were obsolete.
-        by: Option<Slot>,
+        replacement: Option<FinishedChunk>,
     },
 }
 
 /// Tracks which changes have not yet been passed to frontend threads.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct DeltaTracker {
     /// Changes to finished chunks since the last [`History::take_deltas`].
-    pub news: Vec<News>,
+    pub deltas: Vec<HistoryDelta>,
     /// Number of bytes and table rows of the active chunk that earlier deltas covered.
     bytes: usize,
     rows: usize,
@@ -52,10 +52,10 @@ pub(super) struct Told {
 /// The data that the replica thread returns to a frontend thread after a cache miss. Parts that are not in
 /// memory are absent.
 #[derive(Clone, Debug, Default)]
-pub struct Lent {
-    table: Option<(ChunkInfo, Arc<Table>)>,
+pub struct LoadedData {
+    table: Option<(ChunkInfo, Arc<RecordTable>)>,
     record: Option<(Seq, Bytes)>,
-    run: Option<(ChunkInfo, Arc<Table>, Bytes)>,
+    run: Option<(ChunkInfo, Arc<RecordTable>, Bytes)>,
 }
 
 impl History {
@@ -63,20 +63,20 @@ impl History {
     ///
     /// A frontend thread must start from a [`Records::copy`] that was made immediately after a call to
     /// `take_deltas`.
-    pub fn begin_news(&mut self) {
-        self.told.get_or_insert_default();
+    pub fn enable_deltas(&mut self) {
+        self.delta_tracker.get_or_insert_default();
     }
 
     /// Queues a delta. The closure is called only if deltas are enabled.
-    pub(super) fn tell(&mut self, delta: impl FnOnce() -> News) {
-        if let Some(told) = &mut self.told {
-            told.news.push(delta());
+    pub(super) fn push_delta(&mut self, delta: impl FnOnce() -> HistoryDelta) {
+        if let Some(tracker) = &mut self.delta_tracker {
+            tracker.deltas.push(delta());
         }
     }
 
     /// Returns whether a chunk was finished, evicted or replaced since the last [`History::take_deltas`].
-    pub fn has_news(&self) -> bool {
-        self.told.as_ref().is_some_and(|told| !told.news.is_empty())
+    pub fn has_deltas(&self) -> bool {
+        self.delta_tracker.as_ref().is_some_and(|tracker| !tracker.deltas.is_empty())
     }
 
     /// Returns the changes since the last call, in the order in which they must be applied.
@@ -84,24 +84,24 @@ impl History {
     /// # Panics
     ///
     /// Panics if a transaction is open.
-    pub fn take_news(&mut self) -> Vec<News> {
+    pub fn take_deltas(&mut self) -> Vec<HistoryDelta> {
         assert!(!self.in_transaction, "cannot take history deltas inside a transaction");
-        let Some(told) = &mut self.told else { return Vec::new() };
-        let mut news = std::mem::take(&mut told.news);
-        if news.iter().any(|delta| matches!(delta, News::Finished(_))) {
-            (told.bytes, told.rows) = (0, 0);
+        let Some(tracker) = &mut self.delta_tracker else { return Vec::new() };
+        let mut deltas = std::mem::take(&mut tracker.deltas);
+        if deltas.iter().any(|delta| matches!(delta, HistoryDelta::Finished(_))) {
+            (tracker.bytes, tracker.rows) = (0, 0);
         }
         // Compare bytes rather than records, because a checkpoint appends padding without a record. A copy
         // made now contains that padding, so older copies must receive it too, or the next append would not
         // fit both.
         if let Some(active) = &self.records.active
             && !active.table().is_empty()
-            && active.filled() > told.bytes
+            && active.filled() > tracker.bytes
         {
-            news.push(News::Grown(active.growth(told.bytes, told.rows)));
-            (told.bytes, told.rows) = (active.filled(), active.table().len());
+            deltas.push(HistoryDelta::Appended(active.appended_since(tracker.bytes, tracker.rows)));
+            (tracker.bytes, tracker.rows) = (active.filled(), active.table().len());
         }
-        news
+        deltas
     }
 }
 
@@ -115,7 +115,7 @@ impl Records {
     pub fn copy(&self) -> Records {
         let mut copy = Records { finished: self.finished.clone(), ..Records::default() };
         if let Some(active) = self.active.as_ref().filter(|active| !active.table().is_empty()) {
-            copy.hear(News::Grown(active.growth(0, 0)));
+            copy.apply_delta(HistoryDelta::Appended(active.appended_since(0, 0)));
         }
         (copy.last_seq, copy.last_main) = (self.last_seq, self.last_main);
         copy
@@ -126,10 +126,10 @@ impl Records {
     /// # Panics
     ///
     /// May panic if deltas are skipped or applied out of order.
-    pub fn hear(&mut self, delta: News) {
+    pub fn apply_delta(&mut self, delta: HistoryDelta) {
         match delta {
-            News::Grown(growth) => {
-                let active = growth.add_to(self.active.take());
+            HistoryDelta::Appended(append) => {
+                let active = append.apply_to(self.active.take());
                 let (last, main, _) = active
                     .table()
                     .row(active.table().len() - 1)
@@ -137,56 +137,60 @@ impl Records {
                 (self.last_seq, self.last_main) = (last, main);
                 self.active = Some(active);
             }
-            News::Finished(slot) => {
+            HistoryDelta::Finished(slot) => {
                 self.active = None;
                 (self.last_seq, self.last_main) = (slot.info.last_seq, slot.info.last_main);
                 self.finished.push(slot);
             }
-            News::Evicted(first) => {
-                if let Some(slot) = self.finished.of_seq_mut(first) {
+            HistoryDelta::Evicted(first) => {
+                if let Some(slot) = self.finished.find_by_seq_mut(first) {
                     slot.bytes = None;
                 }
             }
-            News::Moved { first, last, by } => drop(self.finished.replace(first, last, by)),
+            HistoryDelta::Replaced { first, last, replacement } => {
+                drop(self.finished.replace(first, last, replacement))
+            }
         }
     }
 
     /// Returns the data that resolves a frontend thread's cache miss, to the extent that it is in memory
     /// here.
-    pub fn lend(&self, cold: &Cold) -> Lent {
-        let (Cold::Record(seq) | Cold::Table(seq) | Cold::Run(seq)) = *cold else { return Lent::default() };
-        let Some(slot) = self.finished.of_seq(seq) else { return Lent::default() };
+    pub fn share_loaded(&self, miss: &CacheMiss) -> LoadedData {
+        let (CacheMiss::Record(seq) | CacheMiss::Table(seq) | CacheMiss::Run(seq)) = *miss else {
+            return LoadedData::default();
+        };
+        let Some(slot) = self.finished.find_by_seq(seq) else { return LoadedData::default() };
         let table = slot.table.clone().map(|table| (slot.info, table));
         let resident = slot.table.as_ref().zip(slot.bytes.as_ref()).or_else(|| self.cold.chunk(&slot.info));
-        match cold {
-            Cold::Run(_) => {
+        match miss {
+            CacheMiss::Run(_) => {
                 let run = resident.map(|(table, bytes)| (slot.info, Arc::clone(table), bytes.clone()));
-                Lent { table, run, record: None }
+                LoadedData { table, run, record: None }
             }
-            Cold::Record(_) => {
+            CacheMiss::Record(_) => {
                 let record = self.record(seq).ok().flatten();
                 let record = record.map(|record| (seq, Bytes::copy_from_slice(record.bytes())));
-                Lent { table, record, run: None }
+                LoadedData { table, record, run: None }
             }
-            _ => Lent { table, ..Lent::default() },
+            _ => LoadedData { table, ..LoadedData::default() },
         }
     }
 
     /// Caches data from [`Records::share_loaded`] in a frontend thread's copy.
     ///
     /// A table or a whole chunk has no effect if reclaim has rewritten the chunk in the meantime.
-    pub fn keep_lent(&mut self, lent: Lent) {
-        if let Some((info, table)) = lent.table
-            && let Some(slot) = self.finished.of_seq_mut(info.first_seq)
+    pub fn install_loaded(&mut self, loaded: LoadedData) {
+        if let Some((info, table)) = loaded.table
+            && let Some(slot) = self.finished.find_by_seq_mut(info.first_seq)
             && (slot.info.segment, slot.info.offset) == (info.segment, info.offset)
         {
             slot.table.get_or_insert(table);
         }
-        if let Some((seq, bytes)) = lent.record {
-            self.cold.keep(seq, bytes);
+        if let Some((seq, bytes)) = loaded.record {
+            self.cold.cache_record(seq, bytes);
         }
-        if let Some((info, table, bytes)) = lent.run {
-            self.cold.keep_chunk(info, table, bytes);
+        if let Some((info, table, bytes)) = loaded.run {
+            self.cold.cache_chunk(info, table, bytes);
         }
     }
 }

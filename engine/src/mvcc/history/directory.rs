@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::FileName;
-use crate::mvcc::history::chunk::Table;
-use crate::mvcc::history::chunk_cache::Reads;
+use crate::mvcc::history::chunk::RecordTable;
+use crate::mvcc::history::chunk_cache::ReadCounter;
 use crate::types::{Revision, Seq};
 
 /// The durable description of a finished chunk. It is stored as a row of the index's history table, keyed by
@@ -37,12 +37,12 @@ pub struct ChunkInfo {
     /// Number of records in the chunk, which is at least 1.
     pub records: u32,
     /// Number of those records that reclaim has counted as obsolete.
-    pub dead: u32,
+    pub obsolete: u32,
 }
 
 impl ChunkInfo {
     /// Size of the encoded row value, in bytes.
-    pub const ROW: usize = 8 + 8 + 4 + 4 + 8 + 8 + 8 + 4;
+    pub const ROW_LEN: usize = 8 + 8 + 4 + 4 + 8 + 8 + 8 + 4;
 
     /// Returns the row key. It is big-endian, so that the index sorts chunks in history order.
     pub fn key(&self) -> [u8; 8] {
@@ -50,8 +50,8 @@ impl ChunkInfo {
     }
 
     /// Returns the row value.
-    pub fn encode(&self) -> [u8; ChunkInfo::ROW] {
-        let mut row = [0; ChunkInfo::ROW];
+    pub fn encode(&self) -> [u8; ChunkInfo::ROW_LEN] {
+        let mut row = [0; ChunkInfo::ROW_LEN];
         row[..8].copy_from_slice(&self.segment.to_le_bytes());
         row[8..16].copy_from_slice(&self.offset.to_le_bytes());
         row[16..20].copy_from_slice(&self.region.to_le_bytes());
@@ -59,13 +59,13 @@ impl ChunkInfo {
         row[24..32].copy_from_slice(&self.first_main.0.to_le_bytes());
         row[32..40].copy_from_slice(&self.last_seq.0.to_le_bytes());
         row[40..48].copy_from_slice(&self.last_main.0.to_le_bytes());
-        row[48..52].copy_from_slice(&self.dead.to_le_bytes());
+        row[48..52].copy_from_slice(&self.obsolete.to_le_bytes());
         row
     }
 
     /// Decodes a row. Returns `None` if it has the wrong size or its fields are inconsistent.
     pub fn decode(key: &[u8], row: &[u8]) -> Option<ChunkInfo> {
-        let row: &[u8; ChunkInfo::ROW] = row.try_into().ok()?;
+        let row: &[u8; ChunkInfo::ROW_LEN] = row.try_into().ok()?;
         let long = |at: usize| u64::from_le_bytes(row[at..at + 8].try_into().expect("eight bytes"));
         let word = |at: usize| u32::from_le_bytes(row[at..at + 4].try_into().expect("four bytes"));
         let info = ChunkInfo {
@@ -77,17 +77,17 @@ impl ChunkInfo {
             offset: long(8),
             region: word(16),
             records: word(20),
-            dead: word(48),
+            obsolete: word(48),
         };
         let ordered = info.first_seq <= info.last_seq && info.first_main <= info.last_main;
-        let fits = Table::tail_len(info.records) <= info.region as usize;
-        (ordered && fits && info.records > 0 && info.dead <= info.records).then_some(info)
+        let fits = RecordTable::tail_len(info.records) <= info.region as usize;
+        (ordered && fits && info.records > 0 && info.obsolete <= info.records).then_some(info)
     }
 
     /// Estimates the bytes taken by obsolete records, assuming that all records in the chunk have the same
     /// size.
-    pub fn dead_bytes(&self) -> u64 {
-        u64::from(self.region) * u64::from(self.dead) / u64::from(self.records)
+    pub fn obsolete_bytes(&self) -> u64 {
+        u64::from(self.region) * u64::from(self.obsolete) / u64::from(self.records)
     }
 
     /// Returns the name of the segment file that holds the chunk.
@@ -98,52 +98,57 @@ impl ChunkInfo {
 
 /// A directory entry: one finished chunk and its in-memory state.
 #[derive(Clone, Debug)]
-pub struct Slot {
+pub struct FinishedChunk {
     /// The chunk's range and location.
     pub info: ChunkInfo,
     /// The chunk's record table, once it has been built or loaded.
-    pub table: Option<Arc<Table>>,
+    pub table: Option<Arc<RecordTable>>,
     /// The chunk's bytes, while it is resident.
     pub bytes: Option<Bytes>,
     /// Whether the write to the segment file has completed. Only then may `bytes` be evicted.
     pub written: bool,
     /// Recent reads, for the eviction policy.
-    pub reads: Reads,
+    pub reads: ReadCounter,
 }
 
-impl Slot {
+impl FinishedChunk {
     /// Creates the entry for a chunk that is only on disk.
-    pub fn cold(info: ChunkInfo) -> Slot {
-        Slot { info, table: None, bytes: None, written: true, reads: Reads::default() }
+    pub fn cold(info: ChunkInfo) -> FinishedChunk {
+        FinishedChunk { info, table: None, bytes: None, written: true, reads: ReadCounter::default() }
     }
 
     /// Creates the entry for a chunk that is in memory and has not been written yet.
-    pub fn unwritten(info: ChunkInfo, table: Table, bytes: Bytes) -> Slot {
-        Slot { table: Some(Arc::new(table)), bytes: Some(bytes), written: false, ..Slot::cold(info) }
+    pub fn unwritten(info: ChunkInfo, table: RecordTable, bytes: Bytes) -> FinishedChunk {
+        FinishedChunk {
+            table: Some(Arc::new(table)),
+            bytes: Some(bytes),
+            written: false,
+            ..FinishedChunk::cold(info)
+        }
     }
 
     /// Returns the offset in the chunk and the padded length of record `seq`, or `None` if the table is not
     /// loaded or lacks it.
     pub fn extent(&self, seq: Seq) -> Option<(usize, usize)> {
-        let end = self.info.region as usize - Table::tail_len(self.info.records);
+        let end = self.info.region as usize - RecordTable::tail_len(self.info.records);
         self.table.as_ref()?.extent(seq, end)
     }
 }
 
 /// All finished chunks, in ascending order of sequence number.
 #[derive(Clone, Debug, Default)]
-pub struct Directory {
-    slots: Vec<Slot>,
+pub struct ChunkDirectory {
+    chunks: Vec<FinishedChunk>,
 }
 
-impl Directory {
+impl ChunkDirectory {
     /// Adds a chunk at the end.
     ///
     /// # Panics
     ///
     /// Panics if the chunk does not start after the end of the last one.
-    pub fn push(&mut self, slot: Slot) {
-        if let Some(last) = self.slots.last() {
+    pub fn push(&mut self, slot: FinishedChunk) {
+        if let Some(last) = self.chunks.last() {
             assert!(
                 last.info.last_seq < slot.info.first_seq,
                 "chunks are out of order: {:?} before {:?}",
@@ -151,53 +156,58 @@ impl Directory {
                 slot.info
             );
         }
-        self.slots.push(slot);
+        self.chunks.push(slot);
     }
 
     /// Returns the newest finished chunk.
-    pub fn last(&self) -> Option<&Slot> {
-        self.slots.last()
+    pub fn last(&self) -> Option<&FinishedChunk> {
+        self.chunks.last()
     }
 
     /// Iterates over all chunks in ascending order.
-    pub fn iter(&self) -> impl Iterator<Item = &Slot> {
-        self.slots.iter()
+    pub fn iter(&self) -> impl Iterator<Item = &FinishedChunk> {
+        self.chunks.iter()
     }
 
     /// Returns the first chunk that starts after sequence number `first`.
-    pub fn after(&self, first: Seq) -> Option<&Slot> {
-        self.slots.get(self.slots.partition_point(|slot| slot.info.first_seq <= first))
+    pub fn after(&self, first: Seq) -> Option<&FinishedChunk> {
+        self.chunks.get(self.chunks.partition_point(|slot| slot.info.first_seq <= first))
     }
 
     /// Replaces the chunks whose first sequence numbers are in `first..=last` with `replacement`, and returns
     /// the old entries.
-    pub fn replace(&mut self, first: Seq, last: Seq, by: Option<Slot>) -> Vec<Slot> {
-        let from = self.slots.partition_point(|slot| slot.info.first_seq < first);
-        let to = self.slots.partition_point(|slot| slot.info.first_seq <= last);
-        self.slots.splice(from..to, by).collect()
+    pub fn replace(
+        &mut self,
+        first: Seq,
+        last: Seq,
+        replacement: Option<FinishedChunk>,
+    ) -> Vec<FinishedChunk> {
+        let from = self.chunks.partition_point(|slot| slot.info.first_seq < first);
+        let to = self.chunks.partition_point(|slot| slot.info.first_seq <= last);
+        self.chunks.splice(from..to, replacement).collect()
     }
 
     /// Returns the chunk that covers `seq`. The record itself may have been reclaimed.
-    pub fn of_seq(&self, seq: Seq) -> Option<&Slot> {
-        let after = self.slots.partition_point(|slot| slot.info.first_seq <= seq);
-        self.slots[..after].last().filter(|slot| seq <= slot.info.last_seq)
+    pub fn find_by_seq(&self, seq: Seq) -> Option<&FinishedChunk> {
+        let after = self.chunks.partition_point(|slot| slot.info.first_seq <= seq);
+        self.chunks[..after].last().filter(|slot| seq <= slot.info.last_seq)
     }
 
     /// Returns the chunks that end at or after `seq`, in ascending order.
-    pub fn from_seq(&self, seq: Seq) -> &[Slot] {
-        &self.slots[self.slots.partition_point(|slot| slot.info.last_seq < seq)..]
+    pub fn from_seq(&self, seq: Seq) -> &[FinishedChunk] {
+        &self.chunks[self.chunks.partition_point(|slot| slot.info.last_seq < seq)..]
     }
 
     /// Returns the chunk that covers `seq`, for modification.
-    pub fn of_seq_mut(&mut self, seq: Seq) -> Option<&mut Slot> {
-        let after = self.slots.partition_point(|slot| slot.info.first_seq <= seq);
-        self.slots[..after].last_mut().filter(|slot| seq <= slot.info.last_seq)
+    pub fn find_by_seq_mut(&mut self, seq: Seq) -> Option<&mut FinishedChunk> {
+        let after = self.chunks.partition_point(|slot| slot.info.first_seq <= seq);
+        self.chunks[..after].last_mut().filter(|slot| seq <= slot.info.last_seq)
     }
 
     /// Returns the last chunk that starts at or before `revision`.
-    pub fn of_revision(&self, revision: Revision) -> Option<&Slot> {
-        let after = self.slots.partition_point(|slot| slot.info.first_main <= revision);
-        self.slots[..after].last()
+    pub fn find_by_revision(&self, revision: Revision) -> Option<&FinishedChunk> {
+        let after = self.chunks.partition_point(|slot| slot.info.first_main <= revision);
+        self.chunks[..after].last()
     }
 
     /// Evicts written chunks, oldest first, until at most `budget` bytes are resident or only unwritten
@@ -207,8 +217,8 @@ impl Directory {
     /// of bytes that are still resident.
     pub fn evict(&mut self, budget: usize, mut dropped: impl FnMut(Seq, Bytes)) -> usize {
         let mut resident: usize =
-            self.slots.iter().filter_map(|slot| slot.bytes.as_ref()).map(Bytes::len).sum();
-        for slot in self.slots.iter_mut().filter(|slot| slot.written) {
+            self.chunks.iter().filter_map(|slot| slot.bytes.as_ref()).map(Bytes::len).sum();
+        for slot in self.chunks.iter_mut().filter(|slot| slot.written) {
             if resident <= budget {
                 break;
             }
@@ -235,7 +245,7 @@ mod tests {
             offset: 8192,
             region: 1 << 18,
             records: (last - first + 1) as u32,
-            dead: 2,
+            obsolete: 2,
         }
     }
 
@@ -243,49 +253,54 @@ mod tests {
     fn rows_round_trip_and_malformed_rows_are_rejected() {
         let row = info(5, 9);
         assert_eq!(ChunkInfo::decode(&row.key(), &row.encode()), Some(row));
-        let nonsense = ChunkInfo { last_seq: Seq(4), ..row };
-        assert_eq!(ChunkInfo::decode(&nonsense.key(), &nonsense.encode()), None);
+        let malformed = ChunkInfo { last_seq: Seq(4), ..row };
+        assert_eq!(ChunkInfo::decode(&malformed.key(), &malformed.encode()), None);
         assert_eq!(ChunkInfo::decode(&row.key(), &row.encode()[1..]), None);
-        let nonsense = ChunkInfo { dead: 6, ..row };
+        let malformed = ChunkInfo { obsolete: 6, ..row };
         assert_eq!(
-            ChunkInfo::decode(&nonsense.key(), &nonsense.encode()),
+            ChunkInfo::decode(&malformed.key(), &malformed.encode()),
             None,
             "the obsolete count exceeds the record count"
         );
-        assert_eq!(row.dead_bytes(), (1 << 18) * 2 / 5);
+        assert_eq!(row.obsolete_bytes(), (1 << 18) * 2 / 5);
     }
 
     #[test]
     fn rewritten_chunk_replaces_its_source_chunks() {
-        let slot = |first, last| Slot::cold(info(first, last));
-        let mut directory = Directory::default();
+        let slot = |first, last| FinishedChunk::cold(info(first, last));
+        let mut directory = ChunkDirectory::default();
         [(1, 10), (11, 20), (21, 30), (31, 40)]
             .iter()
             .for_each(|&(first, last)| directory.push(slot(first, last)));
-        let firsts =
-            |directory: &Directory| directory.iter().map(|slot| slot.info.first_seq.0).collect::<Vec<_>>();
+        let firsts = |directory: &ChunkDirectory| {
+            directory.iter().map(|slot| slot.info.first_seq.0).collect::<Vec<_>>()
+        };
         assert_eq!(directory.after(Seq(11)).map(|slot| slot.info.first_seq), Some(Seq(21)));
         assert_eq!(directory.replace(Seq(11), Seq(21), Some(slot(11, 30))).len(), 2);
         assert_eq!(firsts(&directory), [1, 11, 31]);
         assert_eq!(directory.replace(Seq(1), Seq(1), None).len(), 1);
         assert_eq!(firsts(&directory), [11, 31]);
-        assert!(directory.of_seq(Seq(4)).is_none() && directory.of_seq(Seq(25)).is_some());
+        assert!(directory.find_by_seq(Seq(4)).is_none() && directory.find_by_seq(Seq(25)).is_some());
         assert!(directory.after(Seq(31)).is_none());
     }
 
     #[test]
     fn chunks_are_found_by_sequence_number_and_revision() {
-        let mut directory = Directory::default();
+        let mut directory = ChunkDirectory::default();
         for (first, last) in [(1, 10), (11, 20), (31, 40)] {
             let bytes = Some(Bytes::from(vec![0; 100]));
-            directory.push(Slot { bytes, written: first != 31, ..Slot::cold(info(first, last)) });
+            directory.push(FinishedChunk {
+                bytes,
+                written: first != 31,
+                ..FinishedChunk::cold(info(first, last))
+            });
         }
-        let seq = |n| directory.of_seq(Seq(n)).map(|slot| slot.info.first_seq.0);
+        let seq = |n| directory.find_by_seq(Seq(n)).map(|slot| slot.info.first_seq.0);
         assert_eq!(
             [seq(0), seq(1), seq(20), seq(25), seq(40), seq(41)],
             [None, Some(1), Some(11), None, Some(31), None]
         );
-        let main = |n| directory.of_revision(Revision(n)).map(|slot| slot.info.first_seq.0);
+        let main = |n| directory.find_by_revision(Revision(n)).map(|slot| slot.info.first_seq.0);
         assert_eq!([main(1), main(2), main(25), main(99)], [None, Some(1), Some(11), Some(31)]);
         let mut dropped = 0;
         directory.evict(150, |_, bytes| dropped += bytes.len());

@@ -13,9 +13,9 @@ use crate::types::Seq;
 
 /// Queued and in-flight operations on segment files. This is a state machine that performs no I/O itself.
 #[derive(Debug, Default)]
-pub struct Flush {
-    queue: VecDeque<(u64, Step)>,
-    in_flight: BTreeMap<u64, Step>,
+pub struct WriteQueue {
+    queue: VecDeque<(u64, SegmentOp)>,
+    in_flight: BTreeMap<u64, SegmentOp>,
     next_id: u64,
     /// Segments with completed writes that have not been synced.
     dirty: BTreeSet<u64>,
@@ -26,18 +26,18 @@ pub struct Flush {
 
 /// An operation on a segment file. In a `Write`, `chunk` is set if the write contains the end of that chunk.
 #[derive(Clone, Debug)]
-enum Step {
+enum SegmentOp {
     Create { segment: u64 },
     Write { segment: u64, offset: u64, data: Bytes, chunk: Option<Seq> },
     Sync { segment: u64 },
     Remove { segment: u64 },
 }
 
-impl Step {
+impl SegmentOp {
     /// Returns the number of bytes that the operation writes.
     fn bytes(&self) -> usize {
         match self {
-            Step::Write { data, .. } => data.len(),
+            SegmentOp::Write { data, .. } => data.len(),
             _ => 0,
         }
     }
@@ -53,7 +53,7 @@ enum Barrier {
 
 /// The effect of a completed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum FlushProgress {
     /// The caller has nothing to do.
     None,
     /// The chunk that starts at this sequence number is completely written, though not necessarily synced.
@@ -62,22 +62,22 @@ pub enum Progress {
     Stable,
 }
 
-impl Flush {
+impl WriteQueue {
     /// Queues the creation of a segment file. Operations queued later wait until it has completed.
     pub fn create(&mut self, segment: u64) {
-        self.push(Step::Create { segment });
+        self.push(SegmentOp::Create { segment });
     }
 
     /// Queues a write. If `data` contains the end of a chunk, `chunk` must be that chunk's first sequence
     /// number.
     pub fn write(&mut self, segment: u64, offset: u64, data: Bytes, chunk: Option<Seq>) {
-        self.push(Step::Write { segment, offset, data, chunk });
+        self.push(SegmentOp::Write { segment, offset, data, chunk });
     }
 
     /// Queues the deletion of a segment file. No checkpoint may reference the file, and no read of it may be
     /// in flight.
     pub fn remove(&mut self, segment: u64) {
-        self.push(Step::Remove { segment });
+        self.push(SegmentOp::Remove { segment });
     }
 
     /// Starts a barrier that makes everything queued so far durable.
@@ -91,8 +91,8 @@ impl Flush {
         self.advance_barrier();
     }
 
-    fn push(&mut self, step: Step) {
-        self.queue.push_back((self.next_id, step));
+    fn push(&mut self, segment_op: SegmentOp) {
+        self.queue.push_back((self.next_id, segment_op));
         self.next_id += 1;
     }
 
@@ -101,16 +101,16 @@ impl Flush {
         if self.full || self.must_wait() {
             return None;
         }
-        let (id, step) = self.queue.pop_front()?;
-        let op = match step.clone() {
-            Step::Create { segment } => Op::Create { file: FileName::History(segment), len: 0 },
-            Step::Write { segment, offset, data, .. } => {
+        let (id, segment_op) = self.queue.pop_front()?;
+        let op = match segment_op.clone() {
+            SegmentOp::Create { segment } => Op::Create { file: FileName::History(segment), len: 0 },
+            SegmentOp::Write { segment, offset, data, .. } => {
                 Op::Write { file: FileName::History(segment), offset, data, durability: Durability::Cached }
             }
-            Step::Sync { segment } => Op::Sync { file: FileName::History(segment) },
-            Step::Remove { segment } => Op::Remove { file: FileName::History(segment) },
+            SegmentOp::Sync { segment } => Op::Sync { file: FileName::History(segment) },
+            SegmentOp::Remove { segment } => Op::Remove { file: FileName::History(segment) },
         };
-        self.in_flight.insert(id, step);
+        self.in_flight.insert(id, segment_op);
         Some((Token { owner: Owner::History, id }, op))
     }
 
@@ -121,12 +121,12 @@ impl Flush {
     /// may be evicted as soon as its last write completes, so a read could otherwise see an unwritten part.
     fn must_wait(&self) -> bool {
         let ends_chunk = match self.queue.front() {
-            Some((_, Step::Write { segment, chunk: Some(_), .. })) => Some(*segment),
+            Some((_, SegmentOp::Write { segment, chunk: Some(_), .. })) => Some(*segment),
             _ => None,
         };
-        self.in_flight.values().any(|step| match step {
-            Step::Create { .. } => true,
-            Step::Write { segment, chunk: None, .. } => ends_chunk == Some(*segment),
+        self.in_flight.values().any(|segment_op| match segment_op {
+            SegmentOp::Create { .. } => true,
+            SegmentOp::Write { segment, chunk: None, .. } => ends_chunk == Some(*segment),
             _ => false,
         })
     }
@@ -160,12 +160,12 @@ impl Flush {
 
     /// Returns the number of bytes in writes that have not started.
     pub fn queued_bytes(&self) -> usize {
-        self.queue.iter().map(|(_, step)| step.bytes()).sum()
+        self.queue.iter().map(|(_, segment_op)| segment_op.bytes()).sum()
     }
 
     /// Returns the number of bytes in writes that are queued or in flight.
     pub fn unwritten_bytes(&self) -> usize {
-        self.queued_bytes() + self.in_flight.values().map(Step::bytes).sum::<usize>()
+        self.queued_bytes() + self.in_flight.values().map(SegmentOp::bytes).sum::<usize>()
     }
 
     /// Handles the result of an operation from [`WriteQueue::poll`].
@@ -180,24 +180,27 @@ impl Flush {
     /// # Panics
     ///
     /// Panics if `id` is not in flight.
-    pub fn on_completed(&mut self, id: u64, outcome: Outcome) -> Result<Progress, DiskError> {
-        let step = self.in_flight.remove(&id).expect("a completed history operation was in flight");
+    pub fn on_completed(&mut self, id: u64, outcome: Outcome) -> Result<FlushProgress, DiskError> {
+        let segment_op = self.in_flight.remove(&id).expect("a completed history operation was in flight");
         match outcome {
-            Err(error) if error.is_full() && matches!(step, Step::Create { .. } | Step::Write { .. }) => {
-                self.queue.push_front((id, step));
+            Err(error)
+                if error.is_full()
+                    && matches!(segment_op, SegmentOp::Create { .. } | SegmentOp::Write { .. }) =>
+            {
+                self.queue.push_front((id, segment_op));
                 self.full = true;
-                return Ok(Progress::None);
+                return Ok(FlushProgress::None);
             }
             outcome => outcome?,
         };
-        let mut progress = Progress::None;
-        match step {
-            Step::Create { .. } | Step::Remove { .. } => {}
-            Step::Write { segment, chunk, .. } => {
+        let mut progress = FlushProgress::None;
+        match segment_op {
+            SegmentOp::Create { .. } | SegmentOp::Remove { .. } => {}
+            SegmentOp::Write { segment, chunk, .. } => {
                 self.dirty.insert(segment);
-                progress = chunk.map_or(Progress::None, Progress::Written);
+                progress = chunk.map_or(FlushProgress::None, FlushProgress::Written);
             }
-            Step::Sync { .. } => {
+            SegmentOp::Sync { .. } => {
                 let Some(Barrier::Syncing(left)) = &mut self.barrier else {
                     unreachable!("a sync completed without a barrier")
                 };
@@ -205,7 +208,7 @@ impl Flush {
             }
         }
         // Returning `Stable` cannot hide a `Written`: after a write, the barrier still has to sync that file.
-        if self.advance_barrier() { Ok(Progress::Stable) } else { Ok(progress) }
+        if self.advance_barrier() { Ok(FlushProgress::Stable) } else { Ok(progress) }
     }
 
     /// Returns whether a barrier is in progress.
@@ -226,15 +229,15 @@ impl Flush {
             self.barrier = Some(Barrier::Syncing(dirty.len()));
             for segment in dirty {
                 // Queue the sync ahead of later writes, so that the checkpoint does not wait for them.
-                self.queue.push_front((self.next_id, Step::Sync { segment }));
+                self.queue.push_front((self.next_id, SegmentOp::Sync { segment }));
                 self.next_id += 1;
             }
         }
-        let through = matches!(self.barrier, Some(Barrier::Syncing(0)));
-        if through {
+        let is_complete = matches!(self.barrier, Some(Barrier::Syncing(0)));
+        if is_complete {
             self.barrier = None;
         }
-        through
+        is_complete
     }
 }
 
@@ -243,13 +246,13 @@ mod tests {
     use super::*;
     use crate::disk::Output;
 
-    fn done(flush: &mut Flush, token: Token) -> Progress {
+    fn done(flush: &mut WriteQueue, token: Token) -> FlushProgress {
         flush.on_completed(token.id, Ok(Output::Done)).unwrap()
     }
 
     #[test]
     fn file_is_created_before_it_is_written() {
-        let mut flush = Flush::default();
+        let mut flush = WriteQueue::default();
         flush.create(1);
         flush.write(1, 0, Bytes::from_static(b"x"), None);
         let (create, op) = flush.poll().unwrap();
@@ -261,7 +264,7 @@ mod tests {
 
     #[test]
     fn last_write_of_a_chunk_waits_for_its_earlier_parts() {
-        let mut flush = Flush::default();
+        let mut flush = WriteQueue::default();
         flush.write(1, 0, Bytes::from_static(b"what a checkpoint wrote"), None);
         flush.write(1, 4096, Bytes::from_static(b"the rest"), Some(Seq(5)));
         let (part, _) = flush.poll().unwrap();
@@ -270,49 +273,49 @@ mod tests {
             "the last write could complete first and allow the chunk to be evicted"
         );
         assert_eq!((flush.queued_bytes(), flush.unwritten_bytes()), (8, 31));
-        assert_eq!(done(&mut flush, part), Progress::None);
+        assert_eq!(done(&mut flush, part), FlushProgress::None);
         let (rest, _) = flush.poll().unwrap();
-        assert_eq!(done(&mut flush, rest), Progress::Written(Seq(5)));
+        assert_eq!(done(&mut flush, rest), FlushProgress::Written(Seq(5)));
     }
 
     #[test]
     fn barrier_syncs_earlier_writes_without_waiting_for_later_ones() {
-        let mut flush = Flush::default();
+        let mut flush = WriteQueue::default();
         flush.write(1, 0, Bytes::from_static(b"a"), Some(Seq(5)));
         flush.write(2, 0, Bytes::from_static(b"b"), None);
         flush.barrier();
         flush.write(2, 4096, Bytes::from_static(b"later"), None);
         let (a, _) = flush.poll().unwrap();
         let (b, _) = flush.poll().unwrap();
-        assert_eq!(done(&mut flush, b), Progress::None);
-        assert_eq!(done(&mut flush, a), Progress::Written(Seq(5)));
+        assert_eq!(done(&mut flush, b), FlushProgress::None);
+        assert_eq!(done(&mut flush, a), FlushProgress::Written(Seq(5)));
         let syncs: Vec<_> = (0..2).map(|_| flush.poll().unwrap()).collect();
         assert!(syncs.iter().all(|(_, op)| matches!(op, Op::Sync { .. })), "{syncs:?}");
-        assert_eq!(done(&mut flush, syncs[0].0), Progress::None);
-        assert_eq!(done(&mut flush, syncs[1].0), Progress::Stable);
+        assert_eq!(done(&mut flush, syncs[0].0), FlushProgress::None);
+        assert_eq!(done(&mut flush, syncs[1].0), FlushProgress::Stable);
         assert!(matches!(flush.poll(), Some((_, Op::Write { .. }))));
     }
 
     #[test]
     fn full_disk_retries_creates_and_writes_but_not_syncs() {
         let full = || Err(DiskError::new("write history", &std::io::ErrorKind::StorageFull.into()));
-        let mut flush = Flush::default();
+        let mut flush = WriteQueue::default();
         flush.create(1);
         flush.write(1, 0, Bytes::from_static(b"a"), None);
         flush.barrier();
         let (create, first) = flush.poll().unwrap();
-        assert_eq!(flush.on_completed(create.id, full()).unwrap(), Progress::None);
+        assert_eq!(flush.on_completed(create.id, full()).unwrap(), FlushProgress::None);
         assert!(flush.is_full() && flush.poll().is_none());
         flush.retry();
-        let (create, again) = flush.poll().unwrap();
-        assert_eq!(again, first);
+        let (create, retried) = flush.poll().unwrap();
+        assert_eq!(retried, first);
         done(&mut flush, create);
         let (write, first) = flush.poll().unwrap();
-        assert_eq!(flush.on_completed(write.id, full()).unwrap(), Progress::None);
+        assert_eq!(flush.on_completed(write.id, full()).unwrap(), FlushProgress::None);
         assert_eq!(flush.queued_bytes(), 1);
         flush.retry();
-        let (write, again) = flush.poll().unwrap();
-        assert_eq!(again, first);
+        let (write, retried) = flush.poll().unwrap();
+        assert_eq!(retried, first);
         done(&mut flush, write);
         let (sync, _) = flush.poll().unwrap();
         assert!(flush.on_completed(sync.id, full()).is_err());
@@ -320,7 +323,7 @@ mod tests {
 
     #[test]
     fn write_error_is_fatal() {
-        let mut flush = Flush::default();
+        let mut flush = WriteQueue::default();
         flush.write(1, 0, Bytes::from_static(b"a"), None);
         let (token, _) = flush.poll().unwrap();
         let error = DiskError::new("write history", &std::io::Error::other("EIO"));

@@ -9,47 +9,47 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::Config;
-use super::chunk::Packed;
+use super::chunk::PackedChunk;
 use super::directory::ChunkInfo;
 use super::record::Record;
 use crate::disk::{Durability, FileName, Op};
 use crate::types::{Revision, Seq};
 
 /// Number of chunks combined into one write, because each write costs a round trip to a background thread.
-const GATHERED: usize = 4;
+const CHUNKS_PER_WRITE: usize = 4;
 
 /// Packs records into chunks and produces the disk operations that write them.
 ///
 /// The caller must perform the operations one at a time, in order.
 #[derive(Debug)]
-pub struct Import {
+pub struct HistoryImporter {
     config: Config,
     durability: Durability,
     /// Segment number and offset of the next chunk.
     segment: u64,
     offset: u64,
-    packed: Option<Packed>,
+    packed: Option<PackedChunk>,
     /// Finished chunks that are not part of a write yet. They end at `offset`.
-    gathered: Vec<u8>,
+    write_buffer: Vec<u8>,
     last: (Seq, Revision),
     chunks: Vec<ChunkInfo>,
     ops: VecDeque<Op>,
 }
 
-impl Import {
+impl HistoryImporter {
     /// Creates an importer that writes segments numbered from `segment` on, using writes with the given
     /// `durability`.
     ///
     /// None of those segment files may exist yet.
-    pub fn new(config: Config, segment: u64, durability: Durability) -> Import {
+    pub fn new(config: Config, segment: u64, durability: Durability) -> HistoryImporter {
         let last = (Seq(0), Revision::INITIAL);
-        Import {
+        HistoryImporter {
             config,
             durability,
             segment,
             offset: 0,
             packed: None,
-            gathered: Vec::new(),
+            write_buffer: Vec::new(),
             last,
             chunks: Vec::new(),
             ops: VecDeque::new(),
@@ -64,13 +64,15 @@ impl Import {
             return false;
         }
         let chunk_bytes = self.config.chunk_bytes;
-        let is_full = |packed: &Packed| {
-            packed.region() + record.padded_len() > chunk_bytes || !packed.reaches(seq, main)
+        let is_full = |packed: &PackedChunk| {
+            packed.region() + record.padded_len() > chunk_bytes || !packed.can_index(seq, main)
         };
         if self.packed.as_ref().is_some_and(is_full) {
             self.end_chunk();
         }
-        self.packed.get_or_insert_with(|| Packed::new(seq, main).with_room(chunk_bytes)).push(record);
+        self.packed
+            .get_or_insert_with(|| PackedChunk::new(seq, main).with_capacity(chunk_bytes))
+            .push(record);
         self.last = (seq, main);
         true
     }
@@ -111,20 +113,21 @@ impl Import {
             offset: self.offset,
             region: bytes.len() as u32,
             records: table.len() as u32,
-            dead: 0,
+            obsolete: 0,
         };
         self.ops.extend((info.offset == 0).then_some(Op::Create { file: info.file(), len: 0 }));
         self.offset += u64::from(info.region);
         self.chunks.push(info);
-        self.gathered.reserve((GATHERED * self.config.chunk_bytes).saturating_sub(self.gathered.len()));
-        self.gathered.extend_from_slice(&bytes);
-        if self.gathered.len() > (GATHERED - 1) * self.config.chunk_bytes {
+        self.write_buffer
+            .reserve((CHUNKS_PER_WRITE * self.config.chunk_bytes).saturating_sub(self.write_buffer.len()));
+        self.write_buffer.extend_from_slice(&bytes);
+        if self.write_buffer.len() > (CHUNKS_PER_WRITE - 1) * self.config.chunk_bytes {
             self.write();
         }
     }
 
     fn write(&mut self) {
-        let data = Bytes::from(std::mem::take(&mut self.gathered));
+        let data = Bytes::from(std::mem::take(&mut self.write_buffer));
         if !data.is_empty() {
             let (file, offset) = (FileName::History(self.segment), self.offset - data.len() as u64);
             self.ops.push_back(Op::Write { file, offset, data, durability: self.durability });

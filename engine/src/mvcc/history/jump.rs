@@ -25,11 +25,11 @@ type Stack = Vec<(u64, Seq)>;
 
 /// The tree roots of frequently written keys, indexed by the sequence number of each key's newest record.
 #[derive(Debug, Default)]
-pub struct Jumps {
+pub struct JumpTable {
     by_newest: HashMap<Seq, Stack>,
 }
 
-impl Jumps {
+impl JumpTable {
     /// Registers record `seq` as the successor of `prev` and returns its jump pointer.
     ///
     /// `version` is the key's version in the new record, or 0 for a tombstone.
@@ -79,18 +79,18 @@ mod tests {
     }
 
     fn chain(len: u64) -> Vec<Option<Seq>> {
-        let mut book = Jumps::default();
-        (1..=len).map(|n| book.push((n > 1).then(|| Seq(n - 1)), Seq(n), n as i64)).collect()
+        let mut table = JumpTable::default();
+        (1..=len).map(|n| table.push((n > 1).then(|| Seq(n - 1)), Seq(n), n as i64)).collect()
     }
 
     /// Without jump pointers, reclaim would visit every record of a lock key, for example all of an hour's
     /// acquisitions.
     #[test]
     fn repeatedly_recreated_key_gets_jump_pointers() {
-        let mut book = Jumps::default();
+        let mut table = JumpTable::default();
         let version = |n: u64| (n % 2) as i64;
         let jumps: Vec<_> =
-            (1..=100_000).map(|n| book.push((n > 1).then(|| Seq(n - 1)), Seq(n), version(n))).collect();
+            (1..=100_000).map(|n| table.push((n > 1).then(|| Seq(n - 1)), Seq(n), version(n))).collect();
         assert!((1..=100_000).all(|target| hops(&jumps, target) < 100));
     }
 
@@ -110,19 +110,19 @@ mod tests {
 
     #[test]
     fn key_without_an_entry_starts_a_new_list() {
-        let mut book = Jumps::default();
-        assert_eq!(book.push(None, Seq(1), 1), None);
-        assert_eq!(book.push(Some(Seq(900)), Seq(901), 800), Some(Seq(900)));
-        assert_eq!(book.push(Some(Seq(901)), Seq(902), 801), None);
-        assert_eq!(book.push(Some(Seq(902)), Seq(903), 802), Some(Seq(902)));
+        let mut table = JumpTable::default();
+        assert_eq!(table.push(None, Seq(1), 1), None);
+        assert_eq!(table.push(Some(Seq(900)), Seq(901), 800), Some(Seq(900)));
+        assert_eq!(table.push(Some(Seq(901)), Seq(902), 801), None);
+        assert_eq!(table.push(Some(Seq(902)), Seq(903), 802), Some(Seq(902)));
     }
 
     #[test]
     fn jump_table_size_is_bounded() {
-        let mut book = Jumps::default();
+        let mut table = JumpTable::default();
         for n in 0..3 * STACKS_MAX as u64 {
-            book.push(Some(Seq(2 * n + 1)), Seq(2 * n + 2), 10);
-            assert!(book.by_newest.len() <= STACKS_MAX);
+            table.push(Some(Seq(2 * n + 1)), Seq(2 * n + 2), 10);
+            assert!(table.by_newest.len() <= STACKS_MAX);
         }
     }
 }

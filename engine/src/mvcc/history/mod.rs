@@ -54,23 +54,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token};
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
-use buffer_pool::Spare;
-use chunk::{Active, Table};
-use chunk_cache::Residence;
-use cold::{Place, Wanted};
-use delta::News;
-use directory::{ChunkInfo, Slot};
-use flush::{Flush, Progress};
-use import::Import;
-use jump::Jumps;
-use record::{Change, Damage, NewRecord, Record};
-use rewrite::{Loaded, Moves};
-use segments::Shelf;
+use buffer_pool::BufferPool;
+use chunk::{ActiveChunk, RecordTable};
+use chunk_cache::ChunkCache;
+use cold::{ChunkLocation, LoadRequest};
+use delta::HistoryDelta;
+use directory::{ChunkInfo, FinishedChunk};
+use flush::{FlushProgress, WriteQueue};
+use import::HistoryImporter;
+use jump::JumpTable;
+use record::{Change, CorruptRecord, NewRecord, Record};
+use rewrite::{LoadedChunk, Rewrites};
+use segments::SegmentTable;
 
 pub use records::Records;
-pub use rewrite::{Seen, Source};
+pub use rewrite::{ChunkReader, RecordSummary};
 
 /// Size limits of the history, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Config {
-        Config { segment_bytes: 64 << 20, chunk_bytes: chunk::REGION, resident_bytes: 2 << 30 }
+        Config { segment_bytes: 64 << 20, chunk_bytes: chunk::DEFAULT_CHUNK_BYTES, resident_bytes: 2 << 30 }
     }
 }
 
@@ -94,11 +94,11 @@ impl Default for Config {
 ///
 /// A disk returns this much in the same time as a single record, and records that were written together are
 /// often read together. The read-ahead is skipped if the record is found in the page cache.
-const READ_AHEAD: usize = 16 << 10;
+const READ_AHEAD_BYTES: usize = 16 << 10;
 
 /// The end of the history at a checkpoint. It is stored in the checkpoint's meta page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct HistoryMark {
     /// Sequence number of the last record, whether it is in a finished chunk or in the active one.
     pub last_seq: u64,
     /// Revision of the last record, or 1 if the history is empty.
@@ -130,20 +130,20 @@ pub struct History {
     new_rows: Vec<Seq>,
     /// Whether records have been appended since the last [`History::end_transaction`].
     in_transaction: bool,
-    jumps: Jumps,
-    flush: Flush,
-    residence: Residence,
-    spare: Spare,
-    shelf: Shelf,
+    jumps: JumpTable,
+    write_queue: WriteQueue,
+    cache: ChunkCache,
+    buffer_pool: BufferPool,
+    segments: SegmentTable,
     /// Number that the next new segment file will get.
     next_segment: u64,
-    moves: Moves,
+    rewrites: Rewrites,
     /// The chunk that was most recently loaded from disk for reclaim.
-    loaded: Option<Loaded>,
+    loaded: Option<LoadedChunk>,
     /// Load requests that turned out to need no disk read. [`History::take_skipped_loads`] drains them.
-    settled: Vec<Wanted>,
+    skipped_loads: Vec<LoadRequest>,
     /// Changes to pass to frontend threads. `None` until [`History::enable_deltas`] is called.
-    told: Option<delta::Told>,
+    delta_tracker: Option<delta::DeltaTracker>,
 }
 
 impl History {
@@ -158,16 +158,16 @@ impl History {
             submitted: 0,
             new_rows: Vec::new(),
             in_transaction: false,
-            jumps: Jumps::default(),
-            flush: Flush::default(),
-            residence: Residence::default(),
-            spare: Spare::new(config.chunk_bytes),
-            shelf: Shelf::default(),
+            jumps: JumpTable::default(),
+            write_queue: WriteQueue::default(),
+            cache: ChunkCache::default(),
+            buffer_pool: BufferPool::new(config.chunk_bytes),
+            segments: SegmentTable::default(),
             next_segment: 1,
-            moves: Moves::default(),
+            rewrites: Rewrites::default(),
             loaded: None,
-            settled: Vec::new(),
-            told: None,
+            skipped_loads: Vec::new(),
+            delta_tracker: None,
         }
     }
 
@@ -188,45 +188,45 @@ impl History {
     pub fn open(
         config: Config,
         rows: Vec<ChunkInfo>,
-        mark: Mark,
-        let_go: Vec<u64>,
+        mark: HistoryMark,
+        released_segments: Vec<u64>,
         disk: &mut dyn Disk,
-    ) -> Result<History, OpenError> {
+    ) -> Result<History, HistoryError> {
         let mut history = History::new(config);
         (history.records.last_seq, history.records.last_main) =
             (Seq(mark.last_seq), Revision(mark.last_main));
         (history.segment, history.offset) = (mark.segment, mark.offset);
-        let files = disk.list().map_err(OpenError::Disk)?;
+        let files = disk.list().map_err(HistoryError::Disk)?;
         // A listed segment may be gone already. A newer checkpoint may have become durable, allowed its
         // deletion, and then been corrupted, so that recovery fell back to this checkpoint.
         let exists = |segment: &u64| files.iter().any(|(file, _)| *file == FileName::History(*segment));
-        let let_go: Vec<u64> = let_go.into_iter().filter(exists).collect();
-        let newest = let_go.iter().copied().chain(rows.iter().map(|info| info.segment)).max();
+        let released_segments: Vec<u64> = released_segments.into_iter().filter(exists).collect();
+        let newest = released_segments.iter().copied().chain(rows.iter().map(|info| info.segment)).max();
         history.next_segment = newest.unwrap_or(0).max(mark.segment) + 1;
-        history.shelf = Shelf::opened(let_go);
+        history.segments = SegmentTable::opened(released_segments);
         for info in rows {
-            history.list(info);
-            history.records.finished.push(Slot::cold(info));
+            history.register_chunk(info);
+            history.records.finished.push(FinishedChunk::cold(info));
         }
         if mark.written > 0 {
             let file = FileName::History(mark.segment);
             let bytes =
-                disk::read(disk, file, mark.offset, mark.written as usize).map_err(OpenError::Disk)?;
-            let active = Active::reopen(bytes.to_vec(), mark.records).map_err(|what| {
-                OpenError::Damaged(format!(
-                    "cannot open the chunk in {file} at offset {}: {what}",
+                disk::read(disk, file, mark.offset, mark.written as usize).map_err(HistoryError::Disk)?;
+            let active = ActiveChunk::reopen(bytes.to_vec(), mark.records).map_err(|error| {
+                HistoryError::Corrupt(format!(
+                    "cannot open the chunk in {file} at offset {}: {error}",
                     mark.offset
                 ))
             })?;
             history.submitted = mark.written as usize;
             history.records.active = Some(active);
         }
-        let reached = history.records.active.as_ref().map(|active| active.table().last_seq());
-        let reached =
-            reached.or(history.records.finished.last().map(|slot| slot.info.last_seq)).unwrap_or(Seq(0));
-        if reached != history.records.last_seq {
-            return Err(OpenError::Damaged(format!(
-                "the history ends at record {reached}, but the checkpoint expects it to end at record {}",
+        let last_found = history.records.active.as_ref().map(|active| active.table().last_seq());
+        let last_found =
+            last_found.or(history.records.finished.last().map(|slot| slot.info.last_seq)).unwrap_or(Seq(0));
+        if last_found != history.records.last_seq {
+            return Err(HistoryError::Corrupt(format!(
+                "the history ends at record {last_found}, but the checkpoint expects it to end at record {}",
                 mark.last_seq
             )));
         }
@@ -242,12 +242,12 @@ impl History {
     /// # Errors
     ///
     /// Returns [`HistoryError::Disk`] if the files cannot be listed or deleted.
-    pub fn remove_strays(&self, disk: &mut dyn Disk) -> Result<(), OpenError> {
-        let begun = (self.offset > 0 || self.submitted > 0).then_some(self.segment);
-        for (file, _) in disk.list().map_err(OpenError::Disk)? {
+    pub fn remove_unreferenced_segments(&self, disk: &mut dyn Disk) -> Result<(), HistoryError> {
+        let active_segment = (self.offset > 0 || self.submitted > 0).then_some(self.segment);
+        for (file, _) in disk.list().map_err(HistoryError::Disk)? {
             let FileName::History(segment) = file else { continue };
-            if begun != Some(segment) && !self.shelf.has(segment) {
-                disk.run(Op::Remove { file }).map_err(OpenError::Disk)?;
+            if active_segment != Some(segment) && !self.segments.contains(segment) {
+                disk.run(Op::Remove { file }).map_err(HistoryError::Disk)?;
             }
         }
         Ok(())
@@ -257,8 +257,8 @@ impl History {
     ///
     /// The new segment numbers start 2^32 above the current ones, so they cannot collide with segments that
     /// this history creates in the meantime.
-    pub fn successor(&self) -> Import {
-        Import::new(self.config, self.next_segment + (1 << 32), Durability::DropBehind)
+    pub fn begin_import(&self) -> HistoryImporter {
+        HistoryImporter::new(self.config, self.next_segment + (1 << 32), Durability::DropBehind)
     }
 
     /// Returns the read-only part of the history.
@@ -307,7 +307,7 @@ impl History {
             Change::Delete => 0,
         };
         let jump = self.jumps.push(new.prev, seq, version);
-        self.room_for(record::HEADER + new.wire_len(), seq, new.main).append(seq, jump, new);
+        self.active_with_space(record::HEADER_LEN + new.wire_len(), seq, new.main).append(seq, jump, new);
         (self.records.last_seq, self.records.last_main, self.in_transaction) = (seq, new.main, true);
         seq
     }
@@ -322,13 +322,13 @@ impl History {
 
     /// Returns an active chunk with space for a record of `len` bytes, finishing the current one if it is
     /// full.
-    fn room_for(&mut self, len: usize, seq: Seq, main: Revision) -> &mut Active {
+    fn active_with_space(&mut self, len: usize, seq: Seq, main: Revision) -> &mut ActiveChunk {
         if self.records.active.as_ref().is_some_and(|active| !active.fits(len, main)) {
             self.finish_active();
         }
         if self.records.active.is_none() {
-            let active = Active::new(self.spare.take(), seq, main, len, self.config.chunk_bytes);
-            self.place(active.region() as u64);
+            let active = ActiveChunk::new(self.buffer_pool.take(), seq, main, len, self.config.chunk_bytes);
+            self.place_chunk(active.region() as u64);
             self.records.active = Some(active);
         }
         self.records.active.as_mut().expect("an active chunk was just created")
@@ -336,15 +336,15 @@ impl History {
 
     /// Chooses the segment and offset for a new chunk of `region` bytes, and queues the creation of a new
     /// segment if needed.
-    fn place(&mut self, region: u64) {
+    fn place_chunk(&mut self, region: u64) {
         if self.offset > 0 && self.offset + region > self.config.segment_bytes {
             let full = std::mem::replace(&mut self.segment, self.next_segment);
             self.next_segment += 1;
             self.offset = 0;
-            self.shelf.vacate(full);
+            self.segments.vacate(full);
         }
         if self.offset == 0 {
-            self.flush.create(self.segment);
+            self.write_queue.create(self.segment);
         }
     }
 
@@ -364,15 +364,15 @@ impl History {
             offset: self.offset,
             region: region as u32,
             records: table.len() as u32,
-            dead: std::mem::take(&mut self.moves.active_dead),
+            obsolete: std::mem::take(&mut self.rewrites.active_obsolete),
         };
         let at = self.offset + self.submitted as u64;
-        self.flush.write(self.segment, at, bytes.slice(self.submitted..), Some(first_seq));
-        let slot = Slot::unwritten(info, table, bytes);
-        self.tell(|| News::Finished(slot.clone()));
+        self.write_queue.write(self.segment, at, bytes.slice(self.submitted..), Some(first_seq));
+        let slot = FinishedChunk::unwritten(info, table, bytes);
+        self.push_delta(|| HistoryDelta::Finished(slot.clone()));
         self.records.finished.push(slot);
         self.new_rows.push(first_seq);
-        self.list(info);
+        self.register_chunk(info);
         self.offset += region as u64;
         self.submitted = 0;
     }
@@ -394,12 +394,12 @@ impl History {
     /// # Panics
     ///
     /// Panics if a transaction is open, or if the previous checkpoint is not yet stable.
-    pub fn begin_checkpoint(&mut self) -> Mark {
+    pub fn begin_checkpoint(&mut self) -> HistoryMark {
         assert!(!self.in_transaction, "cannot begin a checkpoint inside a transaction");
-        if self.records.active.as_ref().is_some_and(Active::is_nearly_full) {
+        if self.records.active.as_ref().is_some_and(ActiveChunk::is_nearly_full) {
             self.finish_active();
         }
-        let mut mark = Mark {
+        let mut mark = HistoryMark {
             last_seq: self.records.last_seq.0,
             last_main: self.records.last_main.0,
             segment: self.segment,
@@ -410,18 +410,18 @@ impl History {
         if let Some(active) = &mut self.records.active {
             if active.filled() > self.submitted {
                 let data = Bytes::copy_from_slice(active.pad(self.submitted));
-                self.flush.write(self.segment, self.offset + self.submitted as u64, data, None);
+                self.write_queue.write(self.segment, self.offset + self.submitted as u64, data, None);
                 self.submitted = active.filled();
             }
             (mark.written, mark.records) = (active.filled() as u32, active.records());
         }
-        self.flush.barrier();
+        self.write_queue.barrier();
         mark
     }
 
     /// Returns whether everything up to the last [`HistoryMark`] has been synced to disk.
     pub fn is_stable(&self) -> bool {
-        !self.flush.has_barrier()
+        !self.write_queue.has_barrier()
     }
 
     /// Queues a load of the data that a read missed.
@@ -433,43 +433,43 @@ impl History {
     /// # Panics
     ///
     /// Panics if `miss` is [`CacheMiss::Page`] or [`CacheMiss::Corrupt`], which the history cannot resolve.
-    pub fn fetch(&mut self, cold: &Cold) -> Wanted {
-        let wanted = match *cold {
-            Cold::Record(seq) => match self.records.finished.of_seq(seq) {
-                Some(Slot { table: None, info, .. }) => Wanted::Table(info.first_seq),
-                _ => Wanted::Record(seq),
+    pub fn fetch(&mut self, miss: &CacheMiss) -> LoadRequest {
+        let request = match *miss {
+            CacheMiss::Record(seq) => match self.records.finished.find_by_seq(seq) {
+                Some(FinishedChunk { table: None, info, .. }) => LoadRequest::Table(info.first_seq),
+                _ => LoadRequest::Record(seq),
             },
-            Cold::Table(first) => Wanted::Table(first),
-            Cold::Run(first) => {
-                self.fetch_run_behind(first);
-                Wanted::Run(first)
+            CacheMiss::Table(first) => LoadRequest::Table(first),
+            CacheMiss::Run(first) => {
+                self.read_ahead_after(first);
+                LoadRequest::Run(first)
             }
-            Cold::Chunk(first) => Wanted::Chunk(first),
-            Cold::Page(_) | Cold::Damaged(_) => unreachable!("the history cannot load {cold:?}"),
+            CacheMiss::Chunk(first) => LoadRequest::Chunk(first),
+            CacheMiss::Page(_) | CacheMiss::Corrupt(_) => unreachable!("the history cannot load {miss:?}"),
         };
-        self.records.cold.want(wanted);
-        if let Wanted::Record(seq) = wanted {
-            self.ask_back(seq);
+        self.records.cold.enqueue(request);
+        if let LoadRequest::Record(seq) = request {
+            self.request_reload(seq);
         }
-        wanted
+        request
     }
 
     /// Returns the next disk operation to perform, if any. Writes, syncs and deletions come before reads.
     pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
-        self.remove_unread();
-        if let Some(work) = self.flush.poll() {
+        self.delete_unused_segments();
+        if let Some(work) = self.write_queue.poll() {
             return Some(work);
         }
-        while let Some(wanted) = self.records.cold.take() {
-            let Some((place, op)) = self.read_of(wanted) else {
+        while let Some(request) = self.records.cold.take() {
+            let Some((location, op)) = self.plan_read(request) else {
                 // Reclaim has removed or rewritten the data, or it is already in memory. The waiter retries
                 // its read.
-                self.records.cold.forget(wanted);
-                self.settled.push(wanted);
+                self.records.cold.cancel(request);
+                self.skipped_loads.push(request);
                 continue;
             };
-            let id = self.flush.take_id();
-            self.records.cold.started(id, wanted, place);
+            let id = self.write_queue.take_id();
+            self.records.cold.started(id, request, location);
             return Some((Token { owner: Owner::History, id }, op));
         }
         None
@@ -482,8 +482,8 @@ impl History {
 
     /// Returns the load requests that were resolved without a disk read since the last call. Their waiters
     /// should retry.
-    pub fn take_settled(&mut self) -> Vec<Wanted> {
-        std::mem::take(&mut self.settled)
+    pub fn take_skipped_loads(&mut self) -> Vec<LoadRequest> {
+        std::mem::take(&mut self.skipped_loads)
     }
 
     /// Builds the disk read for `request`. Returns `None` if the data no longer exists or is already in
@@ -491,21 +491,21 @@ impl History {
     ///
     /// A resident chunk must not be read from disk: if it was rewritten after the request was queued, its
     /// write may not have completed yet.
-    fn read_of(&self, wanted: Wanted) -> Option<(Place, Op)> {
-        let slot = self.records.finished.of_seq(wanted.seq()).filter(|slot| slot.bytes.is_none())?;
-        let (region, tail) = (slot.info.region as usize, Table::tail_len(slot.info.records));
-        let (at, enough, len) = match wanted {
-            Wanted::Table(_) => (region - tail, tail, tail),
+    fn plan_read(&self, request: LoadRequest) -> Option<(ChunkLocation, Op)> {
+        let slot = self.records.finished.find_by_seq(request.seq()).filter(|slot| slot.bytes.is_none())?;
+        let (region, tail) = (slot.info.region as usize, RecordTable::tail_len(slot.info.records));
+        let (at, enough, len) = match request {
+            LoadRequest::Table(_) => (region - tail, tail, tail),
             // Read-ahead has already cached this chunk, and the request came from a frontend thread.
-            Wanted::Run(_) if self.records.cold.chunk(&slot.info).is_some() => return None,
-            Wanted::Run(_) | Wanted::Chunk(_) => (0, region, region),
-            Wanted::Record(seq) => {
+            LoadRequest::Run(_) if self.records.cold.chunk(&slot.info).is_some() => return None,
+            LoadRequest::Run(_) | LoadRequest::Chunk(_) => (0, region, region),
+            LoadRequest::Record(seq) => {
                 let (at, len) = slot.extent(seq)?;
-                (at, len, len.max(READ_AHEAD.min(region - tail - at)))
+                (at, len, len.max(READ_AHEAD_BYTES.min(region - tail - at)))
             }
         };
         let (segment, offset) = (slot.info.segment, slot.info.offset);
-        let op = Op::Read { file: slot.info.file(), offset: offset + at as u64, len, enough };
+        let op = Op::Read { file: slot.info.file(), offset: offset + at as u64, len, min_len: enough };
         Some(((segment, offset), op))
     }
 
@@ -522,60 +522,71 @@ impl History {
     /// # Panics
     ///
     /// Panics if `token` does not belong to an operation in flight.
-    pub fn on_completed(&mut self, token: Token, outcome: Outcome) -> Result<Option<Wanted>, OpenError> {
+    pub fn on_completed(
+        &mut self,
+        token: Token,
+        outcome: Outcome,
+    ) -> Result<Option<LoadRequest>, HistoryError> {
         assert_eq!(token.owner, Owner::History, "{token:?} does not belong to the history");
-        if self.flush.owns(token.id) {
-            if let Progress::Written(first) =
-                self.flush.on_completed(token.id, outcome).map_err(OpenError::Disk)?
+        if self.write_queue.owns(token.id) {
+            if let FlushProgress::Written(first) =
+                self.write_queue.on_completed(token.id, outcome).map_err(HistoryError::Disk)?
             {
                 self.records
                     .finished
-                    .of_seq_mut(first)
+                    .find_by_seq_mut(first)
                     .expect("a written chunk is in the directory")
                     .written = true;
                 self.evict();
             }
             return Ok(None);
         }
-        let (wanted, place) =
+        let (request, location) =
             self.records.cold.finished(token.id).expect("a completed history read was in flight");
-        let Output::Data(data) = outcome.map_err(OpenError::Disk)? else {
+        let Output::Data(data) = outcome.map_err(HistoryError::Disk)? else {
             unreachable!("a read returned no data");
         };
-        let slot = self.records.finished.of_seq(wanted.seq());
-        if slot.is_none_or(|slot| (slot.info.segment, slot.info.offset) != place) {
+        let slot = self.records.finished.find_by_seq(request.seq());
+        if slot.is_none_or(|slot| (slot.info.segment, slot.info.offset) != location) {
             // Reclaim rewrote or removed the chunk during the read. The data is discarded and the waiter
             // retries.
-            return Ok(Some(wanted));
+            return Ok(Some(request));
         }
-        match wanted {
-            Wanted::Table(first) => self.install_table(first, &data)?,
-            Wanted::Record(seq) => self.install_record(seq, data)?,
-            Wanted::Run(first) => self.install_run(first, data)?,
-            Wanted::Chunk(first) => self.install_chunk(first, data)?,
+        match request {
+            LoadRequest::Table(first) => self.install_table(first, &data)?,
+            LoadRequest::Record(seq) => self.install_record(seq, data)?,
+            LoadRequest::Run(first) => self.install_run(first, data)?,
+            LoadRequest::Chunk(first) => self.install_chunk(first, data)?,
         }
-        Ok(Some(wanted))
+        Ok(Some(request))
     }
 
-    fn install_table(&mut self, first: Seq, tail: &[u8]) -> Result<(), OpenError> {
-        let slot =
-            self.records.finished.of_seq_mut(first).expect("the chunk of a loaded table is in the directory");
-        slot.table = Some(Arc::new(table_of(&slot.info, tail)?));
+    fn install_table(&mut self, first: Seq, tail: &[u8]) -> Result<(), HistoryError> {
+        let slot = self
+            .records
+            .finished
+            .find_by_seq_mut(first)
+            .expect("the chunk of a loaded table is in the directory");
+        slot.table = Some(Arc::new(parse_table(&slot.info, tail)?));
         Ok(())
     }
 
-    fn install_record(&mut self, seq: Seq, data: Bytes) -> Result<(), OpenError> {
-        let info =
-            self.records.finished.of_seq(seq).expect("the chunk of a loaded record is in the directory").info;
+    fn install_record(&mut self, seq: Seq, data: Bytes) -> Result<(), HistoryError> {
+        let info = self
+            .records
+            .finished
+            .find_by_seq(seq)
+            .expect("the chunk of a loaded record is in the directory")
+            .info;
         let len = match Record::parse(&data) {
             Ok(record) if record.seq() == seq => record.padded_len().min(data.len()),
-            other => return Err(OpenError::Damaged(corrupt_record_message(&info, seq, other))),
+            other => return Err(HistoryError::Corrupt(corrupt_record_message(&info, seq, other))),
         };
         // Copy the record, because a slice would keep the whole read-ahead buffer in memory.
-        let (record, behind) = data.split_at(len);
-        let record = if behind.is_empty() { data.clone() } else { Bytes::copy_from_slice(record) };
-        self.records.cold.keep(seq, record);
-        self.install_neighbours(seq, behind);
+        let (record, following) = data.split_at(len);
+        let record = if following.is_empty() { data.clone() } else { Bytes::copy_from_slice(record) };
+        self.records.cold.cache_record(seq, record);
+        self.install_neighbours(seq, following);
         Ok(())
     }
 
@@ -589,15 +600,15 @@ impl History {
                 return;
             }
             last = record.seq();
-            let (neighbour, behind) = data.split_at(record.padded_len().min(data.len()));
-            self.records.cold.keep_neighbour(last, Bytes::copy_from_slice(neighbour));
-            data = behind;
+            let (neighbour, following) = data.split_at(record.padded_len().min(data.len()));
+            self.records.cold.cache_read_ahead(last, Bytes::copy_from_slice(neighbour));
+            data = following;
         }
     }
 
     /// Returns the pool that provides buffers for new chunks.
-    pub fn spare_mut(&mut self) -> &mut Spare {
-        &mut self.spare
+    pub fn buffer_pool_mut(&mut self) -> &mut BufferPool {
+        &mut self.buffer_pool
     }
 
     /// Returns the total size of the finished chunks and the filled part of the active chunk, in bytes.
@@ -607,10 +618,10 @@ impl History {
 }
 
 /// Parses the record table of a finished chunk from the chunk's last bytes, and checks it against `info`.
-fn table_of(info: &ChunkInfo, tail: &[u8]) -> Result<Table, OpenError> {
-    let table = Table::parse(tail, info.first_seq, info.first_main);
+fn parse_table(info: &ChunkInfo, tail: &[u8]) -> Result<RecordTable, HistoryError> {
+    let table = RecordTable::parse(tail, info.first_seq, info.first_main);
     table.filter(|table| table.last_seq() <= info.last_seq).ok_or_else(|| {
-        OpenError::Damaged(format!(
+        HistoryError::Corrupt(format!(
             "{} is corrupt: the record table of the chunk at offset {} is invalid",
             info.file(),
             info.offset
@@ -621,7 +632,7 @@ fn table_of(info: &ChunkInfo, tail: &[u8]) -> Result<Table, OpenError> {
 /// Builds the error message for a record of the chunk `info` that is not the expected record `seq`.
 ///
 /// `found` is the result of parsing the bytes at the record's offset.
-fn corrupt_record_message(info: &ChunkInfo, seq: Seq, found: Result<Record<'_>, Damage>) -> String {
+fn corrupt_record_message(info: &ChunkInfo, seq: Seq, found: Result<Record<'_>, CorruptRecord>) -> String {
     let reason = match found {
         Ok(record) => format!("record {} is stored in its place", record.seq()),
         Err(error) => error.to_string(),
@@ -632,13 +643,13 @@ fn corrupt_record_message(info: &ChunkInfo, seq: Seq, found: Result<Record<'_>, 
 
 /// A fatal error while opening, writing or loading the history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OpenError {
+pub enum HistoryError {
     /// A disk operation failed.
     #[error("{0}")]
     Disk(DiskError),
     /// Stored data failed validation. The message names the file and the offset.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
 #[cfg(test)]

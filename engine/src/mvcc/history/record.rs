@@ -25,7 +25,7 @@ use crate::mvcc::wire;
 use crate::types::{LeaseId, Revision, Seq};
 
 /// Size of the record header that precedes the `KeyValue`, in bytes.
-pub const HEADER: usize = JUMP + 8 + 8 + 4 + 4;
+pub const HEADER_LEN: usize = JUMP + 8 + 8 + 4 + 4;
 
 // Byte offsets of the header fields.
 const LENGTH: usize = 0;
@@ -36,7 +36,7 @@ const JUMP: usize = PREV + 8;
 const MAIN: usize = JUMP + 8;
 const SUB: usize = MAIN + 8;
 const FLAGS: usize = SUB + 4;
-const _: () = assert!(HEADER == FLAGS + 4 && HEADER == 48);
+const _: () = assert!(HEADER_LEN == FLAGS + 4 && HEADER_LEN == 48);
 
 /// Alignment of the start of a record, in bytes.
 pub const ALIGN: usize = 8;
@@ -121,7 +121,7 @@ impl NewRecord<'_> {
 pub fn encode(out: &mut Vec<u8>, seq: Seq, jump: Option<Seq>, record: &NewRecord<'_>) {
     let start = out.len();
     assert!(start.is_multiple_of(ALIGN), "record {seq} would start at unaligned offset {start}");
-    let len = HEADER + record.wire_len();
+    let len = HEADER_LEN + record.wire_len();
     let first = if record.sub == 0 { FIRST } else { 0 };
     let tombstone = if matches!(record.change, Change::Delete) { TOMBSTONE } else { 0 };
     out.extend_from_slice(&u32::try_from(len).expect("a record is smaller than 4 GiB").to_le_bytes());
@@ -132,7 +132,7 @@ pub fn encode(out: &mut Vec<u8>, seq: Seq, jump: Option<Seq>, record: &NewRecord
     out.extend_from_slice(&record.main.0.to_le_bytes());
     out.extend_from_slice(&record.sub.to_le_bytes());
     out.extend_from_slice(&(first | tombstone).to_le_bytes());
-    debug_assert_eq!(out.len(), start + HEADER);
+    debug_assert_eq!(out.len(), start + HEADER_LEN);
     record.put_wire(out);
     assert_eq!(out.len(), start + len, "wire length of record {seq} was miscounted");
     out.resize(out.len().next_multiple_of(ALIGN), 0);
@@ -162,7 +162,7 @@ pub struct Record<'a> {
 
 /// The reason why [`Record::parse`] rejected its input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum CorruptRecord {
     /// The length field is smaller than the header or larger than the input.
     #[error("invalid record length")]
     Length,
@@ -186,26 +186,26 @@ impl<'a> Record<'a> {
     /// # Errors
     ///
     /// Returns a [`CorruptRecord`] that names the first check that failed.
-    pub fn parse(bytes: &'a [u8]) -> Result<Record<'a>, Damage> {
-        if bytes.len() < HEADER {
-            return Err(Damage::Length);
+    pub fn parse(bytes: &'a [u8]) -> Result<Record<'a>, CorruptRecord> {
+        if bytes.len() < HEADER_LEN {
+            return Err(CorruptRecord::Length);
         }
         let len = u32_at(bytes, LENGTH) as usize;
-        if len < HEADER || len > bytes.len() {
-            return Err(Damage::Length);
+        if len < HEADER_LEN || len > bytes.len() {
+            return Err(CorruptRecord::Length);
         }
         if crc32fast::hash(&bytes[SEQ..len]) != u32_at(bytes, CRC) {
-            return Err(Damage::Checksum);
+            return Err(CorruptRecord::Checksum);
         }
         if u32_at(bytes, FLAGS) & !KNOWN_FLAGS != 0 {
-            return Err(Damage::Flags);
+            return Err(CorruptRecord::Flags);
         }
         let record = Record { bytes: &bytes[..len] };
         if record.prev().max(record.jump()).is_some_and(|older| older >= record.seq()) {
-            return Err(Damage::Links);
+            return Err(CorruptRecord::Links);
         }
         if wire::KeyValue::parse(record.wire()).is_none() {
-            return Err(Damage::Message);
+            return Err(CorruptRecord::Message);
         }
         Ok(record)
     }
@@ -218,7 +218,11 @@ impl<'a> Record<'a> {
     /// Panics if `bytes` is shorter than the record's length field says.
     pub fn trusted(bytes: &'a [u8]) -> Record<'a> {
         let len = u32_at(bytes, LENGTH) as usize;
-        debug_assert!((HEADER..=bytes.len()).contains(&len), "record length {len} in {} bytes", bytes.len());
+        debug_assert!(
+            (HEADER_LEN..=bytes.len()).contains(&len),
+            "record length {len} in {} bytes",
+            bytes.len()
+        );
         Record { bytes: &bytes[..len] }
     }
 
@@ -274,7 +278,7 @@ impl<'a> Record<'a> {
 
     /// Returns the encoded `mvccpb.KeyValue`.
     pub fn wire(&self) -> &'a [u8] {
-        &self.bytes[HEADER..]
+        &self.bytes[HEADER_LEN..]
     }
 
     /// Returns the key without decoding the other fields.
@@ -348,9 +352,9 @@ mod tests {
         seal(&mut bytes, true);
         let len = Record::parse(&bytes).unwrap().bytes.len();
         for bit in 0..len * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Record::parse(&damaged).is_err(), "flipping bit {bit} was not detected");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(Record::parse(&corrupt).is_err(), "flipping bit {bit} was not detected");
         }
         for cut in 0..len {
             assert!(Record::parse(&bytes[..cut]).is_err(), "truncation to {cut} bytes was not detected");
@@ -359,16 +363,16 @@ mod tests {
 
     #[test]
     fn malformed_record_with_valid_checksum_is_rejected() {
-        let check = |change: &dyn Fn(&mut [u8]), expected: Damage| {
+        let check = |change: &dyn Fn(&mut [u8]), expected: CorruptRecord| {
             let mut bytes = Vec::new();
             encode(&mut bytes, Seq(9), Some(Seq(1)), &put(b"key", b"value"));
             change(&mut bytes);
             seal(&mut bytes, true);
             assert_eq!(Record::parse(&bytes), Err(expected));
         };
-        check(&|bytes| bytes[FLAGS + 1] = 1, Damage::Flags);
-        check(&|bytes| bytes[PREV] = 9, Damage::Links);
-        check(&|bytes| bytes[JUMP + 7] = 1, Damage::Links);
-        check(&|bytes| bytes[HEADER] = 0x7a, Damage::Message);
+        check(&|bytes| bytes[FLAGS + 1] = 1, CorruptRecord::Flags);
+        check(&|bytes| bytes[PREV] = 9, CorruptRecord::Links);
+        check(&|bytes| bytes[JUMP + 7] = 1, CorruptRecord::Links);
+        check(&|bytes| bytes[HEADER_LEN] = 0x7a, CorruptRecord::Message);
     }
 }

@@ -3,19 +3,19 @@
 //! The replica thread reads through the [`Records`] inside its `History`. Each frontend thread has its own
 //! copy, which the `delta` module keeps up to date.
 
-use super::chunk::Active;
+use super::chunk::ActiveChunk;
 use super::cold::ColdRecords;
-use super::directory::{ChunkInfo, Directory};
+use super::directory::{ChunkDirectory, ChunkInfo};
 use super::record::Record;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 
 /// One thread's read-only view of all records that have not been reclaimed.
 #[derive(Debug)]
 pub struct Records {
-    pub(super) finished: Directory,
-    pub(super) active: Option<Active>,
+    pub(super) finished: ChunkDirectory,
+    pub(super) active: Option<ActiveChunk>,
     pub(super) last_seq: Seq,
     pub(super) last_main: Revision,
     pub(super) cold: ColdRecords,
@@ -25,7 +25,7 @@ impl Default for Records {
     /// Creates an empty history.
     fn default() -> Records {
         Records {
-            finished: Directory::default(),
+            finished: ChunkDirectory::default(),
             active: None,
             last_seq: Seq(0),
             last_main: Revision::INITIAL,
@@ -45,14 +45,14 @@ impl Records {
     /// # Errors
     ///
     /// Returns [`CacheMiss::Record`] if the record is not in memory.
-    pub fn record(&self, seq: Seq) -> Result<Option<Record<'_>>, Cold> {
+    pub fn record(&self, seq: Seq) -> Result<Option<Record<'_>>, CacheMiss> {
         if let Some(active) = &self.active
             && seq >= active.table().first_seq()
         {
             return Ok(active.table().find(seq).map(|row| active.record(row)));
         }
-        let Some(slot) = self.finished.of_seq(seq) else { return Ok(None) };
-        slot.reads.count();
+        let Some(slot) = self.finished.find_by_seq(seq) else { return Ok(None) };
+        slot.reads.increment();
         let row = slot.table.as_ref().map(|table| table.find(seq));
         match (row, &slot.bytes) {
             // The table shows that the record was reclaimed. A copy that is still in the cold cache is
@@ -62,7 +62,7 @@ impl Records {
             _ if let Some(bytes) = self.cold.record(seq) => Ok(Some(Record::trusted(bytes))),
             _ => {
                 // A sequential reader may have loaded the whole chunk.
-                let (table, bytes) = self.cold.chunk(&slot.info).ok_or(Cold::Record(seq))?;
+                let (table, bytes) = self.cold.chunk(&slot.info).ok_or(CacheMiss::Record(seq))?;
                 Ok(table.find(seq).map(|row| Record::trusted(&bytes[row.offset as usize..])))
             }
         }
@@ -71,7 +71,7 @@ impl Records {
     /// Returns the number of bytes to read from disk for record `seq`, or `None` if its chunk's table is not
     /// loaded or lacks it.
     pub fn cold_len(&self, seq: Seq) -> Option<usize> {
-        self.finished.of_seq(seq)?.extent(seq).map(|(_, len)| len)
+        self.finished.find_by_seq(seq)?.extent(seq).map(|(_, len)| len)
     }
 
     /// Returns the sequence number of the last record at or before `revision`, or `Seq(0)` if there is none.
@@ -81,18 +81,18 @@ impl Records {
     /// # Errors
     ///
     /// Returns [`CacheMiss::Table`] if the table of the chunk that contains the revision is not in memory.
-    pub fn last_seq_at(&self, revision: Revision) -> Result<Seq, Cold> {
+    pub fn last_seq_at(&self, revision: Revision) -> Result<Seq, CacheMiss> {
         if revision >= self.last_main {
             return Ok(self.last_seq);
         }
         if let Some(seq) = self.active.as_ref().and_then(|active| active.table().last_at(revision)) {
             return Ok(seq);
         }
-        let Some(slot) = self.finished.of_revision(revision) else { return Ok(Seq(0)) };
+        let Some(slot) = self.finished.find_by_revision(revision) else { return Ok(Seq(0)) };
         if revision >= slot.info.last_main {
             return Ok(slot.info.last_seq);
         }
-        let table = slot.table.as_ref().ok_or(Cold::Table(slot.info.first_seq))?;
+        let table = slot.table.as_ref().ok_or(CacheMiss::Table(slot.info.first_seq))?;
         // If the table has no such row, reclaim has dropped all records of this chunk up to the revision.
         Ok(table.last_at(revision).unwrap_or(Seq(slot.info.first_seq.0 - 1)))
     }
@@ -106,7 +106,7 @@ impl Records {
     /// # Errors
     ///
     /// Returns [`CacheMiss::Record`] if the version, or a record on the way to it, is not in memory.
-    pub fn version_at(&self, newest: Seq, last: Seq) -> Result<Option<Record<'_>>, Cold> {
+    pub fn version_at(&self, newest: Seq, last: Seq) -> Result<Option<Record<'_>>, CacheMiss> {
         match self.seq_at(newest, last)? {
             Some(seq) => self.record(seq),
             None => Ok(None),
@@ -123,7 +123,7 @@ impl Records {
     /// # Errors
     ///
     /// Returns [`CacheMiss::Record`] if a record on the way is not in memory.
-    pub fn seq_at(&self, newest: Seq, last: Seq) -> Result<Option<Seq>, Cold> {
+    pub fn seq_at(&self, newest: Seq, last: Seq) -> Result<Option<Seq>, CacheMiss> {
         let mut at = newest;
         while at > last {
             let Some(record) = self.record(at)? else { return Ok(None) };

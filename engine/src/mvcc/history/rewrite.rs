@@ -9,42 +9,42 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::chunk::{Packed, Table};
-use super::delta::News;
-use super::directory::{ChunkInfo, Slot};
+use super::chunk::{PackedChunk, RecordTable};
+use super::delta::HistoryDelta;
+use super::directory::{ChunkInfo, FinishedChunk};
 use super::record::Record;
-use super::{History, OpenError, Records, corrupt_record_message, table_of};
-use crate::mvcc::Cold;
+use super::{History, HistoryError, Records, corrupt_record_message, parse_table};
+use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
 
 /// The active chunk is finished early only if it has reached the chunk size divided by this. Obsolete records
 /// in a smaller chunk waste little space.
-const CLOSED_PART: usize = 8;
+const EARLY_FINISH_DIVISOR: usize = 8;
 
 /// The history's bookkeeping for reclaim.
 #[derive(Debug, Default)]
-pub struct Moves {
+pub struct Rewrites {
     /// Segment number and offset for the next rewritten chunk. `None` until the first rewrite after startup.
-    place: Option<(u64, u64)>,
+    next_location: Option<(u64, u64)>,
     /// Segments that no checkpoint references. They are deleted as soon as no read of them is in flight.
-    leaving: Vec<u64>,
+    deletable_segments: Vec<u64>,
     /// Number of obsolete records in the active chunk.
-    pub active_dead: u32,
+    pub active_obsolete: u32,
     /// Estimated bytes of obsolete records in all finished chunks.
-    dead_bytes: u64,
+    obsolete_bytes: u64,
 }
 
 /// A chunk that was loaded from disk for reclaim. Its table is validated, but its records are not.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedChunk {
     first: Seq,
     bytes: Bytes,
-    table: Arc<Table>,
+    table: Arc<RecordTable>,
 }
 
 /// The fields of a record that the scan for obsolete records needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct RecordSummary {
     /// The record's sequence number.
     pub seq: Seq,
     /// The record's main revision.
@@ -57,10 +57,10 @@ pub struct Seen {
     pub creates: bool,
 }
 
-impl Seen {
-    fn of(record: &Record<'_>) -> Seen {
+impl RecordSummary {
+    fn of(record: &Record<'_>) -> RecordSummary {
         let fields = record.fields();
-        Seen {
+        RecordSummary {
             seq: record.seq(),
             main: record.main(),
             prev: record.prev(),
@@ -73,24 +73,24 @@ impl Seen {
 /// Reads the records of one finished chunk in order. It shares the chunk's bytes, so eviction does not affect
 /// it.
 #[derive(Debug)]
-pub struct Source {
+pub struct ChunkReader {
     /// The chunk's range and location.
     pub info: ChunkInfo,
     bytes: Bytes,
-    table: Arc<Table>,
+    table: Arc<RecordTable>,
     next: usize,
     /// Whether the bytes were loaded from disk, so that each record must be validated when it is read.
     unchecked: bool,
 }
 
-impl Source {
+impl ChunkReader {
     /// Returns the current record, or `None` at the end of the chunk. [`ChunkReader::advance`] moves to the
     /// next one.
     ///
     /// # Errors
     ///
     /// Returns [`CacheMiss::Corrupt`] if the record fails validation.
-    pub fn record(&self) -> Result<Option<Record<'_>>, Cold> {
+    pub fn record(&self) -> Result<Option<Record<'_>>, CacheMiss> {
         let Some((seq, _, offset)) = self.table.row(self.next) else { return Ok(None) };
         let bytes = self.bytes.get(offset..).unwrap_or_default();
         if !self.unchecked {
@@ -98,40 +98,40 @@ impl Source {
         }
         match Record::parse(bytes) {
             Ok(record) if record.seq() == seq => Ok(Some(record)),
-            other => Err(Cold::Damaged(corrupt_record_message(&self.info, seq, other))),
+            other => Err(CacheMiss::Corrupt(corrupt_record_message(&self.info, seq, other))),
         }
     }
 
     /// Moves to the next record.
-    pub fn pass(&mut self) {
+    pub fn advance(&mut self) {
         self.next += 1;
     }
 }
 
 impl History {
     /// Adds a finished chunk to the size counters and the segment table.
-    pub(super) fn list(&mut self, info: ChunkInfo) {
+    pub(super) fn register_chunk(&mut self, info: ChunkInfo) {
         self.finished_bytes += u64::from(info.region);
-        self.moves.dead_bytes += info.dead_bytes();
-        self.shelf.add(&info);
+        self.rewrites.obsolete_bytes += info.obsolete_bytes();
+        self.segments.add(&info);
     }
 
     /// Returns the estimated bytes of the records in finished chunks that reclaim has counted as obsolete so
     /// far.
-    pub fn dead_bytes(&self) -> u64 {
-        self.moves.dead_bytes
+    pub fn obsolete_bytes(&self) -> u64 {
+        self.rewrites.obsolete_bytes
     }
 
     /// Returns the number of obsolete records in the active chunk.
     ///
     /// The active chunk has no row in the index, so a checkpoint stores this count in reclaim's own row.
-    pub fn active_dead(&self) -> u32 {
-        self.moves.active_dead
+    pub fn active_obsolete(&self) -> u32 {
+        self.rewrites.active_obsolete
     }
 
     /// Restores [`History::active_obsolete`] from the checkpoint that was opened.
-    pub fn set_active_dead(&mut self, dead: u32) {
-        self.moves.active_dead = dead;
+    pub fn set_active_obsolete(&mut self, obsolete: u32) {
+        self.rewrites.active_obsolete = obsolete;
     }
 
     /// Summarizes up to `max` records in `next..=last`, and returns them with the sequence number to continue
@@ -144,37 +144,38 @@ impl History {
     ///
     /// Returns [`CacheMiss::Chunk`] if the chunk is not in memory, and [`CacheMiss::Corrupt`] if a record
     /// fails validation.
-    pub fn scan(&self, next: Seq, last: Seq, max: usize) -> Result<(Vec<Seen>, Seq), Cold> {
-        let mut seen = Vec::new();
-        let over = Seq(last.0 + 1);
+    pub fn scan(&self, next: Seq, last: Seq, max: usize) -> Result<(Vec<RecordSummary>, Seq), CacheMiss> {
+        let mut summaries = Vec::new();
+        let end = Seq(last.0 + 1);
         if let Some(active) = &self.records.active
             && next >= active.table().first_seq()
         {
             let from = active.table().position(next);
             for (seq, _, _) in (from..).map_while(|position| active.table().row(position)) {
-                if seq > last || seen.len() == max {
-                    return Ok((seen, seq.min(over)));
+                if seq > last || summaries.len() == max {
+                    return Ok((summaries, seq.min(end)));
                 }
                 let row = active.table().find(seq).expect("the sequence number came from this table");
-                seen.push(Seen::of(&active.record(row)));
+                summaries.push(RecordSummary::of(&active.record(row)));
             }
-            return Ok((seen, over));
+            return Ok((summaries, end));
         }
-        let Some(slot) = self.records.finished.of_seq(next).or_else(|| self.records.finished.after(next))
+        let Some(slot) =
+            self.records.finished.find_by_seq(next).or_else(|| self.records.finished.after(next))
         else {
             let active = self.records.active.as_ref().map(|active| active.table().first_seq());
-            return Ok((seen, active.map_or(over, |first| first.min(over))));
+            return Ok((summaries, active.map_or(end, |first| first.min(end))));
         };
-        let mut source = self.source(slot.info.first_seq)?;
+        let mut source = self.chunk_reader(slot.info.first_seq)?;
         source.next = source.table.position(next);
         while let Some(record) = source.record()? {
-            if record.seq() > last || seen.len() == max {
-                return Ok((seen, record.seq().min(over)));
+            if record.seq() > last || summaries.len() == max {
+                return Ok((summaries, record.seq().min(end)));
             }
-            seen.push(Seen::of(&record));
-            source.pass();
+            summaries.push(RecordSummary::of(&record));
+            source.advance();
         }
-        Ok((seen, Seq(slot.info.last_seq.0 + 1).min(over)))
+        Ok((summaries, Seq(slot.info.last_seq.0 + 1).min(end)))
     }
 
     /// Returns a reader at the start of the finished chunk that starts at `first`.
@@ -186,10 +187,10 @@ impl History {
     /// # Panics
     ///
     /// Panics if no finished chunk covers `first`.
-    pub fn source(&self, first: Seq) -> Result<Source, Cold> {
+    pub fn chunk_reader(&self, first: Seq) -> Result<ChunkReader, CacheMiss> {
         let slot =
-            self.records.finished.of_seq(first).expect("a chunk that reclaim reads is in the directory");
-        let source = |bytes: &Bytes, table: &Arc<Table>, unchecked| Source {
+            self.records.finished.find_by_seq(first).expect("a chunk that reclaim reads is in the directory");
+        let source = |bytes: &Bytes, table: &Arc<RecordTable>, unchecked| ChunkReader {
             info: slot.info,
             bytes: bytes.clone(),
             table: Arc::clone(table),
@@ -199,15 +200,15 @@ impl History {
         match (&slot.bytes, &slot.table, &self.loaded) {
             (Some(bytes), Some(table), _) => Ok(source(bytes, table, false)),
             (_, _, Some(loaded)) if loaded.first == first => Ok(source(&loaded.bytes, &loaded.table, true)),
-            _ => Err(Cold::Chunk(first)),
+            _ => Err(CacheMiss::Chunk(first)),
         }
     }
 
-    pub(super) fn install_chunk(&mut self, first: Seq, bytes: Bytes) -> Result<(), OpenError> {
-        let slot = self.records.finished.of_seq(first).expect("the caller checked the chunk's location");
-        let tail = bytes.len() - Table::tail_len(slot.info.records);
-        let table = Arc::new(table_of(&slot.info, &bytes[tail..])?);
-        self.loaded = Some(Loaded { first: slot.info.first_seq, bytes, table });
+    pub(super) fn install_chunk(&mut self, first: Seq, bytes: Bytes) -> Result<(), HistoryError> {
+        let slot = self.records.finished.find_by_seq(first).expect("the caller checked the chunk's location");
+        let tail = bytes.len() - RecordTable::tail_len(slot.info.records);
+        let table = Arc::new(parse_table(&slot.info, &bytes[tail..])?);
+        self.loaded = Some(LoadedChunk { first: slot.info.first_seq, bytes, table });
         Ok(())
     }
 
@@ -215,18 +216,18 @@ impl History {
     ///
     /// If the record is in a finished chunk, returns that chunk's first sequence number, because its index
     /// row must be updated.
-    pub fn mark_dead(&mut self, seq: Seq) -> Option<Seq> {
+    pub fn mark_obsolete(&mut self, seq: Seq) -> Option<Seq> {
         if let Some(active) = &self.records.active
             && seq >= active.table().first_seq()
         {
-            self.moves.active_dead += 1;
+            self.rewrites.active_obsolete += 1;
             return None;
         }
-        let slot = self.records.finished.of_seq_mut(seq)?;
-        self.moves.dead_bytes -= slot.info.dead_bytes();
+        let slot = self.records.finished.find_by_seq_mut(seq)?;
+        self.rewrites.obsolete_bytes -= slot.info.obsolete_bytes();
         // Clamp the count, so that a counting error cannot produce an invalid row.
-        slot.info.dead = (slot.info.dead + 1).min(slot.info.records);
-        self.moves.dead_bytes += slot.info.dead_bytes();
+        slot.info.obsolete = (slot.info.obsolete + 1).min(slot.info.records);
+        self.rewrites.obsolete_bytes += slot.info.obsolete_bytes();
         Some(slot.info.first_seq)
     }
 
@@ -237,7 +238,7 @@ impl History {
 
     /// Returns the finished chunk that starts exactly at `first`.
     pub fn chunk(&self, first: Seq) -> Option<&ChunkInfo> {
-        self.records.finished.of_seq(first).map(|slot| &slot.info).filter(|info| info.first_seq == first)
+        self.records.finished.find_by_seq(first).map(|slot| &slot.info).filter(|info| info.first_seq == first)
     }
 
     /// Returns the finished chunk that follows the one that starts at `first`.
@@ -249,10 +250,13 @@ impl History {
     ///
     /// Does nothing and returns `None` unless at least half of the chunk's records are obsolete, the chunk is
     /// at least one eighth full, and no transaction is open.
-    pub fn close_dead(&mut self) -> Option<Seq> {
+    pub fn finish_if_mostly_obsolete(&mut self) -> Option<Seq> {
         let active = self.records.active.as_ref()?;
-        let is_dead = u64::from(self.moves.active_dead) * 2 >= u64::from(active.records());
-        if self.in_transaction || !is_dead || active.filled() * CLOSED_PART < self.config.chunk_bytes {
+        let is_mostly_obsolete = u64::from(self.rewrites.active_obsolete) * 2 >= u64::from(active.records());
+        if self.in_transaction
+            || !is_mostly_obsolete
+            || active.filled() * EARLY_FINISH_DIVISOR < self.config.chunk_bytes
+        {
             return None;
         }
         let first = active.table().first_seq();
@@ -262,24 +266,28 @@ impl History {
 
     /// Returns whether the chunk that starts at `first` is finished but its write has not completed.
     pub fn is_unwritten(&self, first: Seq) -> bool {
-        self.records.finished.of_seq(first).is_some_and(|slot| slot.info.first_seq == first && !slot.written)
+        self.records
+            .finished
+            .find_by_seq(first)
+            .is_some_and(|slot| slot.info.first_seq == first && !slot.written)
     }
 
     /// Iterates over the chunks that may be rewritten, which are those whose write has completed.
-    pub fn movable(&self) -> impl Iterator<Item = &ChunkInfo> {
+    pub fn rewritable_chunks(&self) -> impl Iterator<Item = &ChunkInfo> {
         self.records.finished.iter().filter(|slot| slot.written).map(|slot| &slot.info)
     }
 
     /// Iterates over the segments that are less than half used, except those that are still being appended
     /// to.
-    pub fn sparse_files(&self) -> impl Iterator<Item = u64> + '_ {
-        let sparse = self.shelf.uses().filter(|(_, using)| using.bytes * 2 < using.end);
-        sparse.map(|(segment, _)| segment).filter(|segment| !self.is_appended(*segment))
+    pub fn sparse_segments(&self) -> impl Iterator<Item = u64> + '_ {
+        let sparse = self.segments.usage().filter(|(_, usage)| usage.bytes * 2 < usage.end);
+        sparse.map(|(segment, _)| segment).filter(|segment| !self.is_append_target(*segment))
     }
 
     /// Returns whether new or rewritten chunks are currently appended to `segment`.
-    pub fn is_appended(&self, segment: u64) -> bool {
-        segment == self.segment || self.moves.place.is_some_and(|(place, _)| place == segment)
+    pub fn is_append_target(&self, segment: u64) -> bool {
+        segment == self.segment
+            || self.rewrites.next_location.is_some_and(|(location, _)| location == segment)
     }
 
     /// Replaces the chunks whose first sequence numbers are in `first..=last` with `packed`, and queues its
@@ -292,22 +300,22 @@ impl History {
     ///
     /// Panics if `first` or `last` is not the start of a finished chunk, or if one of the chunks has not been
     /// written yet.
-    pub fn replace(&mut self, first: Seq, last: Seq, packed: Packed) -> Option<ChunkInfo> {
-        let begins = self.chunk(first).copied().expect("a rewritten chunk is in the directory");
-        let ends = self.chunk(last).copied().expect("a rewritten chunk is in the directory");
-        let slot = (packed.records() > 0).then(|| self.place_moved(begins, ends, packed));
+    pub fn replace(&mut self, first: Seq, last: Seq, packed: PackedChunk) -> Option<ChunkInfo> {
+        let first_info = self.chunk(first).copied().expect("a rewritten chunk is in the directory");
+        let last_info = self.chunk(last).copied().expect("a rewritten chunk is in the directory");
+        let slot = (packed.records() > 0).then(|| self.place_rewritten(first_info, last_info, packed));
         let info = slot.as_ref().map(|slot| slot.info);
-        self.tell(|| News::Moved { first, last, by: slot.clone() });
+        self.push_delta(|| HistoryDelta::Replaced { first, last, replacement: slot.clone() });
         for old in self.records.finished.replace(first, last, slot) {
             assert!(old.written, "{:?} was rewritten before its first write completed", old.info);
             self.finished_bytes -= u64::from(old.info.region);
-            self.moves.dead_bytes -= old.info.dead_bytes();
-            old.bytes.into_iter().for_each(|bytes| self.spare.recycle(bytes));
-            self.shelf.remove(&old.info);
+            self.rewrites.obsolete_bytes -= old.info.obsolete_bytes();
+            old.bytes.into_iter().for_each(|bytes| self.buffer_pool.recycle(bytes));
+            self.segments.remove(&old.info);
             if self.segment != old.info.segment
-                && self.moves.place.is_none_or(|(segment, _)| segment != old.info.segment)
+                && self.rewrites.next_location.is_none_or(|(segment, _)| segment != old.info.segment)
             {
-                self.shelf.vacate(old.info.segment);
+                self.segments.vacate(old.info.segment);
             }
         }
         self.loaded = None;
@@ -316,78 +324,83 @@ impl History {
 
     /// Assigns a location to `packed`, which covers the chunks from `first_info` to `last_info`, and queues
     /// its write.
-    fn place_moved(&mut self, begins: ChunkInfo, ends: ChunkInfo, packed: Packed) -> Slot {
+    fn place_rewritten(
+        &mut self,
+        first_info: ChunkInfo,
+        last_info: ChunkInfo,
+        packed: PackedChunk,
+    ) -> FinishedChunk {
         let (region, records) = (packed.region() as u64, packed.records());
-        let fits = |place: &(u64, u64)| place.1 + region <= self.config.segment_bytes;
-        let (segment, offset) = self.moves.place.filter(fits).unwrap_or_else(|| {
+        let fits = |location: &(u64, u64)| location.1 + region <= self.config.segment_bytes;
+        let (segment, offset) = self.rewrites.next_location.filter(fits).unwrap_or_else(|| {
             let segment = self.next_segment;
             self.next_segment += 1;
-            self.flush.create(segment);
-            if let Some((full, _)) = self.moves.place.replace((segment, 0)) {
-                self.shelf.vacate(full);
+            self.write_queue.create(segment);
+            if let Some((full, _)) = self.rewrites.next_location.replace((segment, 0)) {
+                self.segments.vacate(full);
             }
             (segment, 0)
         });
-        self.moves.place = Some((segment, offset + region));
+        self.rewrites.next_location = Some((segment, offset + region));
         let (bytes, table) = packed.finish();
         let bytes = Bytes::from(bytes);
         let info = ChunkInfo {
-            first_seq: begins.first_seq,
-            last_seq: ends.last_seq,
-            first_main: begins.first_main,
-            last_main: ends.last_main,
+            first_seq: first_info.first_seq,
+            last_seq: last_info.last_seq,
+            first_main: first_info.first_main,
+            last_main: last_info.last_main,
             segment,
             offset,
             region: region as u32,
             records,
-            dead: 0,
+            obsolete: 0,
         };
-        self.flush.write(segment, offset, bytes.clone(), Some(info.first_seq));
-        self.list(info);
-        Slot::unwritten(info, table, bytes)
+        self.write_queue.write(segment, offset, bytes.clone(), Some(info.first_seq));
+        self.register_chunk(info);
+        FinishedChunk::unwritten(info, table, bytes)
     }
 
     /// Returns the segments that have become empty since the last checkpoint was pinned. The next checkpoint
     /// releases them.
     pub fn vacated(&self) -> &[u64] {
-        self.shelf.vacated()
+        self.segments.vacated()
     }
 
     /// Returns whether writes are blocked because the disk is full. They resume after
     /// [`History::retry_writes`].
     pub fn is_full(&self) -> bool {
-        self.flush.is_full()
+        self.write_queue.is_full()
     }
 
     /// Retries the writes that failed because the disk was full.
-    pub fn retry_space(&mut self) {
-        self.flush.retry();
+    pub fn retry_writes(&mut self) {
+        self.write_queue.retry();
     }
 
     /// Returns whether no write is in flight or ready to start.
     pub fn is_idle(&self) -> bool {
-        self.flush.is_idle()
+        self.write_queue.is_idle()
     }
 
     /// Returns the number of bytes in writes that have not started.
     pub fn queued_bytes(&self) -> usize {
-        self.flush.queued_bytes()
+        self.write_queue.queued_bytes()
     }
 
     /// Returns the number of bytes in writes that are queued or in flight.
     pub fn unwritten_bytes(&self) -> usize {
-        self.flush.unwritten_bytes()
+        self.write_queue.unwritten_bytes()
     }
 
     /// Returns whether empty segments are waiting for a checkpoint before they can be deleted.
     pub fn waits_for_checkpoint(&self) -> bool {
-        self.shelf.is_waiting()
+        self.segments.is_waiting()
     }
 
     /// Returns whether empty segments are waiting for a checkpoint, or for reads to complete, before they can
     /// be deleted.
     pub fn is_releasing(&self) -> bool {
-        self.shelf.is_waiting() || !self.moves.leaving.is_empty()
+        self.segments.is_waiting() || !self.rewrites.deletable_segments.is_empty()
     }
 
     /// Reports that a checkpoint was pinned and has recorded [`History::vacated`] as its released segments.
@@ -396,20 +409,20 @@ impl History {
     ///
     /// Panics if an earlier checkpoint that released segments is not durable yet.
     pub fn on_checkpoint_pinned(&mut self) {
-        self.shelf.on_pinned();
+        self.segments.on_pinned();
     }
 
     /// Reports that the pinned checkpoint is durable, which allows the segments released by the previous one
     /// to be deleted.
     pub fn on_checkpoint_durable(&mut self) {
-        self.moves.leaving.extend(self.shelf.on_durable());
+        self.rewrites.deletable_segments.extend(self.segments.on_durable());
     }
 
     /// Queues the deletion of the unreferenced segments that have no read in flight.
-    pub(super) fn remove_unread(&mut self) {
-        let History { moves, records: Records { cold, .. }, flush, .. } = self;
-        moves.leaving.retain(|&segment| {
-            let read = cold.is_reading(segment);
+    pub(super) fn delete_unused_segments(&mut self) {
+        let History { rewrites, records: Records { cold: cold_records, .. }, write_queue: flush, .. } = self;
+        rewrites.deletable_segments.retain(|&segment| {
+            let read = cold_records.is_reading(segment);
             if !read {
                 flush.remove(segment);
             }

@@ -8,26 +8,26 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::chunk::{Row, Table};
-use super::cold::Wanted;
-use super::directory::{ChunkInfo, Slot};
+use super::chunk::{RecordRow, RecordTable};
+use super::cold::LoadRequest;
+use super::directory::{ChunkInfo, FinishedChunk};
 use super::record::Record;
 use super::records::Records;
-use super::{History, OpenError, corrupt_record_message, table_of};
-use crate::mvcc::Cold;
+use super::{History, HistoryError, corrupt_record_message, parse_table};
+use crate::mvcc::CacheMiss;
 use crate::types::Seq;
 
 /// Number of chunks that are read ahead after a cold one.
-const AHEAD: usize = 3;
+const READ_AHEAD_CHUNKS: usize = 3;
 
 /// An iterator over consecutive records of one chunk.
 #[derive(Debug)]
 pub struct Run<'a> {
     bytes: &'a [u8],
-    rows: std::slice::Iter<'a, Row>,
+    rows: std::slice::Iter<'a, RecordRow>,
     /// The sequence number at which the next run starts, which is one past the last number that this chunk
     /// covers.
-    pub behind: Seq,
+    pub end_seq: Seq,
 }
 
 impl<'a> Iterator for Run<'a> {
@@ -47,56 +47,56 @@ impl Records {
     /// # Errors
     ///
     /// Returns [`CacheMiss::Run`] if the chunk is not in memory.
-    pub fn run(&self, from: Seq) -> Result<Option<Run<'_>>, Cold> {
+    pub fn run(&self, from: Seq) -> Result<Option<Run<'_>>, CacheMiss> {
         let Some(slot) = self.finished.from_seq(from).first() else {
             let active = self.active.as_ref().filter(|active| active.table().last_seq() >= from);
             return Ok(
                 active.map(|active| run(active.table(), active.bytes(), from, active.table().last_seq()))
             );
         };
-        let Slot { info, table, bytes, .. } = slot;
+        let FinishedChunk { info, table, bytes, .. } = slot;
         let resident = table.as_ref().zip(bytes.as_ref()).or_else(|| self.cold.chunk(info));
         match resident {
             Some((table, bytes)) => Ok(Some(run(table, bytes, from, info.last_seq))),
-            None => Err(Cold::Run(info.first_seq)),
+            None => Err(CacheMiss::Run(info.first_seq)),
         }
     }
 }
 
 impl History {
     /// Requests the cold chunks among the `READ_AHEAD_CHUNKS` that follow the chunk that starts at `first`.
-    pub(super) fn fetch_run_behind(&mut self, first: Seq) {
-        let slots = self.records.finished.from_seq(first).iter().skip(1).take(AHEAD);
+    pub(super) fn read_ahead_after(&mut self, first: Seq) {
+        let slots = self.records.finished.from_seq(first).iter().skip(1).take(READ_AHEAD_CHUNKS);
         for slot in slots.filter(|slot| slot.bytes.is_none()) {
             if self.records.cold.chunk(&slot.info).is_none() {
-                self.records.cold.want(Wanted::Run(slot.info.first_seq));
+                self.records.cold.enqueue(LoadRequest::Run(slot.info.first_seq));
             }
         }
     }
 
     /// Validates a chunk that was loaded as a whole, and makes it resident or caches it for sequential
     /// readers.
-    pub(super) fn install_run(&mut self, first: Seq, data: Bytes) -> Result<(), OpenError> {
-        let info = self.records.finished.of_seq(first).expect("a loaded chunk is in the directory").info;
+    pub(super) fn install_run(&mut self, first: Seq, data: Bytes) -> Result<(), HistoryError> {
+        let info = self.records.finished.find_by_seq(first).expect("a loaded chunk is in the directory").info;
         let table = Arc::new(verify(&info, &data)?);
-        if !self.take_back(first, &table, &data) {
-            self.records.cold.keep_chunk(info, table, data);
+        if !self.readmit(first, &table, &data) {
+            self.records.cold.cache_chunk(info, table, data);
         }
         Ok(())
     }
 }
 
 /// Validates the table and every record of a chunk that was read from disk, and returns the table.
-fn verify(info: &ChunkInfo, data: &[u8]) -> Result<Table, OpenError> {
-    let tail = data.len() - Table::tail_len(info.records).min(data.len());
-    let table = table_of(info, &data[tail..])?;
+fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
+    let tail = data.len() - RecordTable::tail_len(info.records).min(data.len());
+    let table = parse_table(info, &data[tail..])?;
     for (position, row) in table.rows_from(info.first_seq).iter().enumerate() {
         let bytes = data.get(row.offset as usize..tail).unwrap_or_default();
         match Record::parse(bytes) {
             Ok(record) if table.find(record.seq()) == Some(row) => {}
             other => {
                 let (seq, ..) = table.row(position).expect("the position came from this table");
-                return Err(OpenError::Damaged(corrupt_record_message(info, seq, other)));
+                return Err(HistoryError::Corrupt(corrupt_record_message(info, seq, other)));
             }
         }
     }
@@ -104,8 +104,8 @@ fn verify(info: &ChunkInfo, data: &[u8]) -> Result<Table, OpenError> {
 }
 
 /// Creates the run that starts at `from` in a validated chunk that covers the sequence numbers up to `last`.
-fn run<'a>(table: &'a Table, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
-    Run { bytes, rows: table.rows_from(from).iter(), behind: Seq(last.0 + 1) }
+fn run<'a>(table: &'a RecordTable, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
+    Run { bytes, rows: table.rows_from(from).iter(), end_seq: Seq(last.0 + 1) }
 }
 
 #[cfg(test)]
@@ -116,19 +116,19 @@ mod tests {
     use super::*;
 
     /// Reads the history from `from` on, loading cold chunks as needed, and returns the sequence numbers.
-    fn pass(world: &mut World, mut from: Seq) -> Vec<u64> {
+    fn read_all(world: &mut World, mut from: Seq) -> Vec<u64> {
         let mut seqs = Vec::new();
         loop {
-            let cold = match world.store.history().records().run(from) {
+            let miss = match world.store.history().records().run(from) {
                 Ok(None) => return seqs,
                 Ok(Some(mut run)) => {
                     seqs.extend(run.by_ref().map(|record| record.seq().0));
-                    from = run.behind;
+                    from = run.end_seq;
                     continue;
                 }
-                Err(cold) => cold,
+                Err(miss) => miss,
             };
-            world.warm(cold);
+            world.load(miss);
         }
     }
 
@@ -143,10 +143,10 @@ mod tests {
             }
             for from in [0, 1, 2, 200, 400] {
                 let expected: Vec<u64> = (from.max(1)..=400).collect();
-                assert_eq!(pass(&mut world, Seq(from)), expected, "from {from}");
+                assert_eq!(read_all(&mut world, Seq(from)), expected, "from {from}");
             }
-            assert_eq!(pass(&mut world, Seq(401)), []);
-            assert_eq!(world.cold_records > 0, resident_bytes == 0);
+            assert_eq!(read_all(&mut world, Seq(401)), []);
+            assert_eq!(world.history_misses > 0, resident_bytes == 0);
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::seeded::{self, Bug};
 
 /// The space used in one segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Use {
+pub struct SegmentUsage {
     /// Number of chunks in use.
     pub chunks: u32,
     /// Total size of the chunks in use, in bytes.
@@ -31,8 +31,8 @@ pub struct Use {
 
 /// The segments that hold finished chunks, and the empty segments that are waiting to be deleted.
 #[derive(Debug, Default)]
-pub struct Shelf {
-    uses: BTreeMap<u64, Use>,
+pub struct SegmentTable {
+    usage: BTreeMap<u64, SegmentUsage>,
     /// Segments that became empty after the newest checkpoint was pinned.
     vacated: Vec<u64>,
     /// Segments released by the checkpoint that is pinned but not yet durable.
@@ -41,44 +41,45 @@ pub struct Shelf {
     held: Vec<u64>,
 }
 
-impl Shelf {
+impl SegmentTable {
     /// Creates the table after a restart. `held` lists the segments that the opened checkpoint released.
-    pub fn opened(held: Vec<u64>) -> Shelf {
-        Shelf { held, ..Shelf::default() }
+    pub fn opened(held: Vec<u64>) -> SegmentTable {
+        SegmentTable { held, ..SegmentTable::default() }
     }
 
     /// Accounts for a new chunk in its segment.
     pub fn add(&mut self, info: &ChunkInfo) {
-        let using = self.uses.entry(info.segment).or_default();
-        using.chunks += 1;
-        using.bytes += u64::from(info.region);
-        using.end = using.end.max(info.offset + u64::from(info.region));
+        let usage = self.usage.entry(info.segment).or_default();
+        usage.chunks += 1;
+        usage.bytes += u64::from(info.region);
+        usage.end = usage.end.max(info.offset + u64::from(info.region));
     }
 
     /// Accounts for the removal of a chunk that was added before.
     pub fn remove(&mut self, info: &ChunkInfo) {
-        let using = self.uses.get_mut(&info.segment).expect("the segment of a removed chunk is in the table");
-        using.chunks -= 1;
-        using.bytes -= u64::from(info.region);
+        let usage =
+            self.usage.get_mut(&info.segment).expect("the segment of a removed chunk is in the table");
+        usage.chunks -= 1;
+        usage.bytes -= u64::from(info.region);
     }
 
     /// Marks the segment as vacated if it has no chunks left. The segment must not be one that is still
     /// appended to.
     pub fn vacate(&mut self, segment: u64) {
-        if self.uses.get(&segment).is_some_and(|using| using.chunks == 0) {
-            self.uses.remove(&segment);
+        if self.usage.get(&segment).is_some_and(|usage| usage.chunks == 0) {
+            self.usage.remove(&segment);
             self.vacated.push(segment);
         }
     }
 
     /// Iterates over the segments in use, in ascending order.
-    pub fn uses(&self) -> impl Iterator<Item = (u64, Use)> + '_ {
-        self.uses.iter().map(|(segment, using)| (*segment, *using))
+    pub fn usage(&self) -> impl Iterator<Item = (u64, SegmentUsage)> + '_ {
+        self.usage.iter().map(|(segment, usage)| (*segment, *usage))
     }
 
     /// Returns whether the segment is in use or is held for the previous checkpoint.
-    pub fn has(&self, segment: u64) -> bool {
-        self.uses.contains_key(&segment) || self.held.contains(&segment)
+    pub fn contains(&self, segment: u64) -> bool {
+        self.usage.contains_key(&segment) || self.held.contains(&segment)
     }
 
     /// Returns the segments that the next checkpoint will release.
@@ -99,11 +100,11 @@ impl Shelf {
 
     /// Reports that the pinned checkpoint is durable, and returns the segments that may now be deleted.
     pub fn on_durable(&mut self) -> Vec<u64> {
-        let let_go = std::mem::take(&mut self.pinned);
+        let released_segments = std::mem::take(&mut self.pinned);
         if seeded::is(Bug::RemoveFileEarly) {
-            return let_go;
+            return released_segments;
         }
-        std::mem::replace(&mut self.held, let_go)
+        std::mem::replace(&mut self.held, released_segments)
     }
 }
 
@@ -122,40 +123,40 @@ mod tests {
             offset,
             region: 4096,
             records: 1,
-            dead: 0,
+            obsolete: 0,
         }
     }
 
     #[test]
     fn segment_is_deleted_once_two_later_checkpoints_are_durable() {
-        let mut shelf = Shelf::default();
-        [info(1, 0), info(1, 4096), info(2, 0)].iter().for_each(|info| shelf.add(info));
-        assert_eq!(shelf.uses().next(), Some((1, Use { chunks: 2, bytes: 8192, end: 8192 })));
-        shelf.remove(&info(1, 4096));
-        shelf.vacate(1);
-        assert!(!shelf.is_waiting(), "the segment still holds a chunk");
-        assert_eq!(shelf.uses().next(), Some((1, Use { chunks: 1, bytes: 4096, end: 8192 })));
-        shelf.remove(&info(1, 0));
-        shelf.vacate(1);
-        assert_eq!(shelf.vacated(), [1]);
-        shelf.on_pinned();
-        assert_eq!(shelf.vacated(), []);
+        let mut segments = SegmentTable::default();
+        [info(1, 0), info(1, 4096), info(2, 0)].iter().for_each(|info| segments.add(info));
+        assert_eq!(segments.usage().next(), Some((1, SegmentUsage { chunks: 2, bytes: 8192, end: 8192 })));
+        segments.remove(&info(1, 4096));
+        segments.vacate(1);
+        assert!(!segments.is_waiting(), "the segment still holds a chunk");
+        assert_eq!(segments.usage().next(), Some((1, SegmentUsage { chunks: 1, bytes: 4096, end: 8192 })));
+        segments.remove(&info(1, 0));
+        segments.vacate(1);
+        assert_eq!(segments.vacated(), [1]);
+        segments.on_pinned();
+        assert_eq!(segments.vacated(), []);
         // A segment that is vacated during a checkpoint is released by the next checkpoint.
-        shelf.remove(&info(2, 0));
-        shelf.vacate(2);
-        assert_eq!(shelf.on_durable(), [], "the previous checkpoint still references the segment");
-        shelf.on_pinned();
-        assert_eq!(shelf.on_durable(), [1]);
-        shelf.on_pinned();
-        assert_eq!(shelf.on_durable(), [2]);
-        assert!(!shelf.is_waiting());
+        segments.remove(&info(2, 0));
+        segments.vacate(2);
+        assert_eq!(segments.on_durable(), [], "the previous checkpoint still references the segment");
+        segments.on_pinned();
+        assert_eq!(segments.on_durable(), [1]);
+        segments.on_pinned();
+        assert_eq!(segments.on_durable(), [2]);
+        assert!(!segments.is_waiting());
     }
 
     #[test]
     fn restart_holds_segments_of_the_previous_checkpoint() {
-        let mut shelf = Shelf::opened(vec![7]);
-        assert!(shelf.is_waiting());
-        shelf.on_pinned();
-        assert_eq!(shelf.on_durable(), [7]);
+        let mut segments = SegmentTable::opened(vec![7]);
+        assert!(segments.is_waiting());
+        segments.on_pinned();
+        assert_eq!(segments.on_durable(), [7]);
     }
 }

@@ -46,11 +46,15 @@ fn drive(history: &mut History, files: &mut Files) {
 }
 
 /// Retries `read`, loading the data that it misses, until it succeeds.
-fn warm<T>(history: &mut History, files: &mut Files, read: impl Fn(&History) -> Result<T, Cold>) -> T {
+fn read_with_loads<T>(
+    history: &mut History,
+    files: &mut Files,
+    read: impl Fn(&History) -> Result<T, CacheMiss>,
+) -> T {
     for _ in 0..10_000 {
         match read(history) {
             Ok(value) => return value,
-            Err(cold) => drop(history.fetch(&cold)),
+            Err(miss) => drop(history.fetch(&miss)),
         }
         drive(history, files);
     }
@@ -86,15 +90,18 @@ fn check_versions(history: &mut History, files: &mut Files, seqs: &[Seq], step: 
     let newest = *seqs.last().unwrap();
     for (n, &seq) in seqs.iter().enumerate().step_by(step) {
         let revision = Revision(n as i64 + 2);
-        let last = warm(history, files, |h| h.records().last_seq_at(revision));
+        let last = read_with_loads(history, files, |h| h.records().last_seq_at(revision));
         assert_eq!(last, Seq(seq.0 + 1), "last record of revision {revision}");
-        let found = warm(history, files, |h| {
+        let found = read_with_loads(history, files, |h| {
             h.records().version_at(newest, last).map(|r| r.map(|r| (r.seq(), r.main())))
         });
         assert_eq!(found, Some((seq, revision)));
     }
-    assert_eq!(warm(history, files, |h| h.records().last_seq_at(Revision(1))), Seq(0));
-    assert!(!warm(history, files, |h| h.records().version_at(newest, Seq(0)).map(|r| r.is_some())));
+    assert_eq!(read_with_loads(history, files, |h| h.records().last_seq_at(Revision(1))), Seq(0));
+    assert!(!read_with_loads(history, files, |h| h
+        .records()
+        .version_at(newest, Seq(0))
+        .map(|r| r.is_some())));
 }
 
 #[test]
@@ -125,7 +132,7 @@ fn reopened_history_ends_at_the_checkpoint() {
         write_more(&mut history, seqs.clone(), 11);
         drive(&mut history, &mut files);
         history = History::open(SMALL, rows.clone(), mark, Vec::new(), &mut files).unwrap();
-        history.remove_strays(&mut files).unwrap();
+        history.remove_unreferenced_segments(&mut files).unwrap();
         assert_eq!(history.next_seq(), Seq(mark.last_seq + 1));
         check_versions(&mut history, &mut files, &seqs, 13);
     }
@@ -157,7 +164,7 @@ fn value_larger_than_a_chunk_is_read_back_among_small_values() {
     write_more(&mut history, vec![seq], 2_000);
     drive(&mut history, &mut files);
     history.evict();
-    let value = warm(&mut history, &mut files, |h| {
+    let value = read_with_loads(&mut history, &mut files, |h| {
         h.records().record(seq).map(|r| r.unwrap().fields().value.to_vec())
     });
     assert_eq!(value, large);
@@ -170,17 +177,17 @@ fn loading_a_record_reads_ahead_within_its_chunk() {
     drive(&mut history, &mut files);
     let is_cold = |history: &History, seq: Seq| history.records().record(seq).is_err();
     assert!(seqs[..60].iter().all(|&seq| is_cold(&history, seq)));
-    history.fetch(&Cold::Record(seqs[20]));
+    history.fetch(&CacheMiss::Record(seqs[20]));
     drive(&mut history, &mut files);
-    let warm: Vec<usize> = (0..60).filter(|&n| !is_cold(&history, seqs[n])).collect();
+    let cached: Vec<usize> = (0..60).filter(|&n| !is_cold(&history, seqs[n])).collect();
     // The 16 KiB of read-ahead hold about a dozen versions of the key, interleaved with those of the second
     // key.
-    assert!(warm.len() > 10 && warm.len() < 20, "{warm:?}");
-    assert_eq!(warm, (20..20 + warm.len()).collect::<Vec<_>>());
+    assert!(cached.len() > 10 && cached.len() < 20, "{cached:?}");
+    assert_eq!(cached, (20..20 + cached.len()).collect::<Vec<_>>());
     // Read-ahead stops at the end of the chunk.
     let last = history.records().chunks().next().unwrap().last_seq;
     let next = Seq(last.0 + 1);
-    history.fetch(&Cold::Record(last));
+    history.fetch(&CacheMiss::Record(last));
     drive(&mut history, &mut files);
     assert!(!is_cold(&history, last) && is_cold(&history, next));
     assert_eq!(history.records().record(last).unwrap().unwrap().seq(), last);
@@ -193,7 +200,7 @@ fn cached_record_does_not_retain_the_read_buffer() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let seqs = write_versions(&mut history, 3_000, 600);
     drive(&mut history, &mut files);
-    history.fetch(&Cold::Record(seqs[20]));
+    history.fetch(&CacheMiss::Record(seqs[20]));
     drive(&mut history, &mut files);
     let kept: Vec<&Bytes> = seqs.iter().filter_map(|&seq| history.records.cold.record(seq)).collect();
     assert!(kept.len() > 10, "{} records", kept.len());
@@ -206,11 +213,11 @@ fn corrupt_chunk_returns_an_error_that_names_the_file() {
     let seqs = write_versions(&mut history, 3_000, 600);
     drive(&mut history, &mut files);
     let first = history.records().chunks().next().copied().unwrap();
-    assert!(matches!(history.records().record(seqs[5]), Err(Cold::Record(_))));
+    assert!(matches!(history.records().record(seqs[5]), Err(CacheMiss::Record(_))));
     for byte in files.0.get_mut(&first.file()).unwrap()[..first.region as usize].iter_mut() {
         *byte ^= 0x10;
     }
-    history.fetch(&Cold::Record(seqs[5]));
+    history.fetch(&CacheMiss::Record(seqs[5]));
     let (token, op) = history.poll_disk().unwrap();
     let error = history.on_completed(token, files.run(op)).unwrap_err();
     assert!(error.to_string().contains("history/0000000000000000.seg"), "{error}");
@@ -221,25 +228,25 @@ fn corrupt_chunk_returns_an_error_that_names_the_file() {
 #[test]
 fn deltas_apply_to_copies_made_before_and_after_a_checkpoint() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
-    history.begin_news();
+    history.enable_deltas();
     let old = write_versions(&mut history, 3, 100);
     let mut first = history.records().copy();
-    history.take_news();
+    history.take_deltas();
     history.begin_checkpoint();
     drive(&mut history, &mut files);
-    let news = history.take_news();
+    let deltas = history.take_deltas();
     let mut second = history.records().copy();
-    news.into_iter().for_each(|delta| first.hear(delta));
+    deltas.into_iter().for_each(|delta| first.apply_delta(delta));
     let new = write_more(&mut history, old.clone(), 3);
-    for delta in history.take_news() {
-        first.hear(delta.clone());
-        second.hear(delta);
+    for delta in history.take_deltas() {
+        first.apply_delta(delta.clone());
+        second.apply_delta(delta);
     }
     for seq in new {
         let expected = history.records().record(seq).unwrap().map(|record| record.bytes().to_vec());
-        for follower in [&first, &second] {
+        for frontend in [&first, &second] {
             assert_eq!(
-                follower.record(seq).unwrap().map(|record| record.bytes().to_vec()),
+                frontend.record(seq).unwrap().map(|record| record.bytes().to_vec()),
                 expected,
                 "{seq}"
             );
@@ -253,23 +260,23 @@ fn unread_chunks_are_evicted_and_hot_chunks_are_reloaded() {
         (History::new(Config { resident_bytes: 4 << 20, ..SMALL }), Files::default());
     let seqs = write_versions(&mut history, 2_000, 600);
     drive(&mut history, &mut files);
-    history.begin_news();
-    history.take_news();
-    let mut follower = history.records().copy();
+    history.enable_deltas();
+    history.take_deltas();
+    let mut frontend = history.records().copy();
     let resident = |records: &Records| records.finished.iter().filter(|slot| slot.bytes.is_some()).count();
     assert!(resident(history.records()) > 8);
     for _ in 0..100 {
         history.sweep();
-        history.take_news().into_iter().for_each(|delta| follower.hear(delta));
-        assert!(follower.record(seqs[1_000]).is_ok(), "a chunk that a frontend thread reads stays resident");
+        history.take_deltas().into_iter().for_each(|delta| frontend.apply_delta(delta));
+        assert!(frontend.record(seqs[1_000]).is_ok(), "a chunk that a frontend thread reads stays resident");
     }
-    assert_eq!([resident(history.records()), resident(&follower)], [1, 1]);
+    assert_eq!([resident(history.records()), resident(&frontend)], [1, 1]);
 
     for &seq in &seqs[..150] {
-        warm(&mut history, &mut files, |history| history.records().record(seq).map(drop));
+        read_with_loads(&mut history, &mut files, |history| history.records().record(seq).map(drop));
     }
-    history.take_news().into_iter().for_each(|delta| follower.hear(delta));
-    assert_eq!([resident(history.records()), resident(&follower)], [2, 2]);
-    assert_eq!(follower.record(seqs[0]).unwrap().unwrap().seq(), seqs[0]);
+    history.take_deltas().into_iter().for_each(|delta| frontend.apply_delta(delta));
+    assert_eq!([resident(history.records()), resident(&frontend)], [2, 2]);
+    assert_eq!(frontend.record(seqs[0]).unwrap().unwrap().seq(), seqs[0]);
     check_versions(&mut history, &mut files, &seqs, 7);
 }

@@ -6,13 +6,13 @@
 
 use super::Root;
 use super::items::Items;
-use super::layout::{CAPACITY, Chain, Child, INNER, LEAF, VALUE_INLINE_MAX, common, stem, tail};
+use super::layout::{CAPACITY, Chain, Child, INNER, LEAF, VALUE_INLINE_MAX, common_prefix_len, stem, tail};
 use super::node::{NewKey, Payload};
 use super::overflow;
 use crate::pager::page::WritePages;
 
 /// Free space left in each page for later insertions, in bytes.
-const SPARE: usize = CAPACITY / 10;
+const FREE_BYTES: usize = CAPACITY / 10;
 
 /// Builds a tree from sorted entries.
 #[derive(Default)]
@@ -42,14 +42,14 @@ impl Builder {
     /// Panics if `key` is not greater than the previous key, or if the key or the value is too long for an
     /// overflow chain.
     pub fn push<W: WritePages>(&mut self, pages: &mut W, key: &[u8], value: &[u8], live: bool) {
-        let behind = self.entries == 0 || self.last.as_slice() < key;
-        assert!(behind, "bulk load key {} is not greater than the previous key", key.escape_ascii());
+        let is_ascending = self.entries == 0 || self.last.as_slice() < key;
+        assert!(is_ascending, "bulk load key {} is not greater than the previous key", key.escape_ascii());
         let chained = value.len() > VALUE_INLINE_MAX;
         let chain = chained.then(|| overflow::store(pages, value).encode());
         let payload = Payload { bytes: chain.as_ref().map_or(value, |chain| chain), live, chained };
         let new = NewKey { stem: stem(key), tail: tail(key).map(|tail| overflow::store(pages, tail)) };
         if let Some(full) = append(&mut self.leaf, LEAF, new, payload) {
-            let separator = &key[..common(&self.last, key) + 1];
+            let separator = &key[..common_prefix_len(&self.last, key) + 1];
             let tail = tail(separator).map(|tail| overflow::store(pages, tail));
             let next = Separator { stem: stem(separator).to_vec(), tail };
             let separator = std::mem::replace(&mut self.separator, next);
@@ -116,7 +116,7 @@ impl Builder {
 /// returned. They still end with the new entry, which the caller must leave out when it writes them.
 fn append(items: &mut Items, kind: u8, key: NewKey<'_>, payload: Payload<'_>) -> Option<Items> {
     items.insert(items.count(), key, payload);
-    if items.count() == 1 || items.fit(kind, SPARE) {
+    if items.count() == 1 || items.fits(kind, FREE_BYTES) {
         return None;
     }
     let full = std::mem::take(items);

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use super::layout::{CAPACITY, CHILD, GARBAGE, HEAD, HEIGHT_MAX, SLOT, slot_at, u16_at};
 use super::node::Node;
-use super::overflow::Chunks;
-use super::read::{TWICE, open};
+use super::overflow::ChainPages;
+use super::read::{DUPLICATE_REFERENCE, open};
 use super::{Error, Root};
 use crate::pager::page::{PageNo, ReadPages};
 
@@ -57,14 +57,14 @@ pub fn check<R: ReadPages>(
 ) -> Result<Report, Error> {
     let mut check = Check { pages, visit, report: Report::default(), reached: BTreeSet::new() };
     if root.height as usize > HEIGHT_MAX {
-        return damaged(root.page, "the tree exceeds the maximum height");
+        return corrupt(root.page, "the tree exceeds the maximum height");
     }
     if root.height > 0 {
         check.reach(None, root.page)?;
-        check.node(root.page, root.height - 1, &[], None)?;
+        check.check_node(root.page, root.height - 1, &[], None)?;
     }
     if check.report.live != root.live || check.report.entries != root.entries {
-        return damaged(root.page, "the counts in the root do not match the leaves");
+        return corrupt(root.page, "the counts in the root do not match the leaves");
     }
     Ok(check.report)
 }
@@ -77,21 +77,27 @@ struct Check<'a, R, F> {
 }
 
 impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
-    fn reach(&mut self, parent: Option<PageNo>, no: PageNo) -> Result<(), Error> {
-        if !self.reached.insert(no) {
-            return damaged(no, TWICE);
+    fn reach(&mut self, parent: Option<PageNo>, page_no: PageNo) -> Result<(), Error> {
+        if !self.reached.insert(page_no) {
+            return corrupt(page_no, DUPLICATE_REFERENCE);
         }
-        (self.visit)(parent, no);
+        (self.visit)(parent, page_no);
         Ok(())
     }
 
     /// Verifies the subtree of a page that is `level` levels above the leaves and may hold keys in
     /// `lower..upper`. Returns its number of live keys.
-    fn node(&mut self, no: PageNo, level: u32, lower: &[u8], upper: Option<&[u8]>) -> Result<u64, Error> {
+    fn check_node(
+        &mut self,
+        page_no: PageNo,
+        level: u32,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+    ) -> Result<u64, Error> {
         let pages = self.pages;
-        let node = open(pages, no, level == 0)?;
-        self.space(no, &node)?;
-        let keys = self.keys(no, &node, lower, upper)?;
+        let node = open(pages, page_no, level == 0)?;
+        self.check_space(page_no, &node)?;
+        let keys = self.check_keys(page_no, &node, lower, upper)?;
         if level == 0 {
             self.report.leaves += 1;
             self.report.leaf_bytes += node.used() as u64;
@@ -104,12 +110,12 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
         let mut sum = 0;
         for i in 0..node.count() {
             let child = node.child(i)?;
-            self.reach(Some(no), child.page)?;
+            self.reach(Some(page_no), child.page)?;
             let lower = if i == 0 { lower } else { &keys[i] };
             let upper = keys.get(i + 1).map(Vec::as_slice).or(upper);
-            let live = self.node(child.page, level - 1, lower, upper)?;
+            let live = self.check_node(child.page, level - 1, lower, upper)?;
             if live != child.live {
-                return damaged(no, "a child's live count does not match its subtree");
+                return corrupt(page_no, "a child's live count does not match its subtree");
             }
             sum = live.wrapping_add(sum);
         }
@@ -118,8 +124,8 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
 
     /// Verifies that the entries of a page do not overlap, that its free and used bytes add up, and that its
     /// overflow chains are valid.
-    fn space(&mut self, no: PageNo, node: &Node<'_>) -> Result<(), Error> {
-        let page = self.pages.page(no)?;
+    fn check_space(&mut self, page_no: PageNo, node: &Node<'_>) -> Result<(), Error> {
+        let page = self.pages.page(page_no)?;
         let mut extents = Vec::with_capacity(node.count());
         let mut used = node.prefix().len();
         for i in 0..node.count() {
@@ -129,31 +135,31 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
             used += entry.size();
             let payload = entry.payload;
             if !node.is_leaf() && (payload.bytes.len() != CHILD || payload.live || payload.chained) {
-                return damaged(no, "an inner entry is not a child pointer");
+                return corrupt(page_no, "an inner entry is not a child pointer");
             }
-            for chain in [entry.tail, payload.chain(no)?].into_iter().flatten() {
-                for chunk in Chunks::new(self.pages, chain) {
-                    self.reach(Some(no), chunk?.0)?;
+            for chain in [entry.tail, payload.chain(page_no)?].into_iter().flatten() {
+                for chunk in ChainPages::new(self.pages, chain) {
+                    self.reach(Some(page_no), chunk?.0)?;
                     self.report.overflows += 1;
                 }
             }
         }
         extents.sort_unstable();
-        let apart = extents.windows(2).all(|pair| pair[0].1 <= pair[1].0);
-        if !apart {
-            return damaged(no, "entries overlap");
+        let disjoint = extents.windows(2).all(|pair| pair[0].1 <= pair[1].0);
+        if !disjoint {
+            return corrupt(page_no, "entries overlap");
         }
         if used + node.gap() + u16_at(page, GARBAGE) != CAPACITY {
-            return damaged(no, "the used and free bytes do not add up to the page size");
+            return corrupt(page_no, "the used and free bytes do not add up to the page size");
         }
         Ok(())
     }
 
     /// Verifies that the keys of a page are in order, lie within `lower..upper`, and can be found by a
     /// search. Returns the keys.
-    fn keys(
+    fn check_keys(
         &self,
-        no: PageNo,
+        page_no: PageNo,
         node: &Node<'_>,
         lower: &[u8],
         upper: Option<&[u8]>,
@@ -164,20 +170,20 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
             node.key(self.pages, i, &mut key)?;
             if i == 0 && !node.is_leaf() {
                 if key != node.prefix() {
-                    return damaged(no, "the first separator is not empty");
+                    return corrupt(page_no, "the first separator is not empty");
                 }
                 keys.push(key);
                 continue;
             }
             if key.as_slice() < lower || upper.is_some_and(|upper| key.as_slice() >= upper) {
-                return damaged(no, "a key is outside the range that the parent assigns to the page");
+                return corrupt(page_no, "a key is outside the range that the parent assigns to the page");
             }
             // In an inner page, do not compare with slot 0. It is only a placeholder for the lower bound.
             if i > usize::from(!node.is_leaf()) && keys[i - 1] >= key {
-                return damaged(no, "keys are not in order");
+                return corrupt(page_no, "keys are not in order");
             }
             if node.search(self.pages, &key)? != Ok(i) {
-                return damaged(no, "a search does not find a key in its slot");
+                return corrupt(page_no, "a search does not find a key in its slot");
             }
             keys.push(key);
         }
@@ -185,6 +191,6 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
     }
 }
 
-fn damaged<T>(page: PageNo, reason: &'static str) -> Result<T, Error> {
-    Err(Error::Damaged { page, reason })
+fn corrupt<T>(page: PageNo, reason: &'static str) -> Result<T, Error> {
+    Err(Error::Corrupt { page, reason })
 }

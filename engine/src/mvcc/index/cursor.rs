@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 
 use super::node::Node;
-use super::read::{Path, Step, found, open};
+use super::read::{Path, PathStep, found, open};
 use super::{Error, Root, overflow};
 use crate::pager::page::{PageNo, ReadPages};
 
 /// The position at which a [`Cursor`] starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum From<'k> {
+pub enum StartBound<'k> {
     /// Start at this key, or at the next one if it does not exist.
     At(&'k [u8]),
     /// Start after this key. This resumes a scan that last returned the key.
@@ -31,12 +31,12 @@ pub struct Cursor<'a, R> {
     /// The key that was returned last, or the start key before that.
     key: Vec<u8>,
     /// Whether the scan continues after `key` rather than at it.
-    behind: bool,
+    is_after_key: bool,
     end: Option<Vec<u8>>,
 }
 
 struct Leaf<'a> {
-    no: PageNo,
+    page_no: PageNo,
     node: Node<'a>,
     next: usize,
     /// The first slot that is outside the scanned range.
@@ -61,13 +61,21 @@ pub struct Item<'c> {
 impl<'a, R: ReadPages> Cursor<'a, R> {
     /// Creates a cursor over the entries from `from` up to, but not including, `end`. Without `end` it runs
     /// to the last entry.
-    pub fn new(pages: &'a R, root: &Root, from: From<'_>, end: Option<&[u8]>) -> Cursor<'a, R> {
-        let (key, behind) = match from {
-            From::At(key) => (key, false),
-            From::After(key) => (key, true),
+    pub fn new(pages: &'a R, root: &Root, from: StartBound<'_>, end: Option<&[u8]>) -> Cursor<'a, R> {
+        let (key, after) = match from {
+            StartBound::At(key) => (key, false),
+            StartBound::After(key) => (key, true),
         };
         let (path, leaf) = (Path::EMPTY, None);
-        Cursor { pages, root: *root, path, leaf, key: key.to_vec(), behind, end: end.map(<[u8]>::to_vec) }
+        Cursor {
+            pages,
+            root: *root,
+            path,
+            leaf,
+            key: key.to_vec(),
+            is_after_key: after,
+            end: end.map(<[u8]>::to_vec),
+        }
     }
 
     /// Returns the next entry, or `None` at the end of the range.
@@ -81,14 +89,14 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
             return Ok(None);
         }
         while self.leaf.as_ref().is_some_and(|leaf| leaf.next >= leaf.end) {
-            if !self.step()? {
+            if !self.next_leaf()? {
                 return Ok(None);
             }
         }
-        let Some(Leaf { no, node, next, entered, .. }) = &mut self.leaf else { return Ok(None) };
+        let Some(Leaf { page_no, node, next, entered, .. }) = &mut self.leaf else { return Ok(None) };
         let entry = node.entry(*next)?;
         // Do everything that can fail before changing the cursor, so that a miss leaves its position intact.
-        let value = found(self.pages, *no, entry.payload)?;
+        let value = found(self.pages, *page_no, entry.payload)?;
         let mut tail = Vec::new();
         if let Some(chain) = entry.tail {
             overflow::read(self.pages, chain, &mut tail)?;
@@ -101,14 +109,14 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         }
         entry.append_suffix(&mut self.key);
         self.key.extend_from_slice(&tail);
-        (*entered, self.behind) = (true, true);
+        (*entered, self.is_after_key) = (true, true);
         *next += 1;
-        Ok(Some(Item { page: *no, key: &self.key, value: value.value, live: value.live }))
+        Ok(Some(Item { page: *page_no, key: &self.key, value: value.value, live: value.live }))
     }
 
     /// Returns the position from which a new cursor would continue this scan.
-    pub fn resume(&self) -> From<'_> {
-        if self.behind { From::After(&self.key) } else { From::At(&self.key) }
+    pub fn resume(&self) -> StartBound<'_> {
+        if self.is_after_key { StartBound::After(&self.key) } else { StartBound::At(&self.key) }
     }
 
     /// Descends to the first leaf of the scan. Returns `false` if the tree is empty.
@@ -117,54 +125,54 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
             return Ok(false);
         }
         let mut path = Path::EMPTY;
-        let mut no = self.root.page;
+        let mut page_no = self.root.page;
         for _ in 1..self.root.height {
-            let inner = open(self.pages, no, false)?;
+            let inner = open(self.pages, page_no, false)?;
             let slot = inner.route(self.pages, &self.key)?;
-            path.push(Step { page: no, slot })?;
-            no = inner.child(slot)?.page;
+            path.push(PathStep { page: page_no, slot })?;
+            page_no = inner.child(slot)?.page;
         }
-        let leaf = open(self.pages, no, true)?;
-        let first = match (leaf.search(self.pages, &self.key)?, self.behind) {
+        let leaf = open(self.pages, page_no, true)?;
+        let first = match (leaf.search(self.pages, &self.key)?, self.is_after_key) {
             (Ok(slot), true) => slot + 1,
             (Ok(slot) | Err(slot), _) => slot,
         };
-        self.enter(path, no, leaf, first)?;
+        self.enter(path, page_no, leaf, first)?;
         Ok(true)
     }
 
     /// Moves to the next leaf. Returns `false` if the range or the tree has ended.
-    fn step(&mut self) -> Result<bool, Error> {
+    fn next_leaf(&mut self) -> Result<bool, Error> {
         let leaf = self.leaf.as_ref().expect("a started cursor has a leaf");
         if leaf.end < leaf.node.count() {
             return Ok(false);
         }
         let mut path = self.path;
-        let mut no = loop {
-            let Some(Step { page, slot }) = path.pop() else { return Ok(false) };
+        let mut page_no = loop {
+            let Some(PathStep { page, slot }) = path.pop() else { return Ok(false) };
             let inner = open(self.pages, page, false)?;
             if slot + 1 < inner.count() {
-                path.push(Step { page, slot: slot + 1 })?;
+                path.push(PathStep { page, slot: slot + 1 })?;
                 break inner.child(slot + 1)?.page;
             }
         };
         while path.len() + 1 < self.root.height as usize {
-            let inner = open(self.pages, no, false)?;
-            path.push(Step { page: no, slot: 0 })?;
-            no = inner.child(0)?.page;
+            let inner = open(self.pages, page_no, false)?;
+            path.push(PathStep { page: page_no, slot: 0 })?;
+            page_no = inner.child(0)?.page;
         }
-        self.enter(path, no, open(self.pages, no, true)?, 0)?;
+        self.enter(path, page_no, open(self.pages, page_no, true)?, 0)?;
         Ok(true)
     }
 
     /// Makes `node` the current leaf, positioned at slot `next`.
-    fn enter(&mut self, path: Path, no: PageNo, node: Node<'a>, next: usize) -> Result<(), Error> {
+    fn enter(&mut self, path: Path, page_no: PageNo, node: Node<'a>, next: usize) -> Result<(), Error> {
         let end = match &self.end {
             None => node.count(),
             Some(end) => node.search(self.pages, end)?.unwrap_or_else(|insert_at| insert_at),
         };
         self.path = path;
-        self.leaf = Some(Leaf { no, node, next, end, entered: false });
+        self.leaf = Some(Leaf { page_no, node, next, end, entered: false });
         Ok(())
     }
 }

@@ -39,7 +39,7 @@ impl KeyEntry {
     }
 
     /// Returns whether `created` is between 0 and `modified`, and `version` is not negative.
-    pub fn is_possible(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         (0..=self.modified.0).contains(&self.created.0) && self.version >= 0
     }
 
@@ -48,10 +48,10 @@ impl KeyEntry {
     /// # Panics
     ///
     /// Panics if [`KeyEntry::is_valid`] is false.
-    pub fn encode(&self) -> Encoded {
-        assert!(self.is_possible(), "cannot encode an invalid key entry: {self:?}");
+    pub fn encode(&self) -> EncodedEntry {
+        assert!(self.is_valid(), "cannot encode an invalid key entry: {self:?}");
         let age = self.modified.0 - self.created.0;
-        let mut out = Encoded { bytes: [0; ENCODED_MAX], len: 0 };
+        let mut out = EncodedEntry { bytes: [0; ENCODED_MAX], len: 0 };
         let flag = |set, bit| if set { bit } else { 0 };
         out.push(&[flag(self.tombstone, TOMBSTONE) | flag(self.lease != LeaseId::NONE, LEASE)]);
         for value in
@@ -90,12 +90,12 @@ impl KeyEntry {
 
 /// An encoded [`KeyEntry`], held without a heap allocation. It dereferences to its bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Encoded {
+pub struct EncodedEntry {
     bytes: [u8; ENCODED_MAX],
     len: u8,
 }
 
-impl Encoded {
+impl EncodedEntry {
     fn push(&mut self, bytes: &[u8]) {
         let at = usize::from(self.len);
         self.bytes[at..at + bytes.len()].copy_from_slice(bytes);
@@ -111,7 +111,7 @@ impl Encoded {
     }
 }
 
-impl std::ops::Deref for Encoded {
+impl std::ops::Deref for EncodedEntry {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -174,7 +174,7 @@ mod tests {
         for len in 0..good.len() {
             assert_eq!(KeyEntry::decode(&good[..len]), None, "{len}");
         }
-        let refused: [&[u8]; 6] = [
+        let malformed: [&[u8]; 6] = [
             &[4, 1, 1, 0, 1, 1],                          // unknown flag
             &[0, 1, 1, 0, 1, 1, 0],                       // trailing byte
             &[0, 1, 1, 2, 1, 1],                          // created below 0
@@ -182,7 +182,7 @@ mod tests {
             &[2, 1, 1, 0, 1, 1, 0, 0],                    // short lease
             &[0, 1, 1, 0, 1, 0xff, 0xff, 0xff, 0xff, 16], // wire length above 32 bits
         ];
-        for bytes in refused {
+        for bytes in malformed {
             assert_eq!(KeyEntry::decode(bytes), None, "{bytes:?}");
         }
     }

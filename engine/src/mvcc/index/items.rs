@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::Error;
-use super::layout::{CAPACITY, Chain, Child, INNER, PREFIX_MAX, common};
+use super::layout::{CAPACITY, Chain, Child, INNER, PREFIX_MAX, common_prefix_len};
 use super::node::{self, NewKey, Node, Payload};
 use crate::pager::page::Page;
 
@@ -117,7 +117,7 @@ impl Items {
     }
 
     /// Returns whether all entries fit in one page of this kind with at least `spare` bytes free.
-    pub fn fit(&self, kind: u8, spare: usize) -> bool {
+    pub fn fits(&self, kind: u8, spare: usize) -> bool {
         self.used(0..self.count(), kind) + spare <= CAPACITY
     }
 
@@ -129,7 +129,7 @@ impl Items {
             return &[];
         }
         let (first, last) = (self.key(first).stem, self.key(range.end - 1).stem);
-        &first[..common(first, last).min(PREFIX_MAX)]
+        &first[..common_prefix_len(first, last).min(PREFIX_MAX)]
     }
 
     /// Chooses where to split entries that overflow a page of this kind, and returns how many go to the left
@@ -138,7 +138,7 @@ impl Items {
     /// `new` is the position of the entry that caused the overflow. The split is near the middle, or at nine
     /// tenths if that entry is the last, so that ascending inserts fill their pages. Returns `None` if no
     /// split makes both halves fit, which can only happen with a corrupt page.
-    pub fn cut(&self, kind: u8, new: usize) -> Option<usize> {
+    pub fn split_point(&self, kind: u8, new: usize) -> Option<usize> {
         let (count, appended) = (self.count(), new + 1 == self.count());
         let prefix_len = self.prefix(0..count, kind).len();
         let total = (0..count).map(|i| self.size(i, prefix_len)).sum::<usize>();

@@ -201,6 +201,6 @@ pub(super) fn head(suffix: &[u8]) -> [u8; HEAD] {
 }
 
 /// Returns the length of the common prefix of `a` and `b`.
-pub(super) fn common(a: &[u8], b: &[u8]) -> usize {
+pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

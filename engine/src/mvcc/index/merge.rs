@@ -9,8 +9,8 @@
 use super::items::Items;
 use super::layout::{CAPACITY, Child, INNER, LEAF};
 use super::node::{self, NewKey, Node, Payload};
-use super::read::{Path, TWICE, open};
-use super::write::{own, resident};
+use super::read::{DUPLICATE_REFERENCE, Path, open};
+use super::write::{make_private, resident};
 use super::{Error, Root, overflow};
 use crate::pager::page::{PageNo, ReadPages, WritePages};
 
@@ -56,14 +56,14 @@ fn lower_root<W: WritePages>(pages: &mut W, root: &mut Root) -> Result<(), Error
 fn merge<W: WritePages>(pages: &mut W, path: &Path, left: usize) -> Result<bool, Error> {
     match plan_merge(pages, path, left) {
         Err(Error::Miss(_)) | Ok(None) => Ok(false),
-        Err(damaged) => Err(damaged),
+        Err(corrupt) => Err(corrupt),
         Ok(Some(plan)) => {
             let parent = path[path.len() - 1].page;
-            let no = own(pages, plan.left.page)?;
-            plan.items.write(0..plan.items.count(), plan.kind, pages.page_mut(no));
+            let page_no = make_private(pages, plan.left.page)?;
+            plan.items.write(0..plan.items.count(), plan.kind, pages.page_mut(page_no));
             pages.retire(plan.right.page);
-            plan.dead.into_iter().for_each(|no| pages.retire(no));
-            let child = Child { page: no, live: plan.left.live.wrapping_add(plan.right.live) };
+            plan.retired_pages.into_iter().for_each(|page_no| pages.retire(page_no));
+            let child = Child { page: page_no, live: plan.left.live.wrapping_add(plan.right.live) };
             let page = pages.page_mut(parent);
             node::set_payload(page, left, Payload::of_child(&child.encode()));
             node::remove(page, left + 1, plan.separator_size);
@@ -82,7 +82,7 @@ struct Merge {
     separator_size: usize,
     /// The overflow pages of the separator's tail. They are freed when leaves merge; inner pages take the
     /// separator over.
-    dead: Vec<PageNo>,
+    retired_pages: Vec<PageNo>,
 }
 
 /// Reads everything that merging children `at` and `at + 1` needs, without changing a page. Returns `None` if
@@ -94,7 +94,7 @@ fn plan_merge<R: ReadPages>(pages: &R, path: &Path, at: usize) -> Result<Option<
     }
     let (left, right) = (parent.child(at)?, parent.child(at + 1)?);
     if left.page == right.page || path.iter().any(|step| [left.page, right.page].contains(&step.page)) {
-        return Err(Error::Damaged { page: left.page, reason: TWICE });
+        return Err(Error::Corrupt { page: left.page, reason: DUPLICATE_REFERENCE });
     }
     let left_node = Node::open(left.page, pages.page(left.page)?)?;
     let right_node = open(pages, right.page, left_node.is_leaf())?;
@@ -107,14 +107,14 @@ fn plan_merge<R: ReadPages>(pages: &R, path: &Path, at: usize) -> Result<Option<
     let mut items = Items::of(&left_node)?;
     items.append(&right_node, Some(NewKey { stem: &stem, tail: separator.tail }))?;
     let kind = if left_node.is_leaf() { LEAF } else { INNER };
-    if !items.fit(kind, MERGE_SPARE) {
+    if !items.fits(kind, MERGE_SPARE) {
         return Ok(None);
     }
-    let mut dead = Vec::new();
+    let mut retired_pages = Vec::new();
     if let (true, Some(chain)) = (left_node.is_leaf(), separator.tail) {
-        overflow::collect(pages, chain, &mut dead)?;
+        overflow::collect(pages, chain, &mut retired_pages)?;
     }
-    Ok(Some(Merge { left, right, items, kind, separator_size: separator.size(), dead }))
+    Ok(Some(Merge { left, right, items, kind, separator_size: separator.size(), retired_pages }))
 }
 
 /// A page that uses fewer bytes than this is merged with a sibling if possible.

@@ -52,10 +52,10 @@ pub mod write;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use cursor::{Cursor, From};
+use cursor::{Cursor, StartBound};
 use entry::KeyEntry;
 use table::{Table, TreeKey};
-use write::Before;
+use write::PreviousEntry;
 
 /// Identifies one version of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ pub enum Error {
     /// A page is invalid, because the index file is corrupt or because of a bug. The current batch must not
     /// be published.
     #[error("index page {} is corrupt: {reason}", .page.0)]
-    Damaged {
+    Corrupt {
         /// The invalid page.
         page: PageNo,
         /// A description of the problem.
@@ -119,7 +119,7 @@ pub enum Error {
     },
 }
 
-impl std::convert::From<Miss> for Error {
+impl From<Miss> for Error {
     fn from(miss: Miss) -> Error {
         Error::Miss(miss.page)
     }
@@ -178,7 +178,7 @@ impl<W: WritePages> Index<W> {
     ///
     /// Panics if `entry` is not [valid](KeyEntry::is_valid), or if the key with its table prefix exceeds
     /// [`layout::CHAIN_MAX`].
-    pub fn put(&mut self, key: &[u8], entry: &KeyEntry) -> Result<Before, Error> {
+    pub fn put(&mut self, key: &[u8], entry: &KeyEntry) -> Result<PreviousEntry, Error> {
         let key = Table::Keys.key(key);
         let live = entry.is_live() || seeded::is(Bug::CountTombstones);
         write::put(&mut self.pages, &mut self.root, &key, &entry.encode(), live)
@@ -189,7 +189,7 @@ impl<W: WritePages> Index<W> {
     /// # Errors
     ///
     /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-    pub fn remove(&mut self, key: &[u8]) -> Result<Before, Error> {
+    pub fn remove(&mut self, key: &[u8]) -> Result<PreviousEntry, Error> {
         self.remove_row(Table::Keys, key)
     }
 
@@ -212,7 +212,7 @@ impl<W: WritePages> Index<W> {
     ///
     /// Panics if `table` is [`Table::Keys`], or if the prefixed key or the value exceeds
     /// [`layout::CHAIN_MAX`].
-    pub fn put_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<Before, Error> {
+    pub fn put_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<PreviousEntry, Error> {
         assert_ne!(table, Table::Keys, "the key table must be written with Index::put");
         write::put(&mut self.pages, &mut self.root, &table.key(key), value, false)
     }
@@ -222,7 +222,7 @@ impl<W: WritePages> Index<W> {
     /// # Errors
     ///
     /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-    pub fn remove_row(&mut self, table: Table, key: &[u8]) -> Result<Before, Error> {
+    pub fn remove_row(&mut self, table: Table, key: &[u8]) -> Result<PreviousEntry, Error> {
         write::remove(&mut self.pages, &mut self.root, &table.key(key))
     }
 }
@@ -261,17 +261,17 @@ impl<'a, R: ReadPages> IndexView<'a, R> {
     }
 
     /// Returns a scan of the newest versions of `keys` in key order, including tombstones.
-    pub fn scan(&self, keys: KeyRange<'_>) -> Scan<'a, R> {
+    pub fn scan(&self, keys: KeyRange<'_>) -> EntryScan<'a, R> {
         let (from, end) = bounds(keys);
-        Scan { cursor: Cursor::new(self.pages, &self.root, From::At(&from), Some(&end)) }
+        EntryScan { cursor: Cursor::new(self.pages, &self.root, StartBound::At(&from), Some(&end)) }
     }
 
     /// Resumes a scan of `keys` after the key `last`.
-    pub fn scan_after(&self, keys: KeyRange<'_>, last: &[u8]) -> Scan<'a, R> {
+    pub fn scan_after(&self, keys: KeyRange<'_>, last: &[u8]) -> EntryScan<'a, R> {
         let (from, end) = bounds(keys);
         let last = Table::Keys.key(last);
-        let from = if *last < *from { From::At(&from) } else { From::After(&last) };
-        Scan { cursor: Cursor::new(self.pages, &self.root, from, Some(&end)) }
+        let from = if *last < *from { StartBound::At(&from) } else { StartBound::After(&last) };
+        EntryScan { cursor: Cursor::new(self.pages, &self.root, from, Some(&end)) }
     }
 
     /// Returns the value of the row `key` in `table`.
@@ -284,16 +284,18 @@ impl<'a, R: ReadPages> IndexView<'a, R> {
     }
 
     /// Returns a scan, in key order, of the rows of `table` whose keys start with `prefix`.
-    pub fn rows(&self, table: Table, prefix: &[u8]) -> Rows<'a, R> {
+    pub fn rows(&self, table: Table, prefix: &[u8]) -> RowScan<'a, R> {
         let from = table.key(prefix);
-        let end = behind_prefix(&from);
-        Rows { cursor: Cursor::new(self.pages, &self.root, From::At(&from), Some(&end)) }
+        let end = prefix_end(&from);
+        RowScan { cursor: Cursor::new(self.pages, &self.root, StartBound::At(&from), Some(&end)) }
     }
 
     /// Resumes a scan from [`IndexView::rows`] after the row key `last`, which must start with `prefix`.
-    pub fn rows_after(&self, table: Table, prefix: &[u8], last: &[u8]) -> Rows<'a, R> {
-        let end = behind_prefix(&table.key(prefix));
-        Rows { cursor: Cursor::new(self.pages, &self.root, From::After(&table.key(last)), Some(&end)) }
+    pub fn rows_after(&self, table: Table, prefix: &[u8], last: &[u8]) -> RowScan<'a, R> {
+        let end = prefix_end(&table.key(prefix));
+        RowScan {
+            cursor: Cursor::new(self.pages, &self.root, StartBound::After(&table.key(last)), Some(&end)),
+        }
     }
 
     /// Verifies the whole tree and returns its statistics; see [`check::check`].
@@ -315,11 +317,11 @@ impl<R> Clone for IndexView<'_, R> {
 impl<R> Copy for IndexView<'_, R> {}
 
 /// A scan of the key table. It keeps its position after a miss, like the [`Cursor`] that it wraps.
-pub struct Scan<'a, R> {
+pub struct EntryScan<'a, R> {
     cursor: Cursor<'a, R>,
 }
 
-impl<R: ReadPages> Scan<'_, R> {
+impl<R: ReadPages> EntryScan<'_, R> {
     /// Returns the next key and its newest version, or `None` at the end of the range.
     ///
     /// # Errors
@@ -338,11 +340,11 @@ impl<R: ReadPages> Scan<'_, R> {
 pub type Row<'a> = (&'a [u8], Cow<'a, [u8]>);
 
 /// A scan of a metadata table. It keeps its position after a miss, like the [`Cursor`] that it wraps.
-pub struct Rows<'a, R> {
+pub struct RowScan<'a, R> {
     cursor: Cursor<'a, R>,
 }
 
-impl<R: ReadPages> Rows<'_, R> {
+impl<R: ReadPages> RowScan<'_, R> {
     /// Returns the next row, or `None` after the last one.
     ///
     /// # Errors
@@ -355,7 +357,7 @@ impl<R: ReadPages> Rows<'_, R> {
 }
 
 fn decode(page: PageNo, value: &[u8]) -> Result<KeyEntry, Error> {
-    KeyEntry::decode(value).ok_or(Error::Damaged { page, reason: "an entry of the key table is malformed" })
+    KeyEntry::decode(value).ok_or(Error::Corrupt { page, reason: "an entry of the key table is malformed" })
 }
 
 /// Converts a key range to tree keys: the inclusive start and the exclusive end.
@@ -370,7 +372,7 @@ fn bounds(keys: KeyRange<'_>) -> (TreeKey, TreeKey) {
 
 /// Returns the smallest tree key above all keys that start with `prefix`. The first byte of `prefix` must be
 /// a table prefix.
-fn behind_prefix(prefix: &[u8]) -> Vec<u8> {
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.pop_if(|last| *last == u8::MAX).is_some() {}
     let last = end.last_mut().expect("no table has the prefix byte 0xff");

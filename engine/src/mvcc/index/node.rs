@@ -21,7 +21,7 @@ const CACHE_LINE: usize = 64;
 /// A read-only view of a leaf or inner page whose header has been validated.
 #[derive(Clone, Copy)]
 pub(super) struct Node<'a> {
-    no: PageNo,
+    page_no: PageNo,
     page: &'a Page,
     /// Offset of the lowest entry.
     heap: usize,
@@ -60,34 +60,34 @@ impl Payload<'_> {
         match self.bytes.try_into() {
             _ if !self.chained => Ok(None),
             Ok(chain) => Ok(Some(Chain::decode(chain))),
-            Err(_) => Err(Error::Damaged { page, reason: "an overflow reference has the wrong length" }),
+            Err(_) => Err(Error::Corrupt { page, reason: "an overflow reference has the wrong length" }),
         }
     }
 }
 
 impl<'a> Node<'a> {
     #[inline]
-    pub fn open(no: PageNo, page: &'a Page) -> Result<Node<'a>, Error> {
-        let damaged = |reason| Err(Error::Damaged { page: no, reason });
+    pub fn open(page_no: PageNo, page: &'a Page) -> Result<Node<'a>, Error> {
+        let corrupt = |reason| Err(Error::Corrupt { page: page_no, reason });
         if page[FORMAT] != FORMAT_VERSION || !matches!(page[KIND], LEAF | INNER) {
-            return damaged("not a leaf or inner page of a known format");
+            return corrupt("not a leaf or inner page of a known format");
         }
         let prefix_len = u16_at(page, PREFIX_LEN);
         if prefix_len > PREFIX_MAX {
-            return damaged("the prefix is too long");
+            return corrupt("the prefix is too long");
         }
         let (heap, count) = (u16_at(page, HEAP), u16_at(page, COUNT));
         let Some(slots) = page.get(PREFIX + prefix_len..PREFIX + prefix_len + count * SLOT) else {
-            return damaged("the slots extend past the end of the page");
+            return corrupt("the slots extend past the end of the page");
         };
         if PREFIX + prefix_len + slots.len() > heap || heap > PAGE_SIZE {
-            return damaged("slots and entries overlap");
+            return corrupt("slots and entries overlap");
         }
         if page[KIND] == INNER && count == 0 {
-            return damaged("an inner page has no child");
+            return corrupt("an inner page has no child");
         }
         let prefix = &page[PREFIX..PREFIX + prefix_len];
-        Ok(Node { no, page, heap, slots: slots.as_chunks().0, prefix })
+        Ok(Node { page_no, page, heap, slots: slots.as_chunks().0, prefix })
     }
 
     pub fn is_leaf(&self) -> bool {
@@ -102,8 +102,8 @@ impl<'a> Node<'a> {
         self.prefix
     }
 
-    fn damaged(&self, reason: &'static str) -> Error {
-        Error::Damaged { page: self.no, reason }
+    fn corrupt(&self, reason: &'static str) -> Error {
+        Error::Corrupt { page: self.page_no, reason }
     }
 
     /// Returns the byte range of the free space between the slots and the entries. Its contents are
@@ -126,7 +126,7 @@ impl<'a> Node<'a> {
     #[inline(always)]
     pub fn entry(&self, i: usize) -> Result<Entry<'a>, Error> {
         self.decode(&self.slots[i])
-            .ok_or_else(|| self.damaged("an entry extends outside the entry area of its page"))
+            .ok_or_else(|| self.corrupt("an entry extends outside the entry area of its page"))
     }
 
     // Inlining lets a search decode only the fields that it compares, which saves a third of its time.
@@ -156,7 +156,7 @@ impl<'a> Node<'a> {
     pub fn child(&self, i: usize) -> Result<Child, Error> {
         let payload = self.entry(i)?.payload;
         let bytes =
-            payload.bytes.try_into().map_err(|_| self.damaged("an inner entry is not a child pointer"))?;
+            payload.bytes.try_into().map_err(|_| self.corrupt("an inner entry is not a child pointer"))?;
         Ok(Child::decode(bytes))
     }
 
@@ -169,17 +169,17 @@ impl<'a> Node<'a> {
         let Some(suffix) = key.strip_prefix(self.prefix) else {
             return Ok(Err(if key < self.prefix { first } else { self.count() }));
         };
-        let want = u32::from_be_bytes(head(suffix));
+        let target = u32::from_be_bytes(head(suffix));
         let head_of = |slot: &[u8; SLOT]| u32::from_be_bytes([slot[0], slot[1], slot[2], slot[3]]);
         // Prefetch: read one slot in each cache line, so that the lines load in parallel rather than one per
         // step of the binary search.
         black_box(self.slots.iter().step_by(CACHE_LINE / SLOT).fold(0, |all, slot| all | slot[0]));
-        let mut low = first + self.slots[first..].partition_point(|slot| head_of(slot) < want);
+        let mut low = first + self.slots[first..].partition_point(|slot| head_of(slot) < target);
         let mut high = low;
         // Usually at most one entry has this head. Many can share it if the page spans two groups of keys and
         // so has a short prefix.
-        if self.slots.get(low).is_some_and(|slot| head_of(slot) == want) {
-            high += self.slots[low..].partition_point(|slot| head_of(slot) == want);
+        if self.slots.get(low).is_some_and(|slot| head_of(slot) == target) {
+            high += self.slots[low..].partition_point(|slot| head_of(slot) == target);
         }
         while low < high {
             let middle = low.midpoint(high);
@@ -194,7 +194,7 @@ impl<'a> Node<'a> {
 
     /// Returns the slot of the child whose subtree would contain `key`. The node must be an inner page.
     pub fn route<R: ReadPages>(&self, pages: &R, key: &[u8]) -> Result<usize, Error> {
-        Ok(self.search(pages, key)?.unwrap_or_else(|behind| behind - 1))
+        Ok(self.search(pages, key)?.unwrap_or_else(|insert_at| insert_at - 1))
     }
 
     /// Replaces the contents of `out` with the stem of the key in slot `i`.

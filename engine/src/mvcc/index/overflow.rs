@@ -14,52 +14,52 @@ use super::layout::{
 use crate::pager::page::{PageNo, ReadPages, WritePages};
 
 /// Iterates over the pages of a chain, yielding each page's number and data.
-pub(super) struct Chunks<'a, R> {
+pub(super) struct ChainPages<'a, R> {
     pages: &'a R,
     next: PageNo,
-    left: usize,
+    remaining: usize,
 }
 
-impl<'a, R: ReadPages> Chunks<'a, R> {
-    pub fn new(pages: &'a R, chain: Chain) -> Chunks<'a, R> {
-        Chunks { pages, next: chain.page, left: chain.len as usize }
+impl<'a, R: ReadPages> ChainPages<'a, R> {
+    pub fn new(pages: &'a R, chain: Chain) -> ChainPages<'a, R> {
+        ChainPages { pages, next: chain.page, remaining: chain.len as usize }
     }
 
     fn read(&mut self) -> Result<(PageNo, &'a [u8]), Error> {
-        let no = self.next;
-        let page = self.pages.page(no)?;
-        let damaged = |reason| Err(Error::Damaged { page: no, reason });
+        let page_no = self.next;
+        let page = self.pages.page(page_no)?;
+        let corrupt = |reason| Err(Error::Corrupt { page: page_no, reason });
         if page[KIND] != OVERFLOW || page[FORMAT] != FORMAT_VERSION {
-            return damaged("not an overflow page of a known format");
+            return corrupt("not an overflow page of a known format");
         }
-        if self.left > CHAIN_MAX {
-            return damaged("the overflow chain exceeds the maximum length");
+        if self.remaining > CHAIN_MAX {
+            return corrupt("the overflow chain exceeds the maximum length");
         }
         let len = u16_at(page, CHUNK_LEN);
-        if len != self.left.min(CHUNK) {
-            return damaged("the length of an overflow page does not match its chain");
+        if len != self.remaining.min(CHUNK) {
+            return corrupt("the length of an overflow page does not match its chain");
         }
         let [a, b, c, d] = [0, 1, 2, 3].map(|i| page[CHUNK_NEXT + i]);
         self.next = PageNo(u32::from_le_bytes([a, b, c, d]));
-        self.left -= len;
-        if (self.left == 0) != (self.next.0 == 0) {
-            return damaged("the overflow chain does not end at its recorded length");
+        self.remaining -= len;
+        if (self.remaining == 0) != (self.next.0 == 0) {
+            return corrupt("the overflow chain does not end at its recorded length");
         }
-        Ok((no, &page[CHUNK_DATA..CHUNK_DATA + len]))
+        Ok((page_no, &page[CHUNK_DATA..CHUNK_DATA + len]))
     }
 }
 
-impl<'a, R: ReadPages> Iterator for Chunks<'a, R> {
+impl<'a, R: ReadPages> Iterator for ChainPages<'a, R> {
     type Item = Result<(PageNo, &'a [u8]), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (self.left > 0).then(|| self.read())
+        (self.remaining > 0).then(|| self.read())
     }
 }
 
 /// Appends the chain's bytes to `out`.
 pub(super) fn read<R: ReadPages>(pages: &R, chain: Chain, out: &mut Vec<u8>) -> Result<(), Error> {
-    for chunk in Chunks::new(pages, chain) {
+    for chunk in ChainPages::new(pages, chain) {
         out.extend_from_slice(chunk?.1);
     }
     Ok(())
@@ -67,7 +67,7 @@ pub(super) fn read<R: ReadPages>(pages: &R, chain: Chain, out: &mut Vec<u8>) -> 
 
 /// Compares the chain's bytes with `other`, reading pages only up to the first difference.
 pub(super) fn compare<R: ReadPages>(pages: &R, chain: Chain, mut other: &[u8]) -> Result<Ordering, Error> {
-    for chunk in Chunks::new(pages, chain) {
+    for chunk in ChainPages::new(pages, chain) {
         let (_, chunk) = chunk?;
         let (here, rest) = other.split_at(chunk.len().min(other.len()));
         match chunk.cmp(here) {
@@ -80,7 +80,7 @@ pub(super) fn compare<R: ReadPages>(pages: &R, chain: Chain, mut other: &[u8]) -
 
 /// Appends the page numbers of the chain to `out`.
 pub(super) fn collect<R: ReadPages>(pages: &R, chain: Chain, out: &mut Vec<PageNo>) -> Result<(), Error> {
-    for chunk in Chunks::new(pages, chain) {
+    for chunk in ChainPages::new(pages, chain) {
         out.push(chunk?.0);
     }
     Ok(())
@@ -92,14 +92,14 @@ pub(super) fn store<W: WritePages>(pages: &mut W, bytes: &[u8]) -> Chain {
     // Write the last page first, because each page stores the number of its successor.
     let mut next = PageNo(0);
     for chunk in bytes.chunks(CHUNK).rev() {
-        let no = pages.allocate();
-        let page = pages.page_mut(no);
+        let page_no = pages.allocate();
+        let page = pages.page_mut(page_no);
         page[KIND] = OVERFLOW;
         page[FORMAT] = FORMAT_VERSION;
         set_u16(page, CHUNK_LEN, chunk.len());
         page[CHUNK_NEXT..CHUNK_DATA].copy_from_slice(&next.0.to_le_bytes());
         page[CHUNK_DATA..CHUNK_DATA + chunk.len()].copy_from_slice(chunk);
-        next = no;
+        next = page_no;
     }
     Chain { page: next, len: bytes.len() as u32 }
 }

@@ -13,7 +13,7 @@ use crate::pager::page::{PageNo, ReadPages};
 
 /// The result of looking up a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found<'a> {
+pub struct Lookup<'a> {
     /// The leaf that holds the entry, for error reports.
     pub page: PageNo,
     /// The value. It is borrowed from the leaf, or owned if it had to be assembled from overflow pages.
@@ -27,10 +27,10 @@ pub struct Found<'a> {
 /// # Errors
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-pub fn get<'a, R: ReadPages>(pages: &'a R, root: &Root, key: &[u8]) -> Result<Option<Found<'a>>, Error> {
-    let Some((no, leaf)) = leaf_of(pages, root, key)? else { return Ok(None) };
+pub fn get<'a, R: ReadPages>(pages: &'a R, root: &Root, key: &[u8]) -> Result<Option<Lookup<'a>>, Error> {
+    let Some((page_no, leaf)) = leaf_of(pages, root, key)? else { return Ok(None) };
     match leaf.search(pages, key)? {
-        Ok(i) => Ok(Some(found(pages, no, leaf.entry(i)?.payload)?)),
+        Ok(i) => Ok(Some(found(pages, page_no, leaf.entry(i)?.payload)?)),
         Err(_) => Ok(None),
     }
 }
@@ -38,10 +38,10 @@ pub fn get<'a, R: ReadPages>(pages: &'a R, root: &Root, key: &[u8]) -> Result<Op
 /// Reads the value of a leaf entry, following its overflow chain if it has one.
 pub(super) fn found<'a, R: ReadPages>(
     pages: &'a R,
-    no: PageNo,
+    page_no: PageNo,
     payload: Payload<'a>,
-) -> Result<Found<'a>, Error> {
-    let value = match payload.chain(no)? {
+) -> Result<Lookup<'a>, Error> {
+    let value = match payload.chain(page_no)? {
         None => Cow::Borrowed(payload.bytes),
         Some(chain) => {
             let mut value = Vec::new();
@@ -49,7 +49,7 @@ pub(super) fn found<'a, R: ReadPages>(
             Cow::Owned(value)
         }
     };
-    Ok(Found { page: no, value, live: payload.live })
+    Ok(Lookup { page: page_no, value, live: payload.live })
 }
 
 fn leaf_of<'a, R: ReadPages>(
@@ -60,12 +60,12 @@ fn leaf_of<'a, R: ReadPages>(
     if root.height == 0 {
         return Ok(None);
     }
-    let mut no = root.page;
+    let mut page_no = root.page;
     for _ in 1..root.height {
-        let inner = open(pages, no, false)?;
-        no = inner.child(inner.route(pages, key)?)?.page;
+        let inner = open(pages, page_no, false)?;
+        page_no = inner.child(inner.route(pages, key)?)?.page;
     }
-    Ok(Some((no, open(pages, no, true)?)))
+    Ok(Some((page_no, open(pages, page_no, true)?)))
 }
 
 /// Counts the live keys in `from..to`, or from `from` to the end if `to` is `None`. It descends once for each
@@ -86,14 +86,14 @@ pub fn count<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: Option<&[u8]
 /// Counts the live keys that are less than `key`.
 fn live_below<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<u64, Error> {
     let mut sum = 0u64;
-    let mut no = root.page;
+    let mut page_no = root.page;
     for level in (0..root.height).rev() {
-        let node = open(pages, no, level == 0)?;
+        let node = open(pages, page_no, level == 0)?;
         let end = if level == 0 {
-            node.search(pages, key)?.unwrap_or_else(|behind| behind)
+            node.search(pages, key)?.unwrap_or_else(|insert_at| insert_at)
         } else {
             let slot = node.route(pages, key)?;
-            no = node.child(slot)?.page;
+            page_no = node.child(slot)?.page;
             slot
         };
         sum = sum.wrapping_add(node.live(0..end)?);
@@ -102,11 +102,11 @@ fn live_below<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<u64, E
 }
 
 /// Opens a page and checks that it is a leaf if `leaf` is set, and an inner page otherwise.
-pub(super) fn open<R: ReadPages>(pages: &R, no: PageNo, leaf: bool) -> Result<Node<'_>, Error> {
-    let node = Node::open(no, pages.page(no)?)?;
+pub(super) fn open<R: ReadPages>(pages: &R, page_no: PageNo, leaf: bool) -> Result<Node<'_>, Error> {
+    let node = Node::open(page_no, pages.page(page_no)?)?;
     if node.is_leaf() != leaf {
-        return Err(Error::Damaged {
-            page: no,
+        return Err(Error::Corrupt {
+            page: page_no,
             reason: "the page kind does not match its level in the tree",
         });
     }
@@ -114,55 +114,55 @@ pub(super) fn open<R: ReadPages>(pages: &R, no: PageNo, leaf: bool) -> Result<No
 }
 
 /// The corruption reason for a page that the tree references more than once.
-pub(super) const TWICE: &str = "the page is referenced more than once";
+pub(super) const DUPLICATE_REFERENCE: &str = "the page is referenced more than once";
 
 /// The pages from the root down to a leaf, each with the slot that was followed in it.
 #[derive(Clone, Copy)]
 pub(super) struct Path {
-    steps: [Step; HEIGHT_MAX],
+    steps: [PathStep; HEIGHT_MAX],
     len: usize,
 }
 
 /// One page of a [`Path`] and the slot that was followed in it.
 #[derive(Clone, Copy)]
-pub(super) struct Step {
+pub(super) struct PathStep {
     pub page: PageNo,
     pub slot: usize,
 }
 
 impl Path {
-    pub const EMPTY: Path = Path { steps: [Step { page: PageNo(0), slot: 0 }; HEIGHT_MAX], len: 0 };
+    pub const EMPTY: Path = Path { steps: [PathStep { page: PageNo(0), slot: 0 }; HEIGHT_MAX], len: 0 };
 
     /// Appends a step. Fails if the page is already on the path or the path is too long, so a corrupt tree
     /// cannot cause a loop.
-    pub fn push(&mut self, step: Step) -> Result<(), Error> {
+    pub fn push(&mut self, step: PathStep) -> Result<(), Error> {
         if self.iter().any(|above| above.page == step.page) {
-            return Err(Error::Damaged { page: step.page, reason: TWICE });
+            return Err(Error::Corrupt { page: step.page, reason: DUPLICATE_REFERENCE });
         }
-        let Some(place) = self.steps.get_mut(self.len) else {
-            return Err(Error::Damaged { page: step.page, reason: "the tree exceeds the maximum height" });
+        let Some(free_step) = self.steps.get_mut(self.len) else {
+            return Err(Error::Corrupt { page: step.page, reason: "the tree exceeds the maximum height" });
         };
-        *place = step;
+        *free_step = step;
         self.len += 1;
         Ok(())
     }
 
-    pub fn pop(&mut self) -> Option<Step> {
+    pub fn pop(&mut self) -> Option<PathStep> {
         self.len = self.len.checked_sub(1)?;
         Some(self.steps[self.len])
     }
 }
 
 impl std::ops::Deref for Path {
-    type Target = [Step];
+    type Target = [PathStep];
 
-    fn deref(&self) -> &[Step] {
+    fn deref(&self) -> &[PathStep] {
         &self.steps[..self.len]
     }
 }
 
 impl std::ops::DerefMut for Path {
-    fn deref_mut(&mut self) -> &mut [Step] {
+    fn deref_mut(&mut self) -> &mut [PathStep] {
         &mut self.steps[..self.len]
     }
 }
@@ -171,16 +171,16 @@ impl std::ops::DerefMut for Path {
 /// empty.
 ///
 /// The slot of the last step is where the key is stored or would be inserted.
-pub(super) fn walk<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<(Path, bool), Error> {
+pub(super) fn descend<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<(Path, bool), Error> {
     let mut path = Path::EMPTY;
-    let mut no = root.page;
+    let mut page_no = root.page;
     for _ in 1..root.height {
-        let inner = open(pages, no, false)?;
+        let inner = open(pages, page_no, false)?;
         let slot = inner.route(pages, key)?;
-        path.push(Step { page: no, slot })?;
-        no = inner.child(slot)?.page;
+        path.push(PathStep { page: page_no, slot })?;
+        page_no = inner.child(slot)?.page;
     }
-    let found = open(pages, no, true)?.search(pages, key)?;
-    path.push(Step { page: no, slot: found.unwrap_or_else(|behind| behind) })?;
+    let found = open(pages, page_no, true)?.search(pages, key)?;
+    path.push(PathStep { page: page_no, slot: found.unwrap_or_else(|insert_at| insert_at) })?;
     Ok((path, found.is_ok()))
 }

@@ -15,7 +15,7 @@ pub enum Table {
     /// Users, roles and the revision of the auth store.
     Auth = b'A',
     /// The finished chunks of the history, keyed by first sequence number.
-    HistorySegment = b'h',
+    HistoryChunk = b'h',
     /// The newest version of every key. This is the only table whose entries can count as live.
     Keys = b'k',
     /// Leases, keyed by lease ID.
@@ -34,7 +34,7 @@ impl Table {
         Table::Auth,
         Table::LeaseKeys,
         Table::Alarm,
-        Table::HistorySegment,
+        Table::HistoryChunk,
         Table::Keys,
         Table::Lease,
         Table::Member,

@@ -8,26 +8,28 @@
 //!
 //! A removal finishes by merging pages that have become underfull; see `merge`.
 
-use super::layout::{CHAIN, Chain, Child, INNER, LEAF, SLOT, VALUE_INLINE_MAX, common, stem, tail};
+use super::layout::{
+    CHAIN, Chain, Child, INNER, LEAF, SLOT, VALUE_INLINE_MAX, common_prefix_len, stem, tail,
+};
 use super::node::{self, NewKey, Node, Payload};
-use super::read::{Path, Step, open, walk};
+use super::read::{Path, PathStep, descend, open};
 use super::{Error, Root, items::Items, merge, overflow};
 use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
 /// The kind of entry that a key had before it was written or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Before {
+pub enum PreviousEntry {
     /// The key had no entry.
     Absent,
     /// The key had an entry that was not live, such as a tombstone or a metadata row.
-    Dead,
+    NotLive,
     /// The key had a live entry.
     Live,
 }
 
-impl Before {
-    fn of(live: bool) -> Before {
-        if live { Before::Live } else { Before::Dead }
+impl PreviousEntry {
+    fn of(live: bool) -> PreviousEntry {
+        if live { PreviousEntry::Live } else { PreviousEntry::NotLive }
     }
 }
 
@@ -61,48 +63,48 @@ pub fn put<W: WritePages>(
     key: &[u8],
     value: &[u8],
     live: bool,
-) -> Result<Before, Error> {
+) -> Result<PreviousEntry, Error> {
     let chained = value.len() > VALUE_INLINE_MAX;
     // Plan with a placeholder for the overflow chain, because pages may be allocated only in the write phase.
     let planned = Payload { bytes: if chained { &[0; CHAIN] } else { value }, live, chained };
     if root.height == 0 {
-        plant(pages, root);
+        create_root(pages, root);
     }
-    let (mut path, found) = walk(pages, root, key)?;
+    let (mut path, found) = descend(pages, root, key)?;
     let step = path[path.len() - 1];
     let leaf = open(pages, step.page, true)?;
     let old = if found { Some(leaf.entry(step.slot)?) } else { None };
-    let before = old.map_or(Before::Absent, |old| Before::of(old.payload.live));
-    let mut dead = Vec::new();
+    let before = old.map_or(PreviousEntry::Absent, |old| PreviousEntry::of(old.payload.live));
+    let mut retired_pages = Vec::new();
     if let Some(chain) = old.map_or(Ok(None), |old| old.payload.chain(step.page))? {
-        overflow::collect(pages, chain, &mut dead)?;
+        overflow::collect(pages, chain, &mut retired_pages)?;
     }
     let edit = plan(pages, step, &leaf, found, key, planned)?;
 
     // The write phase starts here. `delta` is the change in live keys: 1, 0, or -1 in wrapping arithmetic.
-    let delta = u64::from(live).wrapping_sub(u64::from(before == Before::Live));
-    own_path(pages, root, &mut path, delta)?;
+    let delta = u64::from(live).wrapping_sub(u64::from(before == PreviousEntry::Live));
+    make_path_private(pages, root, &mut path, delta)?;
     root.entries += u64::from(!found);
-    dead.into_iter().for_each(|no| pages.retire(no));
+    retired_pages.into_iter().for_each(|page_no| pages.retire(page_no));
     let chain = chained.then(|| overflow::store(pages, value).encode());
     let payload = Payload { bytes: chain.as_ref().map_or(value, |chain| chain), ..planned };
     let tail = if found { None } else { tail(key).map(|tail| overflow::store(pages, tail)) };
-    change(pages, root, path, edit, NewKey { stem: stem(key), tail }, payload)?;
+    apply_edit(pages, root, path, edit, NewKey { stem: stem(key), tail }, payload)?;
     Ok(before)
 }
 
 /// Creates the first leaf of an empty tree.
-fn plant<W: WritePages>(pages: &mut W, root: &mut Root) {
-    let no = pages.allocate();
-    node::init(pages.page_mut(no), LEAF, &[]);
-    *root = Root { page: no, height: 1, live: 0, entries: 0 };
+fn create_root<W: WritePages>(pages: &mut W, root: &mut Root) {
+    let page_no = pages.allocate();
+    node::init(pages.page_mut(page_no), LEAF, &[]);
+    *root = Root { page: page_no, height: 1, live: 0, entries: 0 };
 }
 
 /// Chooses the cheapest edit that stores `payload` under `key` at `step`. `found` says whether the key
 /// already exists.
 fn plan<R: ReadPages>(
     pages: &R,
-    step: Step,
+    step: PathStep,
     leaf: &Node<'_>,
     found: bool,
     key: &[u8],
@@ -127,17 +129,17 @@ fn plan<R: ReadPages>(
     } else {
         items.insert(step.slot, new, payload);
     }
-    if items.fit(LEAF, 0) {
+    if items.fits(LEAF, 0) {
         return Ok(Edit::Rewrite(items));
     }
-    let damaged = |reason| Error::Damaged { page: step.page, reason };
-    let cut = items.cut(LEAF, step.slot).ok_or_else(|| damaged(OVERFULL))?;
+    let corrupt = |reason| Error::Corrupt { page: step.page, reason };
+    let cut = items.split_point(LEAF, step.slot).ok_or_else(|| corrupt(OVERFULL))?;
     let separator = {
         let new_at = (!found).then_some(step.slot);
         let left = whole_key(pages, &items, cut - 1, new_at, key)?;
         let right = whole_key(pages, &items, cut, new_at, key)?;
-        let len = common(&left, &right) + 1;
-        right.get(..len).ok_or_else(|| damaged("keys are not in order"))?.to_vec()
+        let len = common_prefix_len(&left, &right) + 1;
+        right.get(..len).ok_or_else(|| corrupt("keys are not in order"))?.to_vec()
     };
     Ok(Edit::Split { items, cut, separator })
 }
@@ -163,7 +165,7 @@ fn whole_key<R: ReadPages>(
 }
 
 /// Applies a planned edit to the leaf at the end of `path`. All pages on the path must be private.
-fn change<W: WritePages>(
+fn apply_edit<W: WritePages>(
     pages: &mut W,
     root: &mut Root,
     path: Path,
@@ -171,7 +173,7 @@ fn change<W: WritePages>(
     key: NewKey<'_>,
     payload: Payload<'_>,
 ) -> Result<(), Error> {
-    let Step { page: no, slot } = path[path.len() - 1];
+    let PathStep { page: page_no, slot } = path[path.len() - 1];
     let finish = |items: &mut Items| {
         items.set_payload(slot, payload);
         if let Some(tail) = key.tail {
@@ -179,15 +181,15 @@ fn change<W: WritePages>(
         }
     };
     match edit {
-        Edit::Overwrite => node::set_payload(pages.page_mut(no), slot, payload),
+        Edit::Overwrite => node::set_payload(pages.page_mut(page_no), slot, payload),
         Edit::Replace { old_size, tail } => {
-            node::remove(pages.page_mut(no), slot, old_size);
-            node::insert(pages.page_mut(no), slot, NewKey { tail, ..key }, payload);
+            node::remove(pages.page_mut(page_no), slot, old_size);
+            node::insert(pages.page_mut(page_no), slot, NewKey { tail, ..key }, payload);
         }
-        Edit::Insert => node::insert(pages.page_mut(no), slot, key, payload),
+        Edit::Insert => node::insert(pages.page_mut(page_no), slot, key, payload),
         Edit::Rewrite(mut items) => {
             finish(&mut items);
-            items.write(0..items.count(), LEAF, pages.page_mut(no));
+            items.write(0..items.count(), LEAF, pages.page_mut(page_no));
         }
         Edit::Split { mut items, cut, separator } => {
             finish(&mut items);
@@ -209,7 +211,7 @@ fn split<W: WritePages>(
     cut: usize,
     separator: NewKey<'_>,
 ) -> Result<(), Error> {
-    let Step { page: left, .. } = path.pop().expect("a split page is on its path");
+    let PathStep { page: left, .. } = path.pop().expect("a split page is on its path");
     let kind = if path.len() + 1 == root.height as usize { LEAF } else { INNER };
     let right = pages.allocate();
     let count = items.count();
@@ -233,32 +235,32 @@ fn add_child<W: WritePages>(
 ) -> Result<(), Error> {
     let (left, right) = (left.encode(), right.encode());
     let (left, right) = (Payload::of_child(&left), Payload::of_child(&right));
-    let Some(&Step { page: no, slot }) = path.last() else {
-        let no = pages.allocate();
-        let page = pages.page_mut(no);
+    let Some(&PathStep { page: page_no, slot }) = path.last() else {
+        let page_no = pages.allocate();
+        let page = pages.page_mut(page_no);
         node::init(page, INNER, &[]);
         node::insert(page, 0, NewKey { stem: &[], tail: None }, left);
         node::insert(page, 1, separator, right);
-        *root = Root { page: no, height: root.height + 1, ..*root };
+        *root = Root { page: page_no, height: root.height + 1, ..*root };
         return Ok(());
     };
-    node::set_payload(pages.page_mut(no), slot, left);
-    let parent = open(pages, no, false)?;
+    node::set_payload(pages.page_mut(page_no), slot, left);
+    let parent = open(pages, page_no, false)?;
     let size =
         node::size(separator.stem.len(), parent.prefix().len(), separator.tail.is_some(), right.bytes.len());
     if parent.gap() >= size && separator.stem.starts_with(parent.prefix()) {
-        node::insert(pages.page_mut(no), slot + 1, separator, right);
+        node::insert(pages.page_mut(page_no), slot + 1, separator, right);
         return Ok(());
     }
     let mut items = Items::of(&parent)?;
     items.insert(slot + 1, separator, right);
-    if items.fit(INNER, 0) {
-        items.write(0..items.count(), INNER, pages.page_mut(no));
+    if items.fits(INNER, 0) {
+        items.write(0..items.count(), INNER, pages.page_mut(page_no));
         return Ok(());
     }
     // The separator at the split point moves up to the parent. In the right page, its entry gets the empty
     // separator of slot 0.
-    let cut = items.cut(INNER, slot + 1).ok_or(Error::Damaged { page: no, reason: OVERFULL })?;
+    let cut = items.split_point(INNER, slot + 1).ok_or(Error::Corrupt { page: page_no, reason: OVERFULL })?;
     split(pages, root, path, &items, cut, items.key(cut))
 }
 
@@ -267,43 +269,48 @@ fn add_child<W: WritePages>(
 /// # Errors
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-pub fn remove<W: WritePages>(pages: &mut W, root: &mut Root, key: &[u8]) -> Result<Before, Error> {
+pub fn remove<W: WritePages>(pages: &mut W, root: &mut Root, key: &[u8]) -> Result<PreviousEntry, Error> {
     if root.height == 0 {
-        return Ok(Before::Absent);
+        return Ok(PreviousEntry::Absent);
     }
-    let (mut path, found) = walk(pages, root, key)?;
+    let (mut path, found) = descend(pages, root, key)?;
     if !found {
-        return Ok(Before::Absent);
+        return Ok(PreviousEntry::Absent);
     }
     let step = path[path.len() - 1];
     let entry = open(pages, step.page, true)?.entry(step.slot)?;
     let (size, live) = (entry.size(), entry.payload.live);
-    let mut dead = Vec::new();
+    let mut retired_pages = Vec::new();
     for chain in [entry.tail, entry.payload.chain(step.page)?].into_iter().flatten() {
-        overflow::collect(pages, chain, &mut dead)?;
+        overflow::collect(pages, chain, &mut retired_pages)?;
     }
 
     // The write phase starts here.
-    own_path(pages, root, &mut path, 0u64.wrapping_sub(live.into()))?;
+    make_path_private(pages, root, &mut path, 0u64.wrapping_sub(live.into()))?;
     root.entries = root.entries.saturating_sub(1);
-    dead.into_iter().for_each(|no| pages.retire(no));
+    retired_pages.into_iter().for_each(|page_no| pages.retire(page_no));
     node::remove(pages.page_mut(path[path.len() - 1].page), step.slot, size);
     merge::rebalance(pages, root, path)?;
-    Ok(Before::of(live))
+    Ok(PreviousEntry::of(live))
 }
 
 /// Makes every page on `path` private, and adds `delta` to the live counts of the root and of each child
 /// pointer on the path.
-fn own_path<W: WritePages>(pages: &mut W, root: &mut Root, path: &mut Path, delta: u64) -> Result<(), Error> {
+fn make_path_private<W: WritePages>(
+    pages: &mut W,
+    root: &mut Root,
+    path: &mut Path,
+    delta: u64,
+) -> Result<(), Error> {
     root.live = root.live.wrapping_add(delta);
     for depth in 0..path.len() {
         let old = path[depth].page;
-        let new = own(pages, old)?;
+        let new = make_private(pages, old)?;
         path[depth].page = new;
         if depth == 0 {
             root.page = new;
         } else if new != old || delta != 0 {
-            let Step { page: parent, slot } = path[depth - 1];
+            let PathStep { page: parent, slot } = path[depth - 1];
             let child = open(pages, parent, false)?.child(slot)?;
             let child = Child { page: new, live: child.live.wrapping_add(delta) };
             node::set_payload(pages.page_mut(parent), slot, Payload::of_child(&child.encode()));
@@ -314,27 +321,27 @@ fn own_path<W: WritePages>(pages: &mut W, root: &mut Root, path: &mut Path, delt
 
 /// Returns `page_no` if the page is private. Otherwise copies it to a new private page, retires it, and
 /// returns the copy.
-pub(super) fn own<W: WritePages>(pages: &mut W, no: PageNo) -> Result<PageNo, Error> {
-    if pages.is_private(no) {
-        return Ok(no);
+pub(super) fn make_private<W: WritePages>(pages: &mut W, page_no: PageNo) -> Result<PageNo, Error> {
+    if pages.is_private(page_no) {
+        return Ok(page_no);
     }
     // Copy through a stack buffer, because only one page can be borrowed at a time. The free space, about a
     // third of a page, is not copied.
-    let gap = Node::open(no, resident(pages, no))?.gap_range();
+    let gap = Node::open(page_no, resident(pages, page_no))?.gap_range();
     let mut copy: Page = [0; PAGE_SIZE];
-    copy[..gap.start].copy_from_slice(&resident(pages, no)[..gap.start]);
-    copy[gap.end..].copy_from_slice(&resident(pages, no)[gap.end..]);
+    copy[..gap.start].copy_from_slice(&resident(pages, page_no)[..gap.start]);
+    copy[gap.end..].copy_from_slice(&resident(pages, page_no)[gap.end..]);
     let new = pages.allocate();
     let page = pages.page_mut(new);
     page[PAGE_HEADER..gap.start].copy_from_slice(&copy[PAGE_HEADER..gap.start]);
     page[gap.end..].copy_from_slice(&copy[gap.end..]);
-    pages.retire(no);
+    pages.retire(page_no);
     Ok(new)
 }
 
 /// Returns a page that the read phase has already accessed, and that therefore must be in memory.
-pub(super) fn resident<R: ReadPages>(pages: &R, no: PageNo) -> &Page {
-    match pages.page(no) {
+pub(super) fn resident<R: ReadPages>(pages: &R, page_no: PageNo) -> &Page {
+    match pages.page(page_no) {
         Ok(page) => page,
         Err(miss) => panic!("page {} was evicted during a tree operation", miss.page.0),
     }

@@ -1,26 +1,26 @@
 //! Counts obsolete records by scanning the records between the previous watermark and the new one.
 
-use super::{Reclaim, Spend};
-use crate::mvcc::Cold;
-use crate::mvcc::history::{History, Seen};
+use super::{Reclaim, ReclaimBudget};
+use crate::mvcc::CacheMiss;
+use crate::mvcc::history::{History, RecordSummary};
 use crate::mvcc::index::Index;
 use crate::pager::page::WritePages;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 
 /// Maximum number of records read from the history at a time.
-const BATCH: usize = 64;
+const BATCH_RECORDS: usize = 64;
 
 /// The position of a scan for obsolete records.
 #[derive(Clone, Debug)]
-pub struct Scan {
-    floor: Revision,
+pub struct ObsoleteScan {
+    watermark: Revision,
     next: Seq,
     /// The last record at or below the watermark, once it has been looked up.
     last: Option<Seq>,
 }
 
-impl Scan {
+impl ObsoleteScan {
     /// Starts a scan up to `watermark`, given that the previous scan went up to `marked`.
     ///
     /// The scan includes the records of revision `marked` itself, because the previous scan kept the
@@ -29,19 +29,23 @@ impl Scan {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
-    pub fn begin(history: &History, marked: Revision, floor: Revision) -> Result<Scan, Cold> {
+    pub fn begin(
+        history: &History,
+        marked: Revision,
+        watermark: Revision,
+    ) -> Result<ObsoleteScan, CacheMiss> {
         let before = history.records().last_seq_at(Revision(marked.0 - 1))?;
-        Ok(Scan { floor, next: Seq(before.0 + 1), last: None })
+        Ok(ObsoleteScan { watermark, next: Seq(before.0 + 1), last: None })
     }
 
     /// Resumes a scan that a checkpoint saved at record `next`.
-    pub fn resumed(floor: Revision, next: Seq) -> Scan {
-        Scan { floor, next, last: None }
+    pub fn resumed(watermark: Revision, next: Seq) -> ObsoleteScan {
+        ObsoleteScan { watermark, next, last: None }
     }
 
     /// Returns the last revision that the scan covers.
-    pub fn floor(&self) -> Revision {
-        self.floor
+    pub fn watermark(&self) -> Revision {
+        self.watermark
     }
 
     /// Returns the next record to examine.
@@ -52,8 +56,8 @@ impl Scan {
 
 /// Returns whether a tombstone at revision `main` is obsolete. One exactly at the watermark is still needed
 /// by watches.
-pub fn is_dead_tombstone(main: Revision, floor: Revision) -> bool {
-    main < floor || (main == floor && seeded::is(Bug::FreeTombstoneAtFloor))
+pub fn is_obsolete_tombstone(main: Revision, watermark: Revision) -> bool {
+    main < watermark || (main == watermark && seeded::is(Bug::FreeTombstoneAtFloor))
 }
 
 impl Reclaim {
@@ -62,28 +66,28 @@ impl Reclaim {
         &mut self,
         index: &mut Index<W>,
         history: &mut History,
-        spend: &mut Spend,
-    ) -> Result<(), Cold> {
+        budget: &mut ReclaimBudget,
+    ) -> Result<(), CacheMiss> {
         let scan = self.scan.as_mut().expect("a scan is in progress");
         let last = match scan.last {
             Some(last) => last,
-            None => *scan.last.insert(history.records().last_seq_at(scan.floor)?),
+            None => *scan.last.insert(history.records().last_seq_at(scan.watermark)?),
         };
-        let (seen, on) = match scan.next <= last {
-            true => history.scan(scan.next, last, BATCH.min(spend.steps as usize))?,
+        let (summaries, resume_at) = match scan.next <= last {
+            true => history.scan(scan.next, last, BATCH_RECORDS.min(budget.steps as usize))?,
             false => (Vec::new(), scan.next),
         };
-        spend.steps -= (seen.len() as u32).clamp(1, spend.steps);
-        for record in seen {
-            self.mark_by(index, history, &record)?;
+        budget.steps -= (summaries.len() as u32).clamp(1, budget.steps);
+        for record in summaries {
+            self.mark_for_record(index, history, &record)?;
             self.scan.as_mut().expect("the scan is still in progress").next = Seq(record.seq.0 + 1);
         }
         let scan = self.scan.as_mut().expect("the scan is still in progress");
-        scan.next = scan.next.max(on);
+        scan.next = scan.next.max(resume_at);
         if scan.next > last {
-            self.marked = scan.floor;
+            self.marked = scan.watermark;
             self.scan = None;
-            self.settled = false;
+            self.nothing_to_rewrite = false;
         }
         Ok(())
     }
@@ -93,19 +97,20 @@ impl Reclaim {
     ///
     /// The index access, which can have a cache miss, comes before any counting so that a retry counts
     /// nothing twice.
-    fn mark_by<W: WritePages>(
+    fn mark_for_record<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
         history: &mut History,
-        record: &Seen,
-    ) -> Result<(), Cold> {
-        let floor = self.floor();
-        if let Some(key) = record.tombstone.as_ref().filter(|_| is_dead_tombstone(record.main, floor)) {
+        record: &RecordSummary,
+    ) -> Result<(), CacheMiss> {
+        let watermark = self.watermark();
+        if let Some(key) = record.tombstone.as_ref().filter(|_| is_obsolete_tombstone(record.main, watermark))
+        {
             if index.get(key)?.is_some_and(|entry| entry.seq == record.seq) {
                 index.remove(key)?;
-                self.tally.forgotten += 1;
+                self.stats.removed_keys += 1;
             }
-            self.mark_dead(history, record.seq);
+            self.mark_obsolete(history, record.seq);
         }
         // Two kinds of record are skipped. For records at the previous watermark, the previous scan has
         // counted `prev`. For a record that creates its key, `prev` is a tombstone, which is counted when the
@@ -114,13 +119,13 @@ impl Reclaim {
             && !record.creates
             && let Some(prev) = record.prev
         {
-            self.mark_dead(history, prev);
+            self.mark_obsolete(history, prev);
         }
         Ok(())
     }
 
-    fn mark_dead(&mut self, history: &mut History, seq: Seq) {
-        self.tally.dead += 1;
-        self.dirty.extend(history.mark_dead(seq));
+    fn mark_obsolete(&mut self, history: &mut History, seq: Seq) {
+        self.stats.obsolete_records += 1;
+        self.dirty.extend(history.mark_obsolete(seq));
     }
 }

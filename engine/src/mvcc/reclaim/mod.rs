@@ -48,17 +48,17 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::History;
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
 use crate::pager::page::WritePages;
 use crate::types::{Revision, Seq};
-use mark::Scan;
+use mark::ObsoleteScan;
 use rewrite::Rewrite;
 
-pub use choose::DEAD_PART;
-pub use rewrite::is_alive;
+pub use choose::OBSOLETE_MAX_DIVISOR;
+pub use rewrite::is_record_needed;
 
 /// The key under which [`Table::Misc`] stores the [`ReclaimCheckpoint`].
 pub const ROW: &[u8] = b"reclaim";
@@ -69,7 +69,7 @@ const DIRTY_MAX: usize = 512;
 
 /// The work that one step of reclaim may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spend {
+pub struct ReclaimBudget {
     /// Number of records to examine or rows to write. Each takes about a microsecond.
     pub steps: u32,
     /// Bytes of chunks to rewrite. A whole chunk is charged at once, so this can become negative.
@@ -82,42 +82,42 @@ pub struct Spend {
 /// watermark, or 0 if there is no scan (8); the scan's next record (8); `marked` (8); `active_obsolete` (4);
 /// and the released segments (8 each).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Saved {
+pub struct ReclaimCheckpoint {
     /// The watermark up to which all obsolete records have been counted.
     pub marked: Revision,
     /// The watermark and the next record of the scan in progress, if there is one.
     pub scan: Option<(Revision, Seq)>,
     /// Number of obsolete records in the active chunk.
-    pub active_dead: u32,
+    pub active_obsolete: u32,
     /// Segments that this checkpoint no longer references, but the previous checkpoint may.
-    pub let_go: Vec<u64>,
+    pub released_segments: Vec<u64>,
 }
 
-impl Saved {
+impl ReclaimCheckpoint {
     /// Encodes the row value.
     pub fn encode(&self) -> Vec<u8> {
-        let (floor, next) = self.scan.unwrap_or((Revision(0), Seq(0)));
+        let (watermark, next) = self.scan.unwrap_or((Revision(0), Seq(0)));
         let mut row = vec![1];
-        row.extend_from_slice(&floor.0.to_le_bytes());
+        row.extend_from_slice(&watermark.0.to_le_bytes());
         row.extend_from_slice(&next.0.to_le_bytes());
         row.extend_from_slice(&self.marked.0.to_le_bytes());
-        row.extend_from_slice(&self.active_dead.to_le_bytes());
-        self.let_go.iter().for_each(|segment| row.extend_from_slice(&segment.to_le_bytes()));
+        row.extend_from_slice(&self.active_obsolete.to_le_bytes());
+        self.released_segments.iter().for_each(|segment| row.extend_from_slice(&segment.to_le_bytes()));
         row
     }
 
     /// Decodes a row value from [`ReclaimCheckpoint::encode`]. Returns `None` if it is malformed or has an
     /// unknown format.
-    pub fn decode(row: &[u8]) -> Option<Saved> {
-        let (head, let_go) = row.split_first_chunk::<29>()?;
+    pub fn decode(row: &[u8]) -> Option<ReclaimCheckpoint> {
+        let (head, released_segments) = row.split_first_chunk::<29>()?;
         let long = |at: usize| i64::from_le_bytes(head[at..at + 8].try_into().expect("eight bytes"));
-        let (let_go, rest) = let_go.as_chunks::<8>();
+        let (released_segments, rest) = released_segments.as_chunks::<8>();
         let scan = (long(1) > 0).then_some((Revision(long(1)), Seq(long(9) as u64)));
-        let saved = Saved {
+        let saved = ReclaimCheckpoint {
             marked: Revision(long(17)),
             scan,
-            active_dead: u32::from_le_bytes(head[25..29].try_into().expect("four bytes")),
-            let_go: let_go.iter().map(|segment| u64::from_le_bytes(*segment)).collect(),
+            active_obsolete: u32::from_le_bytes(head[25..29].try_into().expect("four bytes")),
+            released_segments: released_segments.iter().map(|segment| u64::from_le_bytes(*segment)).collect(),
         };
         (head[0] == 1 && rest.is_empty()).then_some(saved)
     }
@@ -128,38 +128,38 @@ impl Saved {
 pub struct Reclaim {
     /// The watermark up to which all obsolete records have been counted.
     marked: Revision,
-    scan: Option<Scan>,
+    scan: Option<ObsoleteScan>,
     rewrite: Option<Rewrite>,
     /// First sequence numbers of the chunks that are selected for rewriting.
-    chosen: BTreeSet<Seq>,
+    selected: BTreeSet<Seq>,
     /// Whether chunks are selected one segment at a time, because the disk is nearly full.
-    by_file: bool,
+    low_space: bool,
     /// The chunk that was finished early in order to be rewritten. Selection waits until its write has
     /// completed.
-    closed: Option<Seq>,
+    finished_early: Option<Seq>,
     /// Whether the last selection found nothing to rewrite, and no scan has completed since.
-    settled: bool,
+    nothing_to_rewrite: bool,
     /// First sequence numbers of the chunks whose index rows are out of date.
     dirty: BTreeSet<Seq>,
     /// The state that was last written to the index.
-    saved: Saved,
-    tally: Tally,
+    saved: ReclaimCheckpoint,
+    stats: ReclaimStats,
 }
 
 /// Counts of the work that reclaim has done since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct ReclaimStats {
     /// Number of records counted as obsolete.
-    pub dead: u64,
+    pub obsolete_records: u64,
     /// Number of deleted keys that were removed from the index.
-    pub forgotten: u64,
+    pub removed_keys: u64,
     /// Total size of the chunks that were replaced, in bytes.
-    pub moved: u64,
+    pub rewritten_bytes: u64,
 }
 
 impl Default for Reclaim {
     fn default() -> Reclaim {
-        Reclaim::new(Saved { marked: Revision::NEVER_COMPACTED, ..Saved::default() })
+        Reclaim::new(ReclaimCheckpoint { marked: Revision::NEVER_COMPACTED, ..ReclaimCheckpoint::default() })
     }
 }
 
@@ -168,50 +168,50 @@ impl Reclaim {
     ///
     /// In this mode reclaim empties one segment file at a time, starting with the one that needs the least
     /// copying, so that space is freed as early as possible.
-    pub fn go_by_file(&mut self, by_file: bool) {
-        if std::mem::replace(&mut self.by_file, by_file) != by_file {
-            self.chosen.clear();
-            self.settled = false;
+    pub fn set_low_space(&mut self, low_space: bool) {
+        if std::mem::replace(&mut self.low_space, low_space) != low_space {
+            self.selected.clear();
+            self.nothing_to_rewrite = false;
         }
     }
 
     /// Creates the state machine from the state that a checkpoint stored.
-    pub fn new(saved: Saved) -> Reclaim {
+    pub fn new(saved: ReclaimCheckpoint) -> Reclaim {
         Reclaim {
             marked: saved.marked,
-            by_file: false,
-            scan: saved.scan.map(|(floor, next)| Scan::resumed(floor, next)),
+            low_space: false,
+            scan: saved.scan.map(|(watermark, next)| ObsoleteScan::resumed(watermark, next)),
             rewrite: None,
-            chosen: BTreeSet::new(),
-            closed: None,
-            settled: false,
+            selected: BTreeSet::new(),
+            finished_early: None,
+            nothing_to_rewrite: false,
             dirty: BTreeSet::new(),
             saved,
-            tally: Tally::default(),
+            stats: ReclaimStats::default(),
         }
     }
 
     /// Returns the work done since the process started.
-    pub fn tally(&self) -> Tally {
-        self.tally
+    pub fn stats(&self) -> ReclaimStats {
+        self.stats
     }
 
     /// Returns whether all counting and rewriting for `watermark` is complete and recorded in the index.
     ///
     /// Empty segment files may still be waiting for checkpoints before they are deleted.
-    pub fn is_done(&self, floor: Revision) -> bool {
+    pub fn is_done(&self, watermark: Revision) -> bool {
         let idle = self.scan.is_none() && self.rewrite.is_none() && self.dirty.is_empty();
-        self.marked >= floor && idle && self.settled
+        self.marked >= watermark && idle && self.nothing_to_rewrite
     }
 
     /// Returns the watermark that reclaim has already acted on. No new reader may start below it.
-    pub fn floor(&self) -> Revision {
-        self.scan.as_ref().map_or(self.marked, Scan::floor)
+    pub fn watermark(&self) -> Revision {
+        self.scan.as_ref().map_or(self.marked, ObsoleteScan::watermark)
     }
 
     /// Returns the next record that the scan will examine, or `None` if no scan is in progress.
     pub fn next(&self) -> Option<Seq> {
-        self.scan.as_ref().map(Scan::next)
+        self.scan.as_ref().map(ObsoleteScan::next)
     }
 
     /// Reclaims up to `watermark` until the budget is used up. This must not be called inside a transaction.
@@ -226,38 +226,40 @@ impl Reclaim {
         &mut self,
         index: &mut Index<W>,
         history: &mut History,
-        floor: Revision,
-        spend: &mut Spend,
-    ) -> Result<bool, Cold> {
+        watermark: Revision,
+        budget: &mut ReclaimBudget,
+    ) -> Result<bool, CacheMiss> {
         // The branches are in order of priority. Counting comes before starting a rewrite, so that chunks are
         // rewritten with the newest watermark. Index rows are written last unless too many are out of date,
         // so that repeated changes to one row are combined.
-        while spend.steps > 0 && spend.bytes > 0 {
+        while budget.steps > 0 && budget.bytes > 0 {
             if self.dirty.len() >= DIRTY_MAX {
                 self.write_row(index, history)?;
-                spend.steps -= 1;
+                budget.steps -= 1;
             } else if let Some(rewrite) = &mut self.rewrite {
-                if rewrite.advance(index, history, &mut self.chosen, spend)? {
+                if rewrite.advance(index, history, &mut self.selected, budget)? {
                     let rewrite = self.rewrite.take().expect("the rewrite has just finished");
-                    self.tally.moved += rewrite.source_bytes();
+                    self.stats.rewritten_bytes += rewrite.source_bytes();
                     self.dirty.extend(rewrite.finish(history));
                 }
             } else if self.scan.is_some() {
-                self.mark(index, history, spend)?;
-            } else if floor > self.marked {
-                self.scan = Some(Scan::begin(history, self.marked, floor)?);
-            } else if let Some(first) = self.chosen.pop_first() {
+                self.mark(index, history, budget)?;
+            } else if watermark > self.marked {
+                self.scan = Some(ObsoleteScan::begin(history, self.marked, watermark)?);
+            } else if let Some(first) = self.selected.pop_first() {
                 self.rewrite = Some(Rewrite::begin(history, first, self.marked)?);
-            } else if !self.settled {
-                if self.closed.is_some_and(|first| history.is_unwritten(first)) {
+            } else if !self.nothing_to_rewrite {
+                if self.finished_early.is_some_and(|first| history.is_unwritten(first)) {
                     return Ok(false);
                 }
-                self.chosen = if self.by_file { choose::one_file(history) } else { choose::chunks(history) };
-                self.closed = if self.chosen.is_empty() { history.close_dead() } else { None };
-                self.settled = self.chosen.is_empty() && self.closed.is_none();
+                self.selected =
+                    if self.low_space { choose::one_segment(history) } else { choose::chunks(history) };
+                self.finished_early =
+                    if self.selected.is_empty() { history.finish_if_mostly_obsolete() } else { None };
+                self.nothing_to_rewrite = self.selected.is_empty() && self.finished_early.is_none();
             } else if !self.dirty.is_empty() {
                 self.write_row(index, history)?;
-                spend.steps -= 1;
+                budget.steps -= 1;
             } else {
                 return Ok(false);
             }
@@ -266,11 +268,11 @@ impl Reclaim {
     }
 
     /// Updates or removes the index row of one chunk in `dirty`.
-    fn write_row<W: WritePages>(&mut self, index: &mut Index<W>, history: &History) -> Result<(), Cold> {
+    fn write_row<W: WritePages>(&mut self, index: &mut Index<W>, history: &History) -> Result<(), CacheMiss> {
         let Some(&first) = self.dirty.first() else { return Ok(()) };
         match history.chunk(first) {
-            Some(info) => index.put_row(Table::HistorySegment, &info.key(), &info.encode())?,
-            None => index.remove_row(Table::HistorySegment, &first.0.to_be_bytes())?,
+            Some(info) => index.put_row(Table::HistoryChunk, &info.key(), &info.encode())?,
+            None => index.remove_row(Table::HistoryChunk, &first.0.to_be_bytes())?,
         };
         self.dirty.pop_first();
         Ok(())
@@ -282,15 +284,15 @@ impl Reclaim {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first. The call can be repeated.
-    pub fn save<W: WritePages>(&mut self, index: &mut Index<W>, history: &History) -> Result<(), Cold> {
+    pub fn save<W: WritePages>(&mut self, index: &mut Index<W>, history: &History) -> Result<(), CacheMiss> {
         while !self.dirty.is_empty() {
             self.write_row(index, history)?;
         }
-        let saved = Saved {
+        let saved = ReclaimCheckpoint {
             marked: self.marked,
-            scan: self.scan.as_ref().map(|scan| (scan.floor(), scan.next())),
-            active_dead: history.active_dead(),
-            let_go: history.vacated().to_vec(),
+            scan: self.scan.as_ref().map(|scan| (scan.watermark(), scan.next())),
+            active_obsolete: history.active_obsolete(),
+            released_segments: history.vacated().to_vec(),
         };
         if saved != self.saved {
             index.put_row(Table::Misc, ROW, &saved.encode())?;

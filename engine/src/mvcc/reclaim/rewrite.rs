@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Spend, mark};
-use crate::mvcc::Cold;
-use crate::mvcc::history::chunk::Packed;
+use super::{ReclaimBudget, mark};
+use crate::mvcc::CacheMiss;
+use crate::mvcc::history::chunk::PackedChunk;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
-use crate::mvcc::history::{History, Source};
+use crate::mvcc::history::{ChunkReader, History};
 use crate::mvcc::index::Index;
 use crate::pager::page::WritePages;
 use crate::seeded::{self, Bug};
@@ -18,13 +18,13 @@ use crate::types::{Revision, Seq};
 pub struct Rewrite {
     /// The reclaim watermark. Obsolete records have been counted up to it, and no reader needs an older
     /// revision.
-    floor: Revision,
+    watermark: Revision,
     /// The last record at or below the watermark.
-    floor_last: Seq,
-    packed: Packed,
+    watermark_last_seq: Seq,
+    packed: PackedChunk,
     /// The chunks to be replaced, in order. The last one is being read.
     sources: Vec<ChunkInfo>,
-    source: Option<Source>,
+    source: Option<ChunkReader>,
 }
 
 impl Rewrite {
@@ -33,11 +33,11 @@ impl Rewrite {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
-    pub fn begin(history: &History, first: Seq, floor: Revision) -> Result<Rewrite, Cold> {
+    pub fn begin(history: &History, first: Seq, watermark: Revision) -> Result<Rewrite, CacheMiss> {
         let info = *history.chunk(first).expect("a selected chunk is in the directory");
-        let floor_last = history.records().last_seq_at(floor)?;
-        let packed = Packed::new(info.first_seq, info.first_main);
-        Ok(Rewrite { floor, floor_last, packed, sources: vec![info], source: None })
+        let watermark_last_seq = history.records().last_seq_at(watermark)?;
+        let packed = PackedChunk::new(info.first_seq, info.first_main);
+        Ok(Rewrite { watermark, watermark_last_seq, packed, sources: vec![info], source: None })
     }
 
     /// Returns the total size of the chunks that the rewrite replaces, in bytes.
@@ -56,47 +56,47 @@ impl Rewrite {
         &mut self,
         index: &Index<W>,
         history: &History,
-        chosen: &mut BTreeSet<Seq>,
-        spend: &mut Spend,
-    ) -> Result<bool, Cold> {
-        while spend.steps > 0 {
+        selected: &mut BTreeSet<Seq>,
+        budget: &mut ReclaimBudget,
+    ) -> Result<bool, CacheMiss> {
+        while budget.steps > 0 {
             let Some(source) = &mut self.source else {
                 let info = self.sources.last().expect("a rewrite has at least one source");
-                self.source = Some(history.source(info.first_seq)?);
-                spend.bytes -= i64::from(info.region);
+                self.source = Some(history.chunk_reader(info.first_seq)?);
+                budget.bytes -= i64::from(info.region);
                 continue;
             };
             let Some(record) = source.record()? else {
                 self.source = None;
-                match self.neighbour(history, chosen) {
+                match self.take_next_chunk(history, selected) {
                     Some(info) => self.sources.push(info),
                     None => return Ok(true),
                 }
-                if spend.bytes <= 0 {
+                if budget.bytes <= 0 {
                     return Ok(false);
                 }
                 continue;
             };
-            spend.steps -= 1;
-            if is_alive(index, history, &record, self.floor, self.floor_last)? {
+            budget.steps -= 1;
+            if is_record_needed(index, history, &record, self.watermark, self.watermark_last_seq)? {
                 self.packed.push(&record);
             }
-            source.pass();
+            source.advance();
         }
         Ok(false)
     }
 
     /// Removes the adjacent chunk from `selected` and returns it, if it is in that set and its live records
     /// are estimated to fit in the new chunk.
-    fn neighbour(&self, history: &History, chosen: &mut BTreeSet<Seq>) -> Option<ChunkInfo> {
+    fn take_next_chunk(&self, history: &History, selected: &mut BTreeSet<Seq>) -> Option<ChunkInfo> {
         let first = self.sources.first().expect("a rewrite has at least one source");
         let last = self.sources.last().expect("a rewrite has at least one source");
         let next = *history.chunk_after(last.first_seq)?;
-        let live = u64::from(next.region) - next.dead_bytes();
+        let live = u64::from(next.region) - next.obsolete_bytes();
         let fits = self.packed.region() as u64 + live <= history.chunk_bytes() as u64;
         let spans = next.last_seq.0 - first.first_seq.0 <= u64::from(u32::MAX)
             && next.last_main.0 - first.first_main.0 <= i64::from(u32::MAX);
-        (fits && spans && chosen.remove(&next.first_seq)).then_some(next)
+        (fits && spans && selected.remove(&next.first_seq)).then_some(next)
     }
 
     /// Replaces the source chunks with the new one. Returns the keys of the index rows that must be updated
@@ -117,30 +117,30 @@ impl Rewrite {
 /// # Errors
 ///
 /// Returns a [`CacheMiss`] if an index page or a newer record of the key must be loaded first.
-pub fn is_alive<W: WritePages>(
+pub fn is_record_needed<W: WritePages>(
     index: &Index<W>,
     history: &History,
     record: &Record<'_>,
-    floor: Revision,
-    floor_last: Seq,
-) -> Result<bool, Cold> {
+    watermark: Revision,
+    watermark_last_seq: Seq,
+) -> Result<bool, CacheMiss> {
     if seeded::is(Bug::LoseMovedRecord) && record.seq().0.is_multiple_of(5) {
         return Ok(false);
     }
-    if record.main() > floor {
+    if record.main() > watermark {
         return Ok(true);
     }
     if record.is_tombstone() {
-        return Ok(!mark::is_dead_tombstone(record.main(), floor));
+        return Ok(!mark::is_obsolete_tombstone(record.main(), watermark));
     }
     let Some(newest) = index.get(record.fields().key)? else { return Ok(false) };
     if newest.seq == record.seq() {
         return Ok(true);
     }
-    if newest.modified <= floor || seeded::is(Bug::FreeVisibleVersion) {
+    if newest.modified <= watermark || seeded::is(Bug::FreeVisibleVersion) {
         return Ok(false);
     }
     // Compare only sequence numbers. The version at the watermark is old, so reading it would probably be a
     // cache miss.
-    Ok(history.records().seq_at(newest.seq, floor_last)? == Some(record.seq()))
+    Ok(history.records().seq_at(newest.seq, watermark_last_seq)? == Some(record.seq()))
 }

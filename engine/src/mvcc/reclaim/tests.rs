@@ -20,11 +20,11 @@ struct Version {
 
 /// Every version by sequence number, with a straightforward definition of which ones are obsolete.
 #[derive(Debug, Default)]
-struct Book(BTreeMap<Seq, Version>);
+struct Model(BTreeMap<Seq, Version>);
 
-impl Book {
+impl Model {
     /// Adds the versions that were written since the last call.
-    fn note(&mut self, world: &mut World) {
+    fn sync(&mut self, world: &mut World) {
         let last = world.store.history().next_seq();
         for seq in (self.0.len() as u64 + 1..last.0).map(Seq) {
             let version = world.read(|view| {
@@ -37,12 +37,12 @@ impl Book {
         }
     }
 
-    fn is_dead(&self, seq: Seq, floor: Revision) -> bool {
+    fn is_obsolete(&self, seq: Seq, watermark: Revision) -> bool {
         let version = &self.0[&seq];
         let later = |(other, newer): (&Seq, &Version)| {
-            *other > seq && newer.key == version.key && newer.main <= floor
+            *other > seq && newer.key == version.key && newer.main <= watermark
         };
-        self.0.iter().any(later) || (version.tombstone && version.main < floor)
+        self.0.iter().any(later) || (version.tombstone && version.main < watermark)
     }
 
     /// Returns the version of `key` at `revision`, or `None` if the key did not exist then.
@@ -57,12 +57,12 @@ impl Book {
 }
 
 /// Runs one step of reclaim and loads the data that it misses. Returns whether there is more to do.
-fn reclaim(world: &mut World, floor: Revision, steps: u32) -> bool {
-    let mut spend = Spend { steps, bytes: 1 << 20 };
-    match world.store.reclaim(floor, &mut spend) {
+fn reclaim(world: &mut World, watermark: Revision, steps: u32) -> bool {
+    let mut budget = ReclaimBudget { steps, bytes: 1 << 20 };
+    match world.store.reclaim(watermark, &mut budget) {
         Ok(more) => more,
-        Err(cold) => {
-            world.warm(cold);
+        Err(evicts) => {
+            world.load(evicts);
             true
         }
     }
@@ -70,19 +70,22 @@ fn reclaim(world: &mut World, floor: Revision, steps: u32) -> bool {
 
 /// Checks that only obsolete records are missing from the store, and that every revision from `watermark` on
 /// reads correctly.
-fn compare(world: &mut World, book: &Book, floor: Revision) {
-    for (&seq, version) in &book.0 {
+fn compare(world: &mut World, model: &Model, watermark: Revision) {
+    for (&seq, version) in &model.0 {
         let found = world.read(|view| Ok(view.history.record(seq)?.map(|record| record.wire().to_vec())));
         match found {
             Some(wire) => assert_eq!(wire, version.wire, "record {seq}"),
             None => {
-                assert!(book.is_dead(seq, floor), "record {seq} is missing at watermark {floor}: {version:?}")
+                assert!(
+                    model.is_obsolete(seq, watermark),
+                    "record {seq} is missing at watermark {watermark}: {version:?}"
+                )
             }
         }
     }
     let now = world.store.revision();
-    for key in book.keys() {
-        for revision in floor.0.max(1)..=now.0 {
+    for key in model.keys() {
+        for revision in watermark.0.max(1)..=now.0 {
             let found = world.read(|view| {
                 let at = view.at(Revision(revision))?;
                 let Some(entry) = view.index.get(&key)? else { return Ok(None) };
@@ -90,8 +93,8 @@ fn compare(world: &mut World, book: &Book, floor: Revision) {
             });
             assert_eq!(
                 found,
-                book.at(&key, Revision(revision)),
-                "{key:?} at revision {revision}, watermark {floor}"
+                model.at(&key, Revision(revision)),
+                "{key:?} at revision {revision}, watermark {watermark}"
             );
         }
     }
@@ -99,21 +102,22 @@ fn compare(world: &mut World, book: &Book, floor: Revision) {
 
 /// Checks the store after reclaim has finished: each remaining obsolete record is counted, deleted keys have
 /// left the index, and the index has a row for each chunk.
-fn compare_done(world: &mut World, book: &Book, floor: Revision) {
-    let counted: u64 = world.store.history().records().chunks().map(|info| u64::from(info.dead)).sum();
-    let counted = counted + u64::from(world.store.history().active_dead());
-    let there = |world: &mut World, seq| world.read(|view| Ok(view.history.record(seq)?.is_some()));
-    let dead: Vec<Seq> = book.0.keys().copied().filter(|seq| book.is_dead(*seq, floor)).collect();
-    let left = dead.into_iter().filter(|seq| there(world, *seq)).count() as u64;
-    assert_eq!(counted, left, "count of the obsolete records that remain at watermark {floor}");
-    for key in book.keys() {
-        let (_, newest) = book.0.iter().rev().find(|(_, version)| version.key == key).unwrap();
-        let forgotten = newest.tombstone && newest.main < floor;
+fn compare_done(world: &mut World, model: &Model, watermark: Revision) {
+    let counted: u64 = world.store.history().records().chunks().map(|info| u64::from(info.obsolete)).sum();
+    let counted = counted + u64::from(world.store.history().active_obsolete());
+    let is_stored = |world: &mut World, seq| world.read(|view| Ok(view.history.record(seq)?.is_some()));
+    let obsolete: Vec<Seq> =
+        model.0.keys().copied().filter(|seq| model.is_obsolete(*seq, watermark)).collect();
+    let left = obsolete.into_iter().filter(|seq| is_stored(world, *seq)).count() as u64;
+    assert_eq!(counted, left, "count of the obsolete records that remain at watermark {watermark}");
+    for key in model.keys() {
+        let (_, newest) = model.0.iter().rev().find(|(_, version)| version.key == key).unwrap();
+        let is_removed = newest.tombstone && newest.main < watermark;
         let entry = world.read(|view| Ok(view.index.get(&key)?));
-        assert_eq!(entry.is_none(), forgotten, "{key:?} at watermark {floor}: {newest:?}");
+        assert_eq!(entry.is_none(), is_removed, "{key:?} at watermark {watermark}: {newest:?}");
     }
     let rows = world.read(|view| {
-        let mut rows = view.index.rows(Table::HistorySegment, &[]);
+        let mut rows = view.index.rows(Table::HistoryChunk, &[]);
         let mut found = Vec::new();
         while let Some((key, _)) = rows.next()? {
             found.push(Seq(u64::from_be_bytes(key.try_into().unwrap())));
@@ -146,60 +150,63 @@ fn compact(world: &mut World, revision: Revision) {
 
 /// Runs a random workload in which the watermark lags behind the compaction revision, as if a reader had
 /// pinned it.
-fn run(seed: u64) -> Tally {
-    let cold = seed.is_multiple_of(2);
-    let (evict, resident) = if cold { (3, 0) } else { (0, 1 << 30) };
+fn run(seed: u64) -> ReclaimStats {
+    let evicts = seed.is_multiple_of(2);
+    let (evict, resident) = if evicts { (3, 0) } else { (0, 1 << 30) };
     let mut world = World::with_chunks(seed, 30, evict, resident, 4096);
-    let mut book = Book::default();
-    let mut floor = Revision::NEVER_COMPACTED;
+    let mut model = Model::default();
+    let mut watermark = Revision::NEVER_COMPACTED;
     for _ in 0..30 {
         for _ in 0..world.random.below(25) {
             write(&mut world, 400);
-            if floor.0 > 0 {
+            if watermark.0 > 0 {
                 let steps = 1 + world.random.below(9) as u32;
-                reclaim(&mut world, floor, steps);
+                reclaim(&mut world, watermark, steps);
             }
         }
-        book.note(&mut world);
-        let reached = world.store.reclaimed().floor();
-        compare(&mut world, &book, reached.max(floor));
+        model.sync(&mut world);
+        let reached = world.store.reclaim_state().watermark();
+        compare(&mut world, &model, reached.max(watermark));
         let (compacted, now) = (world.store.compacted(), world.store.revision());
         if now > compacted && world.random.below(2) == 0 {
             let at =
                 compacted.0.max(0) + 1 + world.random.below((now.0 - compacted.0.max(0)) as usize) as i64;
             compact(&mut world, Revision(at.min(now.0)));
-            let between = (world.store.compacted().0 - floor.0) as usize;
-            floor = Revision(floor.0 + world.random.below(between + 1) as i64);
+            let between = (world.store.compacted().0 - watermark.0) as usize;
+            watermark = Revision(watermark.0 + world.random.below(between + 1) as i64);
         }
-        if world.random.below(3) == 0 && floor.0 >= 0 {
+        if world.random.below(3) == 0 && watermark.0 >= 0 {
             let steps = 1 + world.random.below(20) as u32;
-            while !world.store.reclaimed().is_done(floor) {
-                reclaim(&mut world, floor, steps);
+            while !world.store.reclaim_state().is_done(watermark) {
+                reclaim(&mut world, watermark, steps);
                 world.drive_history();
             }
             world.publish_for_checkpoint();
-            compare(&mut world, &book, floor);
-            compare_done(&mut world, &book, floor);
+            compare(&mut world, &model, watermark);
+            compare_done(&mut world, &model, watermark);
         }
     }
-    world.store.reclaimed().tally()
+    world.store.reclaim_state().stats()
 }
 
 #[test]
 fn reclaim_drops_only_obsolete_records() {
-    let mut sum = Tally::default();
+    let mut sum = ReclaimStats::default();
     for seed in 0..40 {
-        let tally = run(seed);
-        sum.dead += tally.dead;
-        sum.forgotten += tally.forgotten;
-        sum.moved += tally.moved;
+        let stats = run(seed);
+        sum.obsolete_records += stats.obsolete_records;
+        sum.removed_keys += stats.removed_keys;
+        sum.rewritten_bytes += stats.rewritten_bytes;
     }
-    assert!(sum.dead > 1000 && sum.forgotten > 100 && sum.moved > 100 << 12, "{sum:?}");
+    assert!(
+        sum.obsolete_records > 1000 && sum.removed_keys > 100 && sum.rewritten_bytes > 100 << 12,
+        "{sum:?}"
+    );
 }
 
 #[test]
 fn tombstone_at_the_watermark_is_kept_until_the_next_scan() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let put = |world: &mut World| world.run(&Write::Put(Put { key: b"a", ..Put::default() })).unwrap();
     put(&mut world);
     let delete = DeleteRange { keys: KeyRange::new(b"a", b""), prev_kv: false };
@@ -209,11 +216,11 @@ fn tombstone_at_the_watermark_is_kept_until_the_next_scan() {
     while reclaim(&mut world, Revision(3), 5) {}
     world.publish();
     let entry = |world: &World| world.store.view().index.get(b"a").unwrap().map(|entry| entry.seq);
-    assert_eq!((entry(&world), world.store.history().active_dead()), (Some(Seq(2)), 1));
+    assert_eq!((entry(&world), world.store.history().active_obsolete()), (Some(Seq(2)), 1));
     compact(&mut world, Revision(4));
     while reclaim(&mut world, Revision(4), 5) {}
     world.publish();
-    assert_eq!((entry(&world), world.store.history().active_dead()), (None, 2));
+    assert_eq!((entry(&world), world.store.history().active_obsolete()), (None, 2));
     // The key is created at version 1, just as it would be if the tombstone were still in the index.
     put(&mut world);
     let record = world.store.history().records().record(Seq(4)).unwrap().unwrap();
@@ -223,7 +230,7 @@ fn tombstone_at_the_watermark_is_kept_until_the_next_scan() {
 /// etcd's tests of the NOSPACE alarm rely on this behaviour, because they use a quota of only 13 pages.
 #[test]
 fn obsolete_records_in_the_active_chunk_are_reclaimed() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let value = vec![b'v'; 4096];
     for _ in 0..11 {
         world.run(&Write::Put(Put { key: b"a", value: &value, ..Put::default() })).unwrap();
@@ -231,7 +238,7 @@ fn obsolete_records_in_the_active_chunk_are_reclaimed() {
     world.publish();
     assert!(world.store.history().size() > 11 * 4096);
     compact(&mut world, Revision(12));
-    while !world.store.reclaimed().is_done(Revision(12)) {
+    while !world.store.reclaim_state().is_done(Revision(12)) {
         reclaim(&mut world, Revision(12), 5);
         world.drive_history();
     }
@@ -247,14 +254,14 @@ fn obsolete_records_in_the_active_chunk_are_reclaimed() {
     world.run(&Write::Put(Put { key: b"b", value: b"2", ..Put::default() })).unwrap();
     compact(&mut world, Revision(14));
     while reclaim(&mut world, Revision(14), 5) {}
-    assert!(world.store.reclaimed().is_done(Revision(14)));
-    assert_eq!(world.store.history().active_dead(), 1);
+    assert!(world.store.reclaim_state().is_done(Revision(14)));
+    assert_eq!(world.store.history().active_obsolete(), 1);
 }
 
 #[test]
 fn recreated_key_is_the_same_whether_or_not_its_tombstone_was_reclaimed() {
     let run = |reclaims: bool| {
-        let mut world = World::calm();
+        let mut world = World::in_memory();
         let delete = DeleteRange { keys: KeyRange::new(b"a", b""), prev_kv: false };
         world.run(&Write::Put(Put { key: b"a", ..Put::default() })).unwrap();
         world.run(&Write::DeleteRange(delete)).unwrap();
@@ -273,17 +280,17 @@ fn recreated_key_is_the_same_whether_or_not_its_tombstone_was_reclaimed() {
 
 #[test]
 fn reclaim_checkpoint_round_trips() {
-    let saved = Saved {
+    let saved = ReclaimCheckpoint {
         marked: Revision(-1),
         scan: Some((Revision(9), Seq(4))),
-        active_dead: 7,
-        let_go: vec![3, 1 << 40],
+        active_obsolete: 7,
+        released_segments: vec![3, 1 << 40],
     };
-    assert_eq!(Saved::decode(&saved.encode()), Some(saved.clone()));
-    let idle = Saved { scan: None, let_go: Vec::new(), ..saved.clone() };
-    assert_eq!(Saved::decode(&idle.encode()), Some(idle));
+    assert_eq!(ReclaimCheckpoint::decode(&saved.encode()), Some(saved.clone()));
+    let idle = ReclaimCheckpoint { scan: None, released_segments: Vec::new(), ..saved.clone() };
+    assert_eq!(ReclaimCheckpoint::decode(&idle.encode()), Some(idle));
     for cut in 0..saved.encode().len() {
-        let decoded = Saved::decode(&saved.encode()[..cut]);
+        let decoded = ReclaimCheckpoint::decode(&saved.encode()[..cut]);
         assert!(decoded.is_none() || (cut - 29).is_multiple_of(8), "{cut} bytes are {decoded:?}");
     }
 }

@@ -4,9 +4,9 @@
 use super::disk::MemDisk;
 use super::toy::{LIMITS, build, change, children, load_values, open_toy};
 use crate::disk::{DiskError, FileName, Op};
-use crate::pager::layout::{FORMAT, Flaw};
+use crate::pager::layout::{FORMAT, PageError};
 use crate::pager::page::{PAGE_SIZE, PageNo};
-use crate::pager::{Loader, MapError, TAG_WORDS, open};
+use crate::pager::{Loader, PagerError, TAG_WORDS, open};
 
 /// Returns a disk with `generations` checkpoints. The tree of generation `g` contains `[g, 1, 2]`.
 fn disk_with(generations: u64) -> MemDisk {
@@ -28,14 +28,17 @@ fn both_checkpoints_open_after_any_number_of_checkpoints() {
     for generations in 1..=9 {
         let mut disk = disk_with(generations);
         let mut opened = open_toy(&mut disk);
-        assert_eq!((opened.generation, opened.passed_over), (generations, None));
+        assert_eq!((opened.generation, opened.fallback_reason), (generations, None));
         assert_eq!(load_values(&mut disk, &mut opened.writer), [generations, 1, 2]);
 
         let newest = generations as usize % 2 * PAGE_SIZE;
         disk.file.as_mut().unwrap()[newest + 100] ^= 1;
         let mut opened = open_toy(&mut disk);
         assert_eq!(opened.generation, generations - 1);
-        assert!(matches!(opened.passed_over, Some(MapError::Damaged { reason: Flaw::Checksum, .. })));
+        assert!(matches!(
+            opened.fallback_reason,
+            Some(PagerError::Corrupt { reason: PageError::Checksum, .. })
+        ));
         if generations > 1 {
             assert_eq!(load_values(&mut disk, &mut opened.writer), [generations - 1, 1, 2]);
         }
@@ -76,7 +79,7 @@ fn corrupt_page_is_detected_on_load_and_named_in_the_error() {
         disk.file.as_mut().unwrap()[leaf.0 as usize * PAGE_SIZE + at] ^= 0x10;
         let mut writer = open_toy(&mut disk).writer;
         let error = Loader::new().load(&mut writer, &mut disk, leaf).unwrap_err();
-        assert_eq!(error, MapError::Damaged { page: leaf, reason: Flaw::Checksum });
+        assert_eq!(error, PagerError::Corrupt { page: leaf, reason: PageError::Checksum });
         let offset = leaf.0 as usize * PAGE_SIZE;
         let text = format!("index.db is corrupt at page {}, offset {offset}: checksum mismatch", leaf.0);
         assert_eq!(error.to_string(), text);
@@ -99,13 +102,16 @@ fn corrupt_bitmap_causes_a_fallback_to_the_older_checkpoint() {
     let bitmap = newest_bitmap(&disk);
     disk.file.as_mut().unwrap()[bitmap.0 as usize * PAGE_SIZE] ^= 1;
     let mut opened = open_toy(&mut disk);
-    assert_eq!(opened.passed_over, Some(MapError::Damaged { page: bitmap, reason: Flaw::Checksum }));
+    assert_eq!(
+        opened.fallback_reason,
+        Some(PagerError::Corrupt { page: bitmap, reason: PageError::Checksum })
+    );
     assert_eq!(load_values(&mut disk, &mut opened.writer), [1, 1, 2]);
 }
 
 /// Opens the index, changes one value, and writes a checkpoint up to its final sync. Returns the disk after a
 /// power failure at that point, in which the meta page sectors selected by `keep` were written.
-fn go_on_until_the_last_sync(
+fn crash_before_final_sync(
     disk: &mut MemDisk,
     change_to: u64,
     payload: &[u8],
@@ -138,8 +144,8 @@ fn torn_meta_page_is_not_completed_by_a_later_torn_write() {
     const SECTOR: usize = 512;
     let payload = [7; 1000];
     for lost in 0..PAGE_SIZE / SECTOR {
-        let mut disk = go_on_until_the_last_sync(&mut disk_with(1), 50, &payload, |sector| sector != lost);
-        let mut disk = go_on_until_the_last_sync(&mut disk, 60, &payload, |sector| sector == lost);
+        let mut disk = crash_before_final_sync(&mut disk_with(1), 50, &payload, |sector| sector != lost);
+        let mut disk = crash_before_final_sync(&mut disk, 60, &payload, |sector| sector == lost);
         let mut opened = open_toy(&mut disk);
         // If the lost sector contains only zeroes, the first meta page is complete without it.
         let expected = if opened.generation == 1 { [1, 1, 2] } else { [1, 50, 2] };
@@ -152,7 +158,7 @@ fn checkpoint_rejected_for_a_corrupt_bitmap_stays_rejected() {
     let mut disk = disk_with(2);
     let bitmap = newest_bitmap(&disk);
     disk.file.as_mut().unwrap()[bitmap.0 as usize * PAGE_SIZE] ^= 1;
-    let mut disk = go_on_until_the_last_sync(&mut disk, 50, b"", |_| false);
+    let mut disk = crash_before_final_sync(&mut disk, 50, b"", |_| false);
     let mut opened = open_toy(&mut disk);
     assert_eq!((opened.generation, load_values(&mut disk, &mut opened.writer)), (1, vec![1, 1, 2]));
 }
@@ -164,7 +170,7 @@ fn open_fails_without_an_intact_meta_page() {
         disk.file.as_mut().unwrap()[at] ^= 1;
     }
     let error = open(&mut disk, None, LIMITS).unwrap_err();
-    assert_eq!(error, MapError::Damaged { page: PageNo(1), reason: Flaw::Checksum });
+    assert_eq!(error, PagerError::Corrupt { page: PageNo(1), reason: PageError::Checksum });
 }
 
 #[test]
@@ -172,7 +178,7 @@ fn interrupted_creation_is_restarted() {
     for (file, generation) in [(vec![0; 2 * PAGE_SIZE], 0), (vec![], 0), (vec![0; 100], 0)] {
         let mut disk = MemDisk::with_file(file);
         assert_eq!(open_toy(&mut disk).generation, generation);
-        assert_eq!(open_toy(&mut disk).passed_over, None);
+        assert_eq!(open_toy(&mut disk).fallback_reason, None);
     }
 }
 
@@ -183,7 +189,7 @@ fn truncated_file_causes_a_fallback_to_the_older_checkpoint() {
     file.truncate(file.len() - 1);
     let opened = open_toy(&mut disk);
     assert_eq!(opened.generation, 0, "the older checkpoint, which has no pages, still opens");
-    assert!(matches!(opened.passed_over, Some(MapError::Damaged { reason: Flaw::Unwritten, .. })));
+    assert!(matches!(opened.fallback_reason, Some(PagerError::Corrupt { reason: PageError::Unwritten, .. })));
 }
 
 #[test]
@@ -191,7 +197,7 @@ fn file_that_exceeds_the_limits_is_rejected() {
     let mut disk = disk_with(3);
     let limits = crate::pager::Limits { page_count_max: 4, ..LIMITS };
     let error = open(&mut disk, None, limits).unwrap_err();
-    assert!(matches!(error, MapError::TooLarge { page_count_max: 4, .. }), "{error}");
+    assert!(matches!(error, PagerError::TooLarge { page_count_max: 4, .. }), "{error}");
 }
 
 #[test]
@@ -204,7 +210,7 @@ fn checkpoint_stops_after_a_failed_write() {
     let (token, op) = checkpoint.poll().unwrap();
     assert!(matches!(op, Op::Write { file: FileName::Index, .. }));
     let failure = DiskError::new("writing index.db", &std::io::Error::other("broken"));
-    assert_eq!(checkpoint.on_completed(token, Err(failure.clone())), Err(MapError::Disk(failure)));
+    assert_eq!(checkpoint.on_completed(token, Err(failure.clone())), Err(PagerError::Disk(failure)));
     assert!(checkpoint.poll().is_none() && !checkpoint.is_durable());
 }
 
@@ -227,7 +233,7 @@ fn unsupported_format_is_rejected_with_a_clear_error() {
     let crc = crc32fast::hash(&file[4..PAGE_SIZE]);
     file[..4].copy_from_slice(&crc.to_le_bytes());
     let error = open(&mut disk, None, LIMITS).unwrap_err();
-    assert_eq!(error, MapError::Format { found: 99 });
+    assert_eq!(error, PagerError::Format { found: 99 });
     let text = "index.db has format 99, but this version of Kontiki supports only format 1; \
                 use the version that wrote it";
     assert_eq!((error.to_string(), FORMAT), (text.to_string(), 1));

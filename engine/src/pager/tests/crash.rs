@@ -29,7 +29,10 @@ fn checkpoint_is_restored_after_reopening() {
     opened.writer.finish_checkpoint(checkpoint);
 
     let mut opened = open_toy(&mut disk);
-    assert_eq!((opened.generation, &opened.payload[..], opened.passed_over), (1, &b"revision 7"[..], None));
+    assert_eq!(
+        (opened.generation, &opened.payload[..], opened.fallback_reason),
+        (1, &b"revision 7"[..], None)
+    );
     assert_eq!(load_values(&mut disk, &mut opened.writer), [1, 2, 3]);
 }
 
@@ -87,7 +90,7 @@ fn check_image(image: &mut MemDisk, expected: std::ops::RangeInclusive<u64>, ver
         assert_eq!(opened.payload, opened.generation.to_le_bytes());
     }
     assert_eq!(load_values(image, &mut opened.writer), versions[opened.generation as usize]);
-    if opened.generation == 0 || opened.passed_over.is_some() {
+    if opened.generation == 0 || opened.fallback_reason.is_some() {
         return;
     }
     // Both meta pages are intact, so the older checkpoint must open too if the newer one is corrupted.

@@ -6,10 +6,10 @@ use super::toy::{build, change, load_values, open_toy};
 use crate::disk::Disk;
 use crate::disk::mem::{Fault, MemDisk};
 use crate::disk::pcg::Pcg;
-use crate::pager::{MapError, TAG_WORDS, Writer};
+use crate::pager::{PagerError, TAG_WORDS, Writer};
 
 /// The number of values in the tree.
-const NUMBERS: u64 = 6;
+const VALUE_COUNT: u64 = 6;
 
 /// Publishes a tree in which every value is `number`, and checkpoints it. `after` is called with the disk
 /// after each operation.
@@ -18,10 +18,10 @@ fn checkpoint(
     writer: &mut Writer,
     number: u64,
     mut after: impl FnMut(&MemDisk),
-) -> Result<(), MapError> {
+) -> Result<(), PagerError> {
     let root = match writer.version().root {
-        None => build(writer, &[number; NUMBERS as usize]),
-        Some(root) => (0..NUMBERS as usize).fold(root, |root, i| change(writer, root, i, Some(number))),
+        None => build(writer, &[number; VALUE_COUNT as usize]),
+        Some(root) => (0..VALUE_COUNT as usize).fold(root, |root, i| change(writer, root, i, Some(number))),
     };
     writer.publish(root, [0; TAG_WORDS]);
     let mut checkpoint = writer.begin_checkpoint(&number.to_le_bytes());

@@ -4,13 +4,13 @@ use super::disk::MemDisk;
 use super::toy::{build, change, children, open_toy, values};
 use crate::disk::{Disk, Op};
 use crate::pager::page::{PAGE_SIZE, PageNo, ReadPages, WritePages};
-use crate::pager::{Load, Loader, TAG_WORDS, Wanted, Writer};
+use crate::pager::{Load, LoadStatus, Loader, TAG_WORDS, Writer};
 
 /// The number of values in the tree. Each has its own page, so the tree spans two load windows.
 const COUNT: u64 = 100;
 
 /// Returns a reopened store in which only the window that contains the root has been loaded.
-fn opened() -> (MemDisk, Writer, PageNo, Loader) {
+fn reopened_store() -> (MemDisk, Writer, PageNo, Loader) {
     let mut disk = MemDisk::default();
     let mut writer = open_toy(&mut disk).writer;
     let root = build(&mut writer, &(0..COUNT).collect::<Vec<_>>());
@@ -18,7 +18,7 @@ fn opened() -> (MemDisk, Writer, PageNo, Loader) {
     checkpoint(&mut disk, &mut writer);
     let mut writer = open_toy(&mut disk).writer;
     let mut loader = Loader::new();
-    assert_eq!(loader.load(&mut writer, &mut disk, root), Ok(Wanted::Ready));
+    assert_eq!(loader.load(&mut writer, &mut disk, root), Ok(LoadStatus::Ready));
     (disk, writer, root, loader)
 }
 
@@ -30,36 +30,36 @@ fn checkpoint(disk: &mut MemDisk, writer: &mut Writer) {
 
 #[test]
 fn one_read_loads_all_missing_pages_of_a_window() {
-    let (mut disk, mut writer, root, mut loader) = opened();
+    let (mut disk, mut writer, root, mut loader) = reopened_store();
     let missing: Vec<PageNo> =
         children(writer.page(root).unwrap()).into_iter().filter(|no| writer.page(*no).is_err()).collect();
     assert_eq!(missing.first(), Some(&PageNo(2)), "the first window must not be loaded yet");
-    assert_eq!(loader.want(&writer, PageNo(5)), Wanted::Coming);
-    assert_eq!(loader.want(&writer, PageNo(6)), Wanted::Coming);
+    assert_eq!(loader.request(&writer, PageNo(5)), LoadStatus::Pending);
+    assert_eq!(loader.request(&writer, PageNo(6)), LoadStatus::Pending);
     let Some(Load::Read(token, op)) = loader.poll(&mut writer) else { panic!("expected a read") };
     assert!(matches!(op, Op::Read { offset: 8192, len, .. } if len == 62 * PAGE_SIZE), "{op:?}");
-    assert_eq!(loader.want(&writer, PageNo(7)), Wanted::Coming);
+    assert_eq!(loader.request(&writer, PageNo(7)), LoadStatus::Pending);
     assert!(loader.poll(&mut writer).is_none(), "all three pages are in the same window");
     let outcome = disk.run(op);
     loader.on_completed(&mut writer, token, outcome).unwrap();
-    assert_eq!(loader.want(&writer, PageNo(7)), Wanted::Ready);
+    assert_eq!(loader.request(&writer, PageNo(7)), LoadStatus::Ready);
     assert_eq!(values(&writer, root).unwrap(), (0..COUNT).collect::<Vec<_>>());
     assert!(loader.poll_preload(&mut writer).is_none(), "everything is in memory");
 }
 
 #[test]
 fn page_outside_the_tree_is_not_loaded() {
-    let (_, writer, _, mut loader) = opened();
+    let (_, writer, _, mut loader) = reopened_store();
     for no in [0, 1, 500, u32::MAX] {
-        assert_eq!(loader.want(&writer, PageNo(no)), Wanted::Gone, "page {no}");
+        assert_eq!(loader.request(&writer, PageNo(no)), LoadStatus::NotLive, "page {no}");
     }
 }
 
 #[test]
 fn slot_is_not_reused_while_it_is_being_loaded() {
-    let (mut disk, mut writer, mut root, mut loader) = opened();
+    let (mut disk, mut writer, mut root, mut loader) = reopened_store();
     let leaf = children(writer.page(root).unwrap())[0];
-    assert_eq!(loader.want(&writer, leaf), Wanted::Coming);
+    assert_eq!(loader.request(&writer, leaf), LoadStatus::Pending);
     let Some(Load::Read(token, op)) = loader.poll(&mut writer) else { panic!("expected a read") };
 
     // Remove the leaf without reading it, then checkpoint until no checkpoint contains it.
@@ -70,17 +70,17 @@ fn slot_is_not_reused_while_it_is_being_loaded() {
         checkpoint(&mut disk, &mut writer);
     }
     while writer.reclaim() {}
-    let before = writer.room();
+    let before = writer.available_pages();
     let fresh: Vec<PageNo> = (0..150).map(|_| writer.allocate()).collect();
     assert!(!fresh.contains(&leaf), "{leaf:?} is being read");
     fresh.into_iter().for_each(|no| writer.retire(no));
-    assert_eq!(writer.room(), before);
+    assert_eq!(writer.available_pages(), before);
 
     let outcome = disk.run(op);
     loader.on_completed(&mut writer, token, outcome).unwrap();
     assert!(writer.page(leaf).is_err(), "a retired page must not become resident");
     while writer.reclaim() {}
-    assert!(writer.room() > before, "the leaf's slot must be free now");
+    assert!(writer.available_pages() > before, "the leaf's slot must be free now");
     assert_eq!(values(&writer, root).unwrap(), (5..COUNT).collect::<Vec<_>>());
 }
 

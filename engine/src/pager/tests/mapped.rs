@@ -11,7 +11,7 @@ use super::toy::{LIMITS, build, change, children, values};
 use crate::disk::mem::MemDisk;
 use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 use crate::pager::page::{PAGE_SIZE, PageNo, ReadPages, WritePages};
-use crate::pager::{Load, Loader, MapError, Opened, TAG_WORDS, Wanted, Writer, open};
+use crate::pager::{Load, LoadStatus, Loader, OpenedIndex, PagerError, TAG_WORDS, Writer, open};
 
 /// A disk that consists of one temporary index file, which is deleted on drop.
 pub struct FileDisk {
@@ -30,7 +30,7 @@ impl FileDisk {
     }
 
     /// Opens the index with a mapping, creating the file on the first call.
-    pub fn open(&mut self) -> Opened {
+    pub fn open(&mut self) -> OpenedIndex {
         let path = self.path.clone();
         let mapping = move || File::options().read(true).open(&path);
         open(self, Some(&mapping), LIMITS).expect("the index opens")
@@ -75,7 +75,7 @@ impl Disk for FileDisk {
 pub fn checkpoint(disk: &mut FileDisk, writer: &mut Writer) {
     let mut checkpoint = writer.begin_checkpoint(b"");
     checkpoint.run(disk).unwrap();
-    checkpoint.settle().unwrap();
+    checkpoint.map_pages().unwrap();
     writer.finish_checkpoint(checkpoint);
 }
 
@@ -129,7 +129,7 @@ fn mapped_index_opens_without_reading_the_tree_and_populates_on_a_miss() {
     let mut writer = disk.open().writer;
     assert!(writer.page(root).is_err());
     let mut loader = Loader::new();
-    assert_eq!(loader.load(&mut writer, &mut disk, root), Ok(Wanted::Ready));
+    assert_eq!(loader.load(&mut writer, &mut disk, root), Ok(LoadStatus::Ready));
     while let Some(load) = loader.poll_preload(&mut writer) {
         let Load::Populate(populate) = load else { panic!("{load:?} with a mapping") };
         loader.on_populated(&mut writer, populate.run()).unwrap();
@@ -148,10 +148,10 @@ fn corrupt_or_truncated_file_causes_an_error_and_not_a_signal() {
     let leaves = children(writer.page(root).unwrap());
 
     let mut writer = disk.open().writer;
-    let (rotten, last) = (leaves[3], leaves[199]);
-    disk.file().write_all_at(&[0xff], rotten.0 as u64 * PAGE_SIZE as u64 + 99).unwrap();
-    let error = Loader::new().load(&mut writer, &mut disk, rotten).unwrap_err();
-    assert!(matches!(error, MapError::Damaged { page, .. } if page == rotten), "{error}");
+    let (corrupt, last) = (leaves[3], leaves[199]);
+    disk.file().write_all_at(&[0xff], corrupt.0 as u64 * PAGE_SIZE as u64 + 99).unwrap();
+    let error = Loader::new().load(&mut writer, &mut disk, corrupt).unwrap_err();
+    assert!(matches!(error, PagerError::Corrupt { page, .. } if page == corrupt), "{error}");
 
     let window = PageNo(last.0 / 64 * 64);
     disk.file().set_len(window.0 as u64 * PAGE_SIZE as u64).unwrap();
@@ -180,7 +180,7 @@ fn cold_windows_are_evicted_whole_and_can_be_reloaded() {
     for _ in 0..2 {
         writer.page(root).unwrap();
         for base in (0..=writer.usage().file).step_by(64) {
-            writer.pass(base);
+            writer.sweep_window(base);
         }
     }
     assert!(guard.page(leaves[0]).is_err() && writer.page(root).is_ok());
@@ -194,7 +194,7 @@ fn cold_windows_are_evicted_whole_and_can_be_reloaded() {
     writer.reclaim();
     assert!(writer.usage().resident < 70, "{:?}", writer.usage());
 
-    assert_eq!(loader.load(&mut writer, &mut disk, leaves[0]), Ok(Wanted::Ready));
+    assert_eq!(loader.load(&mut writer, &mut disk, leaves[0]), Ok(LoadStatus::Ready));
     assert_eq!(writer.page(leaves[0]).unwrap()[16], 0);
     writer.evict(0);
     assert_eq!(writer.usage().resident, 0);
@@ -209,15 +209,15 @@ fn surplus_frames_are_released_and_can_be_prefaulted_again() {
     let mut disk = MemDisk::new();
     let mut writer = open(&mut disk, None, Default::default()).unwrap().writer;
     for _ in 0..2 {
-        let passing: Vec<_> = (0..8_000).map(|_| writer.allocate()).collect();
+        let temporary: Vec<_> = (0..8_000).map(|_| writer.allocate()).collect();
         let root = build(&mut writer, &[1, 2, 3]);
-        passing.into_iter().for_each(|no| writer.retire(no));
+        temporary.into_iter().for_each(|no| writer.retire(no));
         writer.publish(root, [0; TAG_WORDS]);
-        let (room, in_use) = (writer.frames.room(), frames_in_use(&writer));
+        let (available, in_use) = (writer.frames.available(), frames_in_use(&writer));
         assert_eq!(writer.usage().frames, 8_192);
-        (0..20).for_each(|_| writer.sweep());
+        (0..20).for_each(|_| writer.trim_memory());
         assert_eq!(writer.usage().frames, 2_560);
-        assert_eq!((writer.frames.room(), frames_in_use(&writer)), (room, in_use));
+        assert_eq!((writer.frames.available(), frames_in_use(&writer)), (available, in_use));
         assert_eq!(values(&writer, root).unwrap(), [1, 2, 3]);
     }
 }

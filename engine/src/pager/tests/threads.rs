@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::mapped::{FileDisk, checkpoint};
 use super::toy::{build, change, values};
-use crate::pager::{Guard, Loader, TAG_WORDS};
+use crate::pager::{Loader, TAG_WORDS, VersionGuard};
 
 /// Verifies that the tag of the pinned version equals the sum of its values. Misses are ignored, because the
 /// writer evicts pages.
-fn check(guard: &Guard<'_>) {
+fn check(guard: &VersionGuard<'_>) {
     if let Ok(numbers) = values(guard, guard.root().expect("a tree was published")) {
         let sum = numbers.into_iter().fold(0, u64::wrapping_add);
         assert_eq!(guard.version().tag, [sum; TAG_WORDS], "version {}", guard.version().number);
@@ -50,7 +50,7 @@ fn readers_on_other_threads_see_consistent_versions() {
         for version in 1..3000u64 {
             let i = (version * 17 % 50) as usize;
             // A reader that is descheduled while pinned prevents the reuse of pages, so wait for it.
-            while writer.room() < 200 {
+            while writer.available_pages() < 200 {
                 writer.reclaim();
                 std::thread::yield_now();
             }

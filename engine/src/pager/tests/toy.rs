@@ -3,13 +3,13 @@
 
 use crate::disk::Disk;
 use crate::pager::page::{Miss, PAGE_HEADER, Page, PageNo, ReadPages, WritePages};
-use crate::pager::{Limits, Loader, Opened, Wanted, Writer, open};
+use crate::pager::{Limits, LoadStatus, Loader, OpenedIndex, Writer, open};
 
 /// Limits that are small enough for Miri and allow a few hundred pages.
 pub const LIMITS: Limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
 
 /// Opens the index on `disk` without a mapping.
-pub fn open_toy(disk: &mut dyn Disk) -> Opened {
+pub fn open_toy(disk: &mut dyn Disk) -> OpenedIndex {
     open(disk, None, LIMITS).expect("the index opens")
 }
 
@@ -101,17 +101,17 @@ pub fn load_values(disk: &mut dyn Disk, writer: &mut Writer) -> Vec<u64> {
     loop {
         match values(writer, root) {
             Ok(values) => {
-                let walk = writer.walk(&mut |page, next| {
+                let report = writer.check_reachability(&mut |page, next| {
                     if std::ptr::eq(writer.page(root).unwrap(), page) {
                         next.extend(children(page));
                     }
                 });
-                assert_eq!(walk, Ok(Default::default()));
+                assert_eq!(report, Ok(Default::default()));
                 return values;
             }
             Err(miss) => {
-                let wanted = loader.load(writer, disk, miss.page).unwrap_or_else(|error| panic!("{error}"));
-                assert_eq!(wanted, Wanted::Ready, "{miss:?}");
+                let status = loader.load(writer, disk, miss.page).unwrap_or_else(|error| panic!("{error}"));
+                assert_eq!(status, LoadStatus::Ready, "{miss:?}");
             }
         }
     }

@@ -9,11 +9,11 @@ use super::disk::MemDisk;
 use super::toy::{build, change, load_values, open_toy, values};
 use crate::disk::{Disk, Outcome, Token};
 use crate::pager::page::{PageNo, ReadPages, WritePages};
-use crate::pager::{Checkpoint, Guard, Limits, Loader, Reader, TAG_WORDS, Wanted, Writer, open};
+use crate::pager::{Checkpoint, Limits, LoadStatus, Loader, Reader, TAG_WORDS, VersionGuard, Writer, open};
 
 /// One action in a generated test case.
 #[derive(Clone, Debug)]
-enum Step {
+enum Action {
     /// Replaces, appends or removes a value in the current batch.
     Change(usize, Option<u64>),
     /// Publishes the current batch.
@@ -32,20 +32,20 @@ enum Step {
 
 const READERS: usize = 3;
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = Action> {
     prop_oneof![
-        6 => (0usize..12, prop::option::weighted(0.85, any::<u64>())).prop_map(|(i, n)| Step::Change(i, n)),
-        3 => Just(Step::Publish),
-        2 => (0..READERS).prop_map(Step::Pin),
-        1 => (0..READERS).prop_map(Step::Unpin),
-        4 => Just(Step::Checkpoint),
-        4 => (0usize..4).prop_map(Step::Complete),
-        1 => (0u32..16).prop_map(Step::Evict),
+        6 => (0usize..12, prop::option::weighted(0.85, any::<u64>())).prop_map(|(i, n)| Action::Change(i, n)),
+        3 => Just(Action::Publish),
+        2 => (0..READERS).prop_map(Action::Pin),
+        1 => (0..READERS).prop_map(Action::Unpin),
+        4 => Just(Action::Checkpoint),
+        4 => (0usize..4).prop_map(Action::Complete),
+        1 => (0u32..16).prop_map(Action::Evict),
     ]
 }
 
 /// The store and its model during one process run, which ends in a power failure.
-struct Life<'r> {
+struct ProcessRun<'r> {
     disk: MemDisk,
     writer: Writer,
     /// The root of the current batch. `batch` holds its expected values.
@@ -53,7 +53,7 @@ struct Life<'r> {
     batch: Vec<u64>,
     /// The values of the newest published version.
     published: Vec<u64>,
-    pins: Vec<Option<(Guard<'r>, Vec<u64>)>>,
+    pins: Vec<Option<(VersionGuard<'r>, Vec<u64>)>>,
     readers: &'r [Reader],
     checkpoint: Option<Checkpoint>,
     /// The values of the version that the latest checkpoint writes.
@@ -66,10 +66,10 @@ struct Life<'r> {
     durable: Vec<u64>,
 }
 
-impl Life<'_> {
-    fn run(&mut self, step: Step) {
+impl ProcessRun<'_> {
+    fn run(&mut self, step: Action) {
         match step {
-            Step::Change(i, number) => {
+            Action::Change(i, number) => {
                 let i = i.min(self.batch.len());
                 self.root = change(&mut self.writer, self.root, i, number);
                 match number {
@@ -79,26 +79,26 @@ impl Life<'_> {
                     None => {}
                 }
             }
-            Step::Publish => {
+            Action::Publish => {
                 self.writer.publish(self.root, [self.batch.len() as u64; TAG_WORDS]);
                 self.published.clone_from(&self.batch);
             }
-            Step::Pin(i) => {
+            Action::Pin(i) => {
                 self.pins[i] = None;
                 let guard = self.readers[i].pin();
                 assert_eq!(guard.version().tag[0], self.published.len() as u64);
                 self.pins[i] = Some((guard, self.published.clone()));
             }
-            Step::Unpin(i) => self.pins[i] = None,
-            Step::Checkpoint => self.poll_checkpoint(),
-            Step::Complete(i) => self.complete(i),
-            Step::Evict(resident_max) => {
+            Action::Unpin(i) => self.pins[i] = None,
+            Action::Checkpoint => self.poll_checkpoint(),
+            Action::Complete(i) => self.complete(i),
+            Action::Evict(resident_max) => {
                 self.writer.evict(resident_max);
                 self.may_miss = true;
             }
         }
         self.check_pins();
-        self.bring_back();
+        self.reload_batch();
         assert_eq!(values(&self.writer, self.root), Ok(self.batch.clone()), "the current batch");
     }
 
@@ -137,17 +137,22 @@ impl Life<'_> {
     }
 
     /// Loads all evicted pages of the current batch.
-    fn bring_back(&mut self) {
+    fn reload_batch(&mut self) {
         while let Err(miss) = values(&self.writer, self.root) {
             assert!(self.may_miss, "{miss:?} although nothing was evicted");
             let wanted = self.loader.load(&mut self.writer, &mut self.disk, miss.page);
-            assert_eq!(wanted, Ok(Wanted::Ready));
+            assert_eq!(wanted, Ok(LoadStatus::Ready));
         }
     }
 }
 
 /// Runs `steps` and then simulates a power failure. Returns the disk and the versions that it may contain.
-fn live(mut disk: MemDisk, durable: Vec<u64>, steps: Vec<Step>, torn: u64) -> (MemDisk, Vec<Vec<u64>>) {
+fn run_until_power_failure(
+    mut disk: MemDisk,
+    durable: Vec<u64>,
+    steps: Vec<Action>,
+    torn: u64,
+) -> (MemDisk, Vec<Vec<u64>>) {
     let mut writer = open_toy(&mut disk).writer;
     assert_eq!(load_values(&mut disk, &mut writer), durable);
     let readers: Vec<Reader> = (0..READERS).map(|_| writer.reader()).collect();
@@ -156,7 +161,7 @@ fn live(mut disk: MemDisk, durable: Vec<u64>, steps: Vec<Step>, torn: u64) -> (M
         None => build(&mut writer, &[]),
     };
     writer.publish(root, [durable.len() as u64; TAG_WORDS]);
-    let mut life = Life {
+    let mut process = ProcessRun {
         disk,
         writer,
         root,
@@ -172,54 +177,54 @@ fn live(mut disk: MemDisk, durable: Vec<u64>, steps: Vec<Step>, torn: u64) -> (M
         durable,
     };
     for step in steps {
-        life.run(step);
+        process.run(step);
     }
     // With no readers and no checkpoint in progress, everything must be free except the live pages and the
     // slots that the durable checkpoints hold.
-    if life.checkpoint.is_none() {
-        life.pins.clear();
-        life.run_out();
+    if process.checkpoint.is_none() {
+        process.pins.clear();
+        process.check_no_leaks();
     }
     let mut bits = torn;
-    let image = life.disk.power_cut(|| {
+    let image = process.disk.power_cut(|| {
         bits = bits.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         bits >> 63 == 1
     });
-    (image, vec![life.durable, life.checkpointing])
+    (image, vec![process.durable, process.checkpointing])
 }
 
-impl Life<'_> {
-    fn run_out(&mut self) {
+impl ProcessRun<'_> {
+    fn check_no_leaks(&mut self) {
         self.writer.publish(self.root, [0; TAG_WORDS]);
         while self.writer.reclaim() {}
         let usage = self.writer.usage();
-        assert_eq!(usage.waiting, 0, "{usage:?}");
+        assert_eq!(usage.in_limbo, 0, "{usage:?}");
         assert_eq!(
             usage.frames - usage.frames_free,
             usage.live,
             "every frame in use holds a live page: {usage:?}"
         );
-        let used = LIMITS_USED - self.writer.slots.room();
+        let used = SLOT_COUNT - self.writer.slots.available();
         assert_eq!(used as usize, 2 + usage.live as usize + usage.held, "slots were leaked: {usage:?}");
         assert!(self.writer.page(self.root).is_ok());
     }
 }
 
-const LIMITS_USED: u32 = super::toy::LIMITS.page_count_max;
+const SLOT_COUNT: u32 = super::toy::LIMITS.page_count_max;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 2 } else { 200 }))]
     #[test]
     fn pinned_versions_never_change_and_a_power_failure_leaves_a_checkpointed_one(
-        lives in prop::collection::vec((prop::collection::vec(step(), 0..150), any::<u64>()), 1..5),
+        runs in prop::collection::vec((prop::collection::vec(step(), 0..150), any::<u64>()), 1..5),
     ) {
         let mut disk = MemDisk::default();
         let mut may_hold = vec![Vec::new()];
-        for (steps, torn) in lives {
+        for (steps, torn) in runs {
             let mut found = open_toy(&mut disk.clone()).writer;
             let numbers = load_values(&mut disk.clone(), &mut found);
             prop_assert!(may_hold.contains(&numbers), "{numbers:?} is none of {may_hold:?}");
-            (disk, may_hold) = live(disk, numbers, steps, torn);
+            (disk, may_hold) = run_until_power_failure(disk, numbers, steps, torn);
         }
     }
 }
@@ -235,6 +240,6 @@ fn retired_pages_do_not_accumulate() {
         pages.drain(..).for_each(|no| writer.retire(no));
         pages.extend((0..5000).map(|_| writer.allocate()));
         writer.publish(pages[0], [0; TAG_WORDS]);
-        assert!(writer.usage().waiting <= 5000, "{:?}", writer.usage());
+        assert!(writer.usage().in_limbo <= 5000, "{:?}", writer.usage());
     }
 }

@@ -12,17 +12,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use raft::{ConfChange, ConfChangeRefusal, MemberId, ProposeError, Raft, StepError, Term};
+use raft::{ConfChange, ConfChangeError, MemberId, ProposeError, Raft, StepError, Term};
 
 use super::liveness::PeerLiveness;
-use crate::apply::Answer;
+use crate::apply::ApplyResult;
 use crate::command::RequestId;
 use crate::error::ApiError;
-use crate::membership::change::Proposed;
-use crate::membership::{MemberChange, Roster, guards};
-use crate::mvcc::Cold;
-use crate::replica::maintenance::checkpoint_meta::Members;
-use crate::replica::message::{MemberBody, Outbox};
+use crate::membership::change::MemberProposal;
+use crate::membership::{ClusterMembers, MemberChange, guards};
+use crate::mvcc::CacheMiss;
+use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
+use crate::replica::message::{MembershipBody, Outbox};
 use crate::replica::{Config, WritableStore};
 use crate::response::Response;
 
@@ -51,7 +51,7 @@ pub struct ConfChanges {
 
 #[derive(Debug)]
 struct LocalChange {
-    proposal: Proposed,
+    proposal: MemberProposal,
     stage: Stage,
 }
 
@@ -70,7 +70,7 @@ struct QueuedChange {
     /// The member at which the change was requested.
     from: u64,
     request: RequestId,
-    proposal: Proposed,
+    proposal: MemberProposal,
     /// The deadline of a forwarded change. Local changes expire together with the other proposals.
     deadline: Option<Instant>,
 }
@@ -105,7 +105,7 @@ impl ConfChanges {
 
     /// Adds a change that was requested at this member.
     pub fn submit(&mut self, request: RequestId, change: MemberChange) {
-        let proposal = Proposed { change, request: Some(request), learners_max: self.learners_max };
+        let proposal = MemberProposal { change, request: Some(request), learners_max: self.learners_max };
         self.local.insert(request, LocalChange { proposal, stage: Stage::Unsent });
     }
 
@@ -149,7 +149,7 @@ impl ConfChanges {
         raft: &Raft,
         outbox: &mut Outbox,
     ) -> Result<(), StepError> {
-        let proposal = Proposed::decode(change).ok_or(StepError::Malformed)?;
+        let proposal = MemberProposal::decode(change).ok_or(StepError::Malformed)?;
         if !raft.is_leader() || term != raft.term() {
             return Ok(());
         }
@@ -163,12 +163,12 @@ impl ConfChanges {
         if self.accepted.len() >= ACCEPTED_PER_TERM_MAX || self.queue.len() >= PENDING_MAX {
             outbox.send_membership(
                 from,
-                MemberBody::Refused { number: request.0, error: ApiError::TooManyRequests },
+                MembershipBody::Rejected { request_id: request.0, error: ApiError::TooManyRequests },
             );
             return Ok(());
         }
         self.accepted.insert((from, request));
-        let proposal = Proposed { request: Some(request), ..proposal };
+        let proposal = MemberProposal { request: Some(request), ..proposal };
         self.queue.push_back(QueuedChange {
             from,
             request,
@@ -184,7 +184,7 @@ impl ConfChanges {
         &mut self,
         now: Instant,
         raft: &mut Raft,
-        members: &Roster,
+        members: &ClusterMembers,
         liveness: &PeerLiveness,
         outbox: &mut Outbox,
     ) -> PollOutcome {
@@ -195,7 +195,7 @@ impl ConfChanges {
             return outcome;
         }
         self.enqueue_local();
-        while raft.takes_conf_changes()
+        while raft.accepts_conf_changes()
             && let Some(next) = self.queue.pop_front()
         {
             if next.deadline.is_some_and(|deadline| deadline <= now) {
@@ -210,9 +210,10 @@ impl ConfChanges {
                     }
                 }
                 Err(error) if is_local => outcome.rejected.push((next.request, error)),
-                Err(error) => {
-                    outbox.send_membership(next.from, MemberBody::Refused { number: next.request.0, error })
-                }
+                Err(error) => outbox.send_membership(
+                    next.from,
+                    MembershipBody::Rejected { request_id: next.request.0, error },
+                ),
             }
         }
         outcome
@@ -237,13 +238,13 @@ impl ConfChanges {
     }
 
     fn forward_local(&mut self, raft: &Raft, outbox: &mut Outbox) {
-        let Some(leader) = raft.leader().filter(|_| raft.takes_proposals()) else { return };
+        let Some(leader) = raft.leader().filter(|_| raft.accepts_proposals()) else { return };
         for (request, local) in self.local.iter_mut().filter(|(_, local)| local.stage == Stage::Unsent) {
             local.stage = Stage::Sent;
             let change = local.proposal.encode();
             outbox.send_membership(
                 leader.0,
-                MemberBody::Change { term: raft.term(), number: request.0, change },
+                MembershipBody::Change { term: raft.term(), request_id: request.0, change },
             );
         }
     }
@@ -251,9 +252,9 @@ impl ConfChanges {
     fn validate_and_propose(
         &self,
         now: Instant,
-        proposal: &Proposed,
+        proposal: &MemberProposal,
         raft: &mut Raft,
-        members: &Roster,
+        members: &ClusterMembers,
         liveness: &PeerLiveness,
     ) -> Result<(), ApiError> {
         let change = &proposal.change;
@@ -269,20 +270,20 @@ impl ConfChanges {
         }
         // The entry carries the leader's limit on learners, so that every member applies the change in the
         // same way.
-        let proposal = Proposed { learners_max: self.learners_max, ..proposal.clone() };
+        let proposal = MemberProposal { learners_max: self.learners_max, ..proposal.clone() };
         match raft.propose_conf_change(&proposal.encode()) {
             Ok(_) => Ok(()),
             Err(ProposeError::TooManyRequests) => Err(ApiError::TooManyRequests),
-            Err(ProposeError::Refused(reason)) => Err(match reason {
-                ConfChangeRefusal::LastVoter => ApiError::NotEnoughStartedMembers,
+            Err(ProposeError::InvalidConfChange(reason)) => Err(match reason {
+                ConfChangeError::LastVoter => ApiError::NotEnoughStartedMembers,
                 // Raft treats adding an existing ID as a promotion. For an `Add`, it means that the member
                 // exists.
-                ConfChangeRefusal::AlreadyVoter => ApiError::MemberExists,
-                ConfChangeRefusal::LearnerNotReady if matches!(change, MemberChange::Add(_)) => {
+                ConfChangeError::AlreadyVoter => ApiError::MemberExists,
+                ConfChangeError::LearnerNotReady if matches!(change, MemberChange::Add(_)) => {
                     ApiError::MemberExists
                 }
-                ConfChangeRefusal::LearnerNotReady => ApiError::LearnerNotReady,
-                ConfChangeRefusal::ZeroId => ApiError::MemberNotFound,
+                ConfChangeError::LearnerNotReady => ApiError::LearnerNotReady,
+                ConfChangeError::ZeroId => ApiError::MemberNotFound,
             }),
             Err(error) => {
                 unreachable!("Raft was ready for a configuration change but rejected it with {error:?}")
@@ -333,24 +334,24 @@ impl ActiveConf {
         &mut self,
         index: u64,
         change: &ConfChange,
-        proposal: &Proposed,
+        proposal: &MemberProposal,
         store: &mut WritableStore,
         raft: &mut Raft,
-    ) -> Result<Answer, Cold> {
-        if let Err(error) = store.roster().check(&proposal.change, proposal.learners_max) {
+    ) -> Result<ApplyResult, CacheMiss> {
+        if let Err(error) = store.members().check(&proposal.change, proposal.learners_max) {
             return Ok(Err(error));
         }
         let is_new = index > self.index;
         let current = raft.conf_state();
         let conf_state = if is_new { current.after(change) } else { current.clone() };
-        store.put_members(&Members { conf_state, index: self.index.max(index) }.encode())?;
+        store.put_raft_config(&IndexedConfState { conf_state, index: self.index.max(index) }.encode())?;
         store.change_members(&proposal.change)?;
         self.applied_count += 1;
         if is_new {
             self.index = index;
             raft.apply_conf_change(change);
         }
-        let members = store.roster().members().cloned().collect();
+        let members = store.members().members().cloned().collect();
         Ok(Ok(Response::Members { revision: store.revision(), members }))
     }
 }
@@ -365,7 +366,7 @@ mod tests {
         let (now, raft, mut outbox) = (Clock::new().at(0), leader(), Outbox::new(1));
         let mut changes = ConfChanges::new(&config());
         let change =
-            Proposed { change: MemberChange::Remove(3), request: Some(RequestId(7)), learners_max: 1 }
+            MemberProposal { change: MemberChange::Remove(3), request: Some(RequestId(7)), learners_max: 1 }
                 .encode();
         for (term, queued) in [(Term(raft.term().0 - 1), 0), (raft.term(), 1), (raft.term(), 1)] {
             changes.on_forwarded(now, (2, RequestId(7)), term, &change, &raft, &mut outbox).unwrap();
@@ -380,7 +381,7 @@ mod tests {
         changes.submit(RequestId(1), MemberChange::Promote(9));
         changes.submit(RequestId(2), MemberChange::Remove(2));
         changes.submit(RequestId(3), MemberChange::Remove(3));
-        let members = Roster::of_ids(raft.conf_state(), &[]);
+        let members = ClusterMembers::from_ids(raft.conf_state(), &[]);
         let outcome = changes.poll(now, &mut raft, &members, &active_peers(now, &[2, 3]), &mut outbox);
         assert_eq!(
             outcome,

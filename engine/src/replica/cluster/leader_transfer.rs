@@ -50,12 +50,12 @@ impl LeaderTransfers {
     /// otherwise or timed out.
     pub fn poll(&mut self, now: Instant, raft: &Raft, events: &mut EventQueue) {
         // Raft accepts no proposals during a transfer or an election.
-        let has_ended = raft.takes_proposals();
+        let has_ended = raft.accepts_proposals();
         self.pending.retain(|&PendingTransfer { call, to, deadline }| {
             if raft.leader() == Some(to) {
-                events.push_back(Event::Go { call });
+                events.push_back(Event::Resume { call });
             } else if has_ended || deadline <= now {
-                events.push_back(Event::Refused { call, error: ApiError::TimeoutLeaderTransfer });
+                events.push_back(Event::Failed { call, error: ApiError::TimeoutLeaderTransfer });
             } else {
                 return true;
             }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use raft::MemberId;
 
-use crate::membership::guards::Link;
+use crate::membership::guards::PeerHealth;
 use crate::replica::Config;
 
 /// How long a peer must have been active before membership changes rely on it (etcd's `HealthInterval`).
@@ -61,21 +61,21 @@ impl PeerLiveness {
     ///
     /// Followers do not send messages to each other, so a new leader has no message history for most peers.
     /// As in etcd, the age of a peer's connection therefore also counts.
-    pub fn health(&self, now: Instant, peer: u64) -> Link {
-        let Some(activity) = self.activity.get(&peer) else { return Link::Down };
+    pub fn health(&self, now: Instant, peer: u64) -> PeerHealth {
+        let Some(activity) = self.activity.get(&peer) else { return PeerHealth::Down };
         let since =
             self.connected_since.get(&peer).map_or(activity.since, |since| activity.since.min(*since));
         if now > activity.last + self.election_timeout {
-            Link::Down
+            PeerHealth::Down
         } else if now >= since + HEALTH_INTERVAL {
-            Link::Steady
+            PeerHealth::Healthy
         } else {
-            Link::Young
+            PeerHealth::RecentlyUp
         }
     }
 
     pub fn is_down(&self, now: Instant, peer: u64) -> bool {
-        self.health(now, peer) == Link::Down
+        self.health(now, peer) == PeerHealth::Down
     }
 
     /// Returns the peer among `candidates` that has been continuously active for longest. It is never the
@@ -111,17 +111,17 @@ mod tests {
         let at = |seconds: u64| clock.at(seconds * 1000);
         let mut liveness = active_peers(at(0), &[]);
         liveness.on_connected(at(0), 2);
-        assert_eq!(liveness.health(at(10), 2), Link::Down, "the peer has not sent any message");
+        assert_eq!(liveness.health(at(10), 2), PeerHealth::Down, "the peer has not sent any message");
         for peer in [2, 3] {
             liveness.on_message(at(10), peer);
         }
         let health = |liveness: &PeerLiveness, now| [2, 3].map(|peer| liveness.health(now, peer));
-        assert_eq!(health(&liveness, at(10)), [Link::Steady, Link::Young]);
-        assert_eq!(health(&liveness, at(12)), [Link::Down, Link::Down]);
+        assert_eq!(health(&liveness, at(10)), [PeerHealth::Healthy, PeerHealth::RecentlyUp]);
+        assert_eq!(health(&liveness, at(12)), [PeerHealth::Down, PeerHealth::Down]);
         liveness.on_message(at(13), 2);
-        assert_eq!(liveness.health(at(13), 2), Link::Steady);
+        assert_eq!(liveness.health(at(13), 2), PeerHealth::Healthy);
         liveness.on_disconnected(2);
-        assert_eq!(liveness.health(at(13), 2), Link::Young);
+        assert_eq!(liveness.health(at(13), 2), PeerHealth::RecentlyUp);
     }
 
     #[test]

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use raft::{MemberId, Raft};
 
-use crate::membership::{MemberChange, Roster};
+use crate::membership::{ClusterMembers, MemberChange};
 use crate::replica::Config;
-use crate::replica::message::{MemberBody, Message, Outbox};
+use crate::replica::message::{MembershipBody, Message, Outbox};
 
 /// Minimum time between two attempts to publish the name and client URLs.
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ impl LocalMember {
     }
 
     /// Returns whether `members` records this member's current name and client URLs.
-    pub fn is_published(&self, members: &Roster) -> bool {
+    pub fn is_published(&self, members: &ClusterMembers) -> bool {
         members
             .get(self.id)
             .is_some_and(|stored| stored.name == self.name && stored.client_urls == self.client_urls)
@@ -69,7 +69,7 @@ impl LocalMember {
 
     /// Returns the change that publishes this member's name and client URLs, if `members` has outdated ones
     /// and an attempt is due.
-    pub fn poll_publish(&mut self, now: Instant, members: &Roster) -> Option<MemberChange> {
+    pub fn poll_publish(&mut self, now: Instant, members: &ClusterMembers) -> Option<MemberChange> {
         let is_due = self.publish_attempted_at.is_none_or(|at| now >= at + PUBLISH_RETRY_INTERVAL);
         if !is_due || members.get(self.id).is_none() || self.is_published(members) {
             return None;
@@ -93,7 +93,7 @@ impl LocalMember {
         }
         self.probed_at = Some(now);
         for peer in raft.conf_state().members().filter(|peer| peer.0 != self.id) {
-            outbox.send_membership(peer.0, MemberBody::Question);
+            outbox.send_membership(peer.0, MembershipBody::Probe);
         }
     }
 }
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn outdated_name_is_published_at_most_once_per_second() {
-        let (clock, members) = (Clock::new(), Roster::of_ids(follower().conf_state(), &[]));
+        let (clock, members) = (Clock::new(), ClusterMembers::from_ids(follower().conf_state(), &[]));
         let mut local = LocalMember::new(&Config { name: "renamed".into(), ..config() });
         let attempts = [0, 999, 1000].map(|millis| local.poll_publish(clock.at(millis), &members).is_some());
         assert_eq!(attempts, [true, false, true]);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::Authority;
 use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
-use crate::lease::lessor::{Later, Lessor, Renewal};
+use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
 use crate::replica::event::EventQueue;
 use crate::replica::propose::Proposals;
@@ -41,7 +41,7 @@ impl LeaseExpiry {
             .into_iter()
             .map(|(id, lease)| (id, Lease { ttl: lease.ttl.max(ttl_min_seconds), ..lease }));
         LeaseExpiry {
-            lessor: Lessor::new(leases, now, config.request_timeout, config.lease_notes),
+            lessor: Lessor::new(leases, now, config.request_timeout, config.lease_checkpoint_interval),
             ids: LeaseIds::new(config.member, nonce),
             ttl_min_seconds,
             election_timeout: config.election_timeout(),
@@ -60,7 +60,7 @@ impl LeaseExpiry {
     pub fn prepare_grant(&mut self, id: LeaseId, ttl: i64) -> LeaseGrant {
         let mut grant = LeaseGrant { id, ttl: ttl.max(self.ttl_min_seconds) };
         while grant.id == LeaseId::NONE {
-            grant.id = Some(self.ids.next_id()).filter(|id| !self.lessor.has(*id)).unwrap_or_default();
+            grant.id = Some(self.ids.next_id()).filter(|id| !self.lessor.contains(*id)).unwrap_or_default();
         }
         grant
     }
@@ -68,11 +68,11 @@ impl LeaseExpiry {
     /// Renews a lease to its full TTL if `authority` allows it.
     pub fn renew(&mut self, now: Instant, id: LeaseId, authority: Authority) -> Renewal {
         match authority {
-            Authority::NotLeader => Renewal::Later(Later::Leader),
-            Authority::UnconfirmedLeader => Renewal::Later(Later::Confirmed),
+            Authority::NotLeader => Renewal::Blocked(RenewalBlocker::ForwardToLeader),
+            Authority::UnconfirmedLeader => Renewal::Blocked(RenewalBlocker::LeadershipCheck),
             Authority::Leader => match self.lessor.renew(now, id) {
                 // A successor that this member does not know of may have granted the lease.
-                Renewal::Gone => Renewal::Later(Later::Confirmed),
+                Renewal::NotFound => Renewal::Blocked(RenewalBlocker::LeadershipCheck),
                 renewal => renewal,
             },
             Authority::SoleVoter => self.lessor.renew(now, id),
@@ -119,14 +119,14 @@ impl LeaseExpiry {
     /// again.
     pub fn handle_timeout(&mut self, now: Instant, events: &mut EventQueue) -> Instant {
         while let Some(call) = self.lessor.poll_overdue(now) {
-            events.push_back(Event::Refused { call, error: ApiError::TimeoutWaitingForApplied });
+            events.push_back(Event::Failed { call, error: ApiError::TimeoutWaitingForApplied });
         }
         self.lessor.handle_timeout(now)
     }
 
     /// Returns whether there are expired leases to revoke, or checkpoints that a renewal waits for.
     pub fn has_writes_due(&self) -> bool {
-        self.lessor.has_expired() || self.lessor.has_notes()
+        self.lessor.has_expired() || self.lessor.has_pending_clears()
     }
 
     /// Returns the next lease to revoke. The outcome must be reported to
@@ -136,23 +136,23 @@ impl LeaseExpiry {
     }
 
     pub fn on_revoke_completed(&mut self, succeeded: bool) {
-        self.lessor.on_revoke_answered(succeeded);
+        self.lessor.on_revoke_completed(succeeded);
     }
 
     /// Returns the write that checkpoints remaining TTLs, if one is due. The outcome must be reported to
     /// [`LeaseExpiry::on_checkpoint_completed`].
     pub fn poll_checkpoint(&mut self, now: Instant) -> Option<Write<'static>> {
-        let checkpoints = self.lessor.poll_notes(now);
+        let checkpoints = self.lessor.poll_checkpoints(now);
         (!checkpoints.is_empty()).then_some(Write::LeaseCheckpoint(checkpoints))
     }
 
     pub fn on_checkpoint_completed(&mut self, succeeded: bool) {
-        self.lessor.on_notes_answered(succeeded);
+        self.lessor.on_checkpoints_completed(succeeded);
     }
 }
 
 fn resume(callers: Vec<Caller>, events: &mut EventQueue) {
-    events.extend(callers.into_iter().map(|call| Event::Go { call }));
+    events.extend(callers.into_iter().map(|call| Event::Resume { call }));
 }
 
 #[cfg(test)]
@@ -173,10 +173,19 @@ mod tests {
         let (now, known, missing) = (Clock::new().at(0), LeaseId(1), LeaseId(2));
         let mut leases = LeaseExpiry::new(&config(), vec![(known, Lease { ttl: 60, remaining: 0 })], 1, now);
         leases.promote(now, &mut EventQueue::new());
-        assert_eq!(leases.renew(now, known, Authority::NotLeader), Renewal::Later(Later::Leader));
-        assert_eq!(leases.renew(now, known, Authority::UnconfirmedLeader), Renewal::Later(Later::Confirmed));
+        assert_eq!(
+            leases.renew(now, known, Authority::NotLeader),
+            Renewal::Blocked(RenewalBlocker::ForwardToLeader)
+        );
+        assert_eq!(
+            leases.renew(now, known, Authority::UnconfirmedLeader),
+            Renewal::Blocked(RenewalBlocker::LeadershipCheck)
+        );
         assert_eq!(leases.renew(now, known, Authority::Leader), Renewal::Renewed(60));
-        assert_eq!(leases.renew(now, missing, Authority::Leader), Renewal::Later(Later::Confirmed));
-        assert_eq!(leases.renew(now, missing, Authority::SoleVoter), Renewal::Gone);
+        assert_eq!(
+            leases.renew(now, missing, Authority::Leader),
+            Renewal::Blocked(RenewalBlocker::LeadershipCheck)
+        );
+        assert_eq!(leases.renew(now, missing, Authority::SoleVoter), Renewal::NotFound);
     }
 }

@@ -16,7 +16,7 @@ use raft::MemberId;
 use super::Authority;
 use super::expiry::LeaseExpiry;
 use crate::error::ApiError;
-use crate::lease::lessor::{Later, Renewal};
+use crate::lease::lessor::{Renewal, RenewalBlocker};
 use crate::replica::event::EventQueue;
 use crate::replica::message::{LeaseBody, LeaseTimes, Outbox};
 use crate::replica::{Caller, Config, Event, InternalCall};
@@ -96,16 +96,16 @@ impl LeaseForwarder {
         &mut self,
         now: Instant,
         lease: LeaseId,
-        blocker: Later,
+        blocker: RenewalBlocker,
         call: Caller,
         leases: &mut LeaseExpiry,
     ) -> Option<LeadershipCheck> {
         match blocker {
-            Later::Primary => leases.wait_for_primary(now, call),
-            Later::Revoked => leases.lessor_mut().wait_for_revoke(lease, call),
-            Later::Cleared => leases.lessor_mut().wait_for_clear(lease, call),
-            Later::Leader => self.forward(now, call, lease, true),
-            Later::Confirmed => {
+            RenewalBlocker::Promotion => leases.wait_for_primary(now, call),
+            RenewalBlocker::Revocation => leases.lessor_mut().wait_for_revoke(lease, call),
+            RenewalBlocker::CheckpointClear => leases.lessor_mut().wait_for_checkpoint_clear(lease, call),
+            RenewalBlocker::ForwardToLeader => self.forward(now, call, lease, true),
+            RenewalBlocker::LeadershipCheck => {
                 let check = self.new_internal_call();
                 self.checks.insert(check, (call, lease));
                 return Some(LeadershipCheck(check));
@@ -138,12 +138,12 @@ impl LeaseForwarder {
         }
         self.forwarded.retain(|&request_id, request| {
             if leader == Some(self.local_id) {
-                events.push_back(Event::Go { call: request.call });
+                events.push_back(Event::Resume { call: request.call });
                 return false;
             }
             if now >= request.deadline {
                 let error = if leader.is_none() { ApiError::NoLeader } else { ApiError::Timeout };
-                events.push_back(Event::Refused { call: request.call, error });
+                events.push_back(Event::Failed { call: request.call, error });
                 return false;
             }
             if let Some(leader) = leader
@@ -153,7 +153,7 @@ impl LeaseForwarder {
                 outbox.send_lease(
                     leader.0,
                     request_id,
-                    LeaseBody::Question { id: request.lease, renew: request.renew },
+                    LeaseBody::Request { id: request.lease, renew: request.renew },
                 );
             }
             true
@@ -175,7 +175,7 @@ impl LeaseForwarder {
     /// Fails every forwarded request with `error`.
     pub fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
         let forwarded = std::mem::take(&mut self.forwarded);
-        events.extend(forwarded.into_values().map(|request| Event::Refused { call: request.call, error }));
+        events.extend(forwarded.into_values().map(|request| Event::Failed { call: request.call, error }));
     }
 
     /// Responds to a peer's request, or makes it wait. A member that is not the leader ignores the request.
@@ -203,19 +203,23 @@ impl LeaseForwarder {
         outbox: &mut Outbox,
     ) -> Option<LeadershipCheck> {
         let result = if !leases.lessor().is_primary() {
-            Err(Later::Primary)
+            Err(RenewalBlocker::Promotion)
         } else if request.renew {
             renewal_result(leases.renew(now, request.lease, authority))
         } else {
             // A lease that was just granted may have been applied by the peer but not yet by this member.
-            leases.lessor().times(now, request.lease).map(Some).ok_or(Later::Confirmed)
+            leases.lessor().times(now, request.lease).map(Some).ok_or(RenewalBlocker::LeadershipCheck)
         };
         match result {
             Ok(times) => {
-                outbox.send_lease(request.from, request.request_id, LeaseBody::Answer(times));
+                outbox.send_lease(request.from, request.request_id, LeaseBody::Response(times));
                 None
             }
-            Err(Later::Primary | Later::Leader) if authority == Authority::NotLeader => None,
+            Err(RenewalBlocker::Promotion | RenewalBlocker::ForwardToLeader)
+                if authority == Authority::NotLeader =>
+            {
+                None
+            }
             Err(blocker) => {
                 let call = self.add_waiting(request)?;
                 self.wait(now, request.lease, blocker, call, leases)
@@ -240,7 +244,7 @@ impl LeaseForwarder {
     /// Sends the result of an internal call to the peer on whose behalf it waited.
     pub fn complete(&mut self, call: Caller, times: Option<LeaseTimes>, outbox: &mut Outbox) {
         if let Some(request) = self.remove_waiting(call) {
-            outbox.send_lease(request.from, request.request_id, LeaseBody::Answer(times));
+            outbox.send_lease(request.from, request.request_id, LeaseBody::Response(times));
         }
     }
 
@@ -270,13 +274,13 @@ impl LeaseForwarder {
         if let Some((call, lease)) = self.checks.remove(&call) {
             let lessor = leases.lessor_mut();
             let result = if !lessor.is_primary() {
-                Err(Later::Primary)
+                Err(RenewalBlocker::Promotion)
             } else if self.waiting.get(&call).is_some_and(|request| !request.renew) {
                 Ok(lessor.times(now, lease))
             } else {
                 renewal_result(lessor.renew(now, lease))
             };
-            events.push_back(result.map_or(Event::Go { call }, |times| Event::Lease { call, times }));
+            events.push_back(result.map_or(Event::Resume { call }, |times| Event::Lease { call, times }));
         }
         None
     }
@@ -306,11 +310,11 @@ impl LeaseForwarder {
 }
 
 /// Converts a renewal to the TTLs to report, or to the reason why it has to wait.
-fn renewal_result(renewal: Renewal) -> Result<Option<LeaseTimes>, Later> {
+fn renewal_result(renewal: Renewal) -> Result<Option<LeaseTimes>, RenewalBlocker> {
     match renewal {
-        Renewal::Renewed(ttl) => Ok(Some(LeaseTimes { granted: ttl, left: ttl })),
-        Renewal::Gone => Ok(None),
-        Renewal::Later(blocker) => Err(blocker),
+        Renewal::Renewed(ttl) => Ok(Some(LeaseTimes { granted_ttl: ttl, remaining_ttl: ttl })),
+        Renewal::NotFound => Ok(None),
+        Renewal::Blocked(blocker) => Err(blocker),
     }
 }
 
@@ -369,7 +373,7 @@ mod tests {
         forwarder.complete(call, times, &mut outbox);
         assert_eq!(
             take_messages(&mut outbox),
-            [Message::Lease { from: 1, to: 2, number: 5, body: LeaseBody::Answer(None) }]
+            [Message::Lease { from: 1, to: 2, request_id: 5, body: LeaseBody::Response(None) }]
         );
     }
 }

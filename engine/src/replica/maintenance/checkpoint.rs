@@ -12,10 +12,10 @@
 
 use raft::LogPosition;
 
-use super::checkpoint_meta::Payload;
+use super::checkpoint_meta::CheckpointMeta;
 use crate::disk::Disk;
-use crate::mvcc::Cold;
-use crate::pager::{self, MapError};
+use crate::mvcc::CacheMiss;
+use crate::pager::{self, PagerError};
 use crate::replica::view::ViewPublisher;
 use crate::replica::{Config, WritableStore};
 use crate::seeded::{self, Bug};
@@ -33,13 +33,13 @@ const URGENT_DIVISOR: u64 = 4;
 /// How quickly the running checkpoint should be written. PostgreSQL paces its checkpoints by WAL growth in a
 /// similar way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Haste {
+pub enum Urgency {
     /// The next checkpoint is far off, so this one should leave the disk to client writes.
-    Leisurely,
+    Low,
     /// The WAL is growing, and a restart would have to replay it.
-    Pressed,
+    High,
     /// The member is shutting down, and clients no longer need the disk.
-    Final,
+    Shutdown,
 }
 
 /// A pinned version of the index for a background thread to write.
@@ -65,19 +65,19 @@ impl CheckpointJob {
     ///
     /// # Errors
     ///
-    /// Returns [`MapError`] if an operation fails for any other reason.
-    pub fn run(&mut self, disk: &mut dyn Disk, mut pause: impl FnMut()) -> Result<(), MapError> {
+    /// Returns [`PagerError`] if an operation fails for any other reason.
+    pub fn run(&mut self, disk: &mut dyn Disk, mut pause: impl FnMut()) -> Result<(), PagerError> {
         while let Some((token, op)) = self.checkpoint.poll() {
             let outcome = disk.run(op);
             self.checkpoint.on_completed(token, outcome)?;
             pause();
         }
-        if self.checkpoint.is_full() {
+        if self.checkpoint.is_disk_full() {
             return Ok(());
         }
-        self.checkpoint.settle()?;
+        self.checkpoint.map_pages()?;
         if self.is_idle {
-            self.checkpoint.vacate();
+            self.checkpoint.release_unused_memory();
         }
         Ok(())
     }
@@ -168,13 +168,13 @@ impl Checkpointer {
                 || status.is_drained)
     }
 
-    pub fn urgency(&self, stopping: bool, totals: WriteTotals) -> Haste {
+    pub fn urgency(&self, stopping: bool, totals: WriteTotals) -> Urgency {
         if stopping {
-            Haste::Final
+            Urgency::Shutdown
         } else if self.has_grown(totals, URGENT_DIVISOR) {
-            Haste::Pressed
+            Urgency::High
         } else {
-            Haste::Leisurely
+            Urgency::Low
         }
     }
 
@@ -200,12 +200,12 @@ impl Checkpointer {
         position: LogPosition,
         store: &mut WritableStore,
         views: &mut ViewPublisher,
-    ) -> Result<(), Cold> {
+    ) -> Result<(), CacheMiss> {
         let mark = store.history_mut().begin_checkpoint();
         // This also publishes the index rows of the history chunks that the previous call completed.
         let (root, state) = store.publish_for_checkpoint()?;
         views.publish(store, root, state);
-        let mut meta = Payload { root, state, applied: status.published, mark };
+        let mut meta = CheckpointMeta { root, state, applied: status.published, mark };
         if seeded::is(Bug::CheckpointClaimsMore) {
             meta.applied.index += 1;
         }
@@ -248,7 +248,7 @@ impl Checkpointer {
     /// Takes a job back from the background thread. Returns the last entry that the now durable checkpoint
     /// includes, or `None` if the job found the disk full.
     pub fn on_job_returned(&mut self, job: CheckpointJob, store: &mut WritableStore) -> Option<EntryId> {
-        if job.checkpoint.is_full() {
+        if job.checkpoint.is_disk_full() {
             self.phase = Phase::AwaitingSpace(Box::new(job));
             return None;
         }
@@ -318,7 +318,7 @@ mod tests {
         let urgency = |stopping, entries| checkpointer().urgency(stopping, status_after(entries).totals);
         assert_eq!(
             [urgency(false, 24), urgency(false, 25), urgency(true, 0)],
-            [Haste::Leisurely, Haste::Pressed, Haste::Final]
+            [Urgency::Low, Urgency::High, Urgency::Shutdown]
         );
     }
 }

@@ -25,9 +25,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use raft::{ConfState, MemberId};
 
-use crate::mvcc::history::Mark;
+use crate::mvcc::history::HistoryMark;
 use crate::mvcc::index::Root;
-use crate::mvcc::store::State;
+use crate::mvcc::store::StoreState;
 use crate::pager;
 use crate::types::Revision;
 use crate::wal::EntryId;
@@ -45,25 +45,25 @@ pub const CONF_CHANGE: u8 = 1;
 
 /// The state of the store at a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Payload {
+pub struct CheckpointMeta {
     /// The root of the index tree.
     pub root: Root,
     /// The current revision and the compaction revision.
-    pub state: State,
+    pub state: StoreState,
     /// The last Raft entry that the checkpoint includes.
     pub applied: EntryId,
     /// The end of the history at the checkpoint.
-    pub mark: Mark,
+    pub mark: HistoryMark,
 }
 
-impl Payload {
+impl CheckpointMeta {
     /// Decodes the metadata of an opened index file. Returns `None` if the file has no checkpoint yet.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`CheckpointMeta::decode`].
-    pub fn found(opened: &pager::Opened) -> Result<Option<Payload>, String> {
-        (opened.generation > 0).then(|| Payload::decode(&opened.payload)).transpose()
+    pub fn from_index(opened: &pager::OpenedIndex) -> Result<Option<CheckpointMeta>, String> {
+        (opened.generation > 0).then(|| CheckpointMeta::decode(&opened.payload)).transpose()
     }
 
     /// Encodes the metadata in the layout shown in the module documentation.
@@ -90,7 +90,7 @@ impl Payload {
     /// # Errors
     ///
     /// Returns a message for the operator if the bytes have another format version or are inconsistent.
-    pub fn decode(bytes: &[u8]) -> Result<Payload, String> {
+    pub fn decode(bytes: &[u8]) -> Result<CheckpointMeta, String> {
         let format = bytes.first_chunk().map(|head| u32::from_le_bytes(*head));
         if format != Some(FORMAT) || bytes.len() != LEN {
             let found = format.unwrap_or(0);
@@ -110,11 +110,11 @@ impl Payload {
                 "index.db is corrupt: it is at revision {revision}, but its history at revision {last_main}"
             ));
         }
-        Ok(Payload {
+        Ok(CheckpointMeta {
             root: root.ok_or("index.db is corrupt: its checkpoint has an invalid tree root")?,
-            state: State { revision: Revision(revision), compacted: Revision(read_u64(36) as i64) },
+            state: StoreState { revision: Revision(revision), compacted: Revision(read_u64(36) as i64) },
             applied: EntryId { index: read_u64(44), term: read_u64(52) },
-            mark: Mark {
+            mark: HistoryMark {
                 last_seq: read_u64(60),
                 last_main,
                 segment: read_u64(76),
@@ -129,7 +129,7 @@ impl Payload {
 /// A Raft configuration, with the index of the change that produced it. It is stored in both the WAL and the
 /// index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
+pub struct IndexedConfState {
     /// The voters and learners.
     pub conf_state: ConfState,
     /// The index of the newest configuration change that `conf_state` includes. Replay does not pass the
@@ -140,7 +140,7 @@ pub struct Members {
 /// A flag in the voter count, set if the index follows. Early versions of format 2 did not store the index.
 const HAS_INDEX: u32 = 1 << 31;
 
-impl Members {
+impl IndexedConfState {
     /// Encodes the voter count (4 bytes), the index (8 bytes), and the IDs of the voters and then the
     /// learners (8 bytes each), all little endian.
     pub fn encode(&self) -> Bytes {
@@ -154,7 +154,7 @@ impl Members {
     }
 
     /// Decodes the output of [`IndexedConfState::encode`]. Returns `None` if the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Option<Members> {
+    pub fn decode(bytes: &[u8]) -> Option<IndexedConfState> {
         let (count, numbers) = bytes.split_first_chunk::<4>()?;
         let count = u32::from_le_bytes(*count);
         let (numbers, remainder) = numbers.as_chunks::<8>();
@@ -166,7 +166,7 @@ impl Members {
             return None;
         }
         let conf_state = ConfState { voters: ids[..voters].to_vec(), learners: ids[voters..].to_vec() };
-        conf_state.is_well_formed().then_some(Members { conf_state, index })
+        conf_state.is_well_formed().then_some(IndexedConfState { conf_state, index })
     }
 }
 
@@ -177,33 +177,40 @@ mod tests {
 
     #[test]
     fn checkpoint_meta_round_trips_and_invalid_encodings_are_rejected() {
-        let meta = Payload {
+        let meta = CheckpointMeta {
             root: Root { page: PageNo(7), height: 2, live: 3, entries: 4 },
-            state: State { revision: Revision(9), compacted: Revision(-1) },
+            state: StoreState { revision: Revision(9), compacted: Revision(-1) },
             applied: EntryId { index: 11, term: 2 },
-            mark: Mark { last_seq: 8, last_main: 9, segment: 1, offset: 4096, written: 8192, records: 5 },
+            mark: HistoryMark {
+                last_seq: 8,
+                last_main: 9,
+                segment: 1,
+                offset: 4096,
+                written: 8192,
+                records: 5,
+            },
         };
         let mut bytes = meta.encode();
-        assert_eq!(Payload::decode(&bytes), Ok(meta));
+        assert_eq!(CheckpointMeta::decode(&bytes), Ok(meta));
         bytes[0] = 99;
-        assert!(Payload::decode(&bytes).unwrap_err().contains("format 99"));
-        assert!(Payload::decode(&[]).is_err());
-        let mismatched = Payload { mark: Mark { last_main: 8, ..meta.mark }, ..meta };
-        assert!(Payload::decode(&mismatched.encode()).unwrap_err().contains("revision 9"));
+        assert!(CheckpointMeta::decode(&bytes).unwrap_err().contains("format 99"));
+        assert!(CheckpointMeta::decode(&[]).is_err());
+        let mismatched = CheckpointMeta { mark: HistoryMark { last_main: 8, ..meta.mark }, ..meta };
+        assert!(CheckpointMeta::decode(&mismatched.encode()).unwrap_err().contains("revision 9"));
     }
 
     #[test]
     fn configuration_round_trips_with_or_without_its_index() {
         let conf_state = ConfState::new([MemberId(3), MemberId(1)], [MemberId(2)]);
-        let members = Members { conf_state: conf_state.clone(), index: 17 };
+        let members = IndexedConfState { conf_state: conf_state.clone(), index: 17 };
         let bytes = members.encode();
-        assert_eq!(Members::decode(&bytes), Some(members));
-        assert_eq!(Members::decode(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(Members::decode(&bytes[..4]), None);
-        assert_eq!(Members::decode(&[9, 0, 0, 0]), None);
+        assert_eq!(IndexedConfState::decode(&bytes), Some(members));
+        assert_eq!(IndexedConfState::decode(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(IndexedConfState::decode(&bytes[..4]), None);
+        assert_eq!(IndexedConfState::decode(&[9, 0, 0, 0]), None);
         // Early WALs of this format have no index.
         let without_index: Vec<u8> =
             [&[2, 0, 0, 0][..], &1u64.to_le_bytes(), &3u64.to_le_bytes(), &2u64.to_le_bytes()].concat();
-        assert_eq!(Members::decode(&without_index), Some(Members { conf_state, index: 0 }));
+        assert_eq!(IndexedConfState::decode(&without_index), Some(IndexedConfState { conf_state, index: 0 }));
     }
 }

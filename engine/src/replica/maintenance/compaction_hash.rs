@@ -81,7 +81,7 @@ impl CompactionHasher {
         }
         if self.hashed_revision(store) != hashed_before {
             let completed = self.waiters.extract_if(.., |(revision, _)| !self.hashes.is_pending(revision.0));
-            events.extend(completed.map(|(_, call)| Event::Go { call }));
+            events.extend(completed.map(|(_, call)| Event::Resume { call }));
         }
         Ok(())
     }

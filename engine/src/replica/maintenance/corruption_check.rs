@@ -40,11 +40,11 @@ const ALL_MEMBERS: u64 = 0;
 
 /// The intervals of the leader's periodic corruption checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Schedule {
+pub struct CheckSchedule {
     /// How often to compare the hash of the current revision. `None` disables this check.
-    pub current_every: Option<Duration>,
+    pub revision_interval: Option<Duration>,
     /// How often to compare the hashes of recent compactions. `None` disables this check.
-    pub compactions_every: Option<Duration>,
+    pub compaction_interval: Option<Duration>,
 }
 
 /// Runs this member's corruption checks, one at a time, and computes the hashes that peers request for
@@ -52,7 +52,7 @@ pub struct Schedule {
 #[derive(Debug, Default)]
 pub(in crate::replica) struct CorruptionChecker {
     local_id: u64,
-    schedule: Schedule,
+    schedule: CheckSchedule,
     election_timeout: Duration,
     request_timeout: Duration,
     revision_check_at: Option<Instant>,
@@ -127,7 +127,7 @@ impl CorruptionChecker {
     pub fn new(config: &Config, nonce: u64) -> CorruptionChecker {
         CorruptionChecker {
             local_id: config.member,
-            schedule: config.comparisons,
+            schedule: config.corruption_checks,
             election_timeout: config.election_timeout(),
             request_timeout: config.request_timeout,
             last_request_id: nonce,
@@ -172,7 +172,7 @@ impl CorruptionChecker {
                 first.remove();
                 self.computed.insert(member, (request_id, hash));
                 if member != self.local_id {
-                    outbox.send_hash(member, request_id, HashBody::Answer(Some(hash)));
+                    outbox.send_hash(member, request_id, HashBody::Response(Some(hash)));
                 }
             }
             Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
@@ -191,17 +191,17 @@ impl CorruptionChecker {
         outbox: &mut Outbox,
     ) {
         match body {
-            HashBody::Question(revision) if revision.0 > 0 => {
+            HashBody::Request(revision) if revision.0 > 0 => {
                 match self.request_hash(from, request_id, revision, store, hasher) {
                     HashState::Ready(hash) => {
-                        outbox.send_hash(from, request_id, HashBody::Answer(Some(hash)))
+                        outbox.send_hash(from, request_id, HashBody::Response(Some(hash)))
                     }
-                    HashState::Compacted => outbox.send_hash(from, request_id, HashBody::Answer(None)),
+                    HashState::Compacted => outbox.send_hash(from, request_id, HashBody::Response(None)),
                     HashState::Pending => {}
                 }
             }
-            HashBody::Question(_) => {}
-            HashBody::Answer(hash) => {
+            HashBody::Request(_) => {}
+            HashBody::Response(hash) => {
                 if let Some(check) = self.in_progress.as_mut().filter(|check| check.request_id == request_id)
                 {
                     check.responses.insert(from, hash);
@@ -244,10 +244,10 @@ impl CorruptionChecker {
         store: &WritableStore,
         hasher: &CompactionHasher,
     ) {
-        if poll_timer(now, &mut self.revision_check_at, self.schedule.current_every) && is_leader {
+        if poll_timer(now, &mut self.revision_check_at, self.schedule.revision_interval) && is_leader {
             return self.begin(CheckKind::Revision, store.published().1.revision);
         }
-        if poll_timer(now, &mut self.compaction_check_at, self.schedule.compactions_every) && is_leader {
+        if poll_timer(now, &mut self.compaction_check_at, self.schedule.compaction_interval) && is_leader {
             let unchecked =
                 hasher.revisions().filter(|revision| *revision > self.agreed_compaction).collect();
             self.begin_newest_compaction(unchecked);
@@ -328,7 +328,7 @@ impl CorruptionChecker {
             },
         };
         let peers: Vec<u64> =
-            store.roster().members().map(|member| member.id).filter(|id| *id != self.local_id).collect();
+            store.members().members().map(|member| member.id).filter(|id| *id != self.local_id).collect();
         let (first_sent_at, last_sent_at) = check.sent_at.unwrap_or((now, now));
         let is_unreachable =
             |peer: u64| liveness.is_down(now, peer) && now >= first_sent_at + self.election_timeout;
@@ -340,7 +340,7 @@ impl CorruptionChecker {
         if check.sent_at.is_none() || now >= last_sent_at + RETRY_INTERVAL {
             check.sent_at = Some((first_sent_at, now));
             for peer in awaited {
-                outbox.send_hash(peer, check.request_id, HashBody::Question(check.revision));
+                outbox.send_hash(peer, check.request_id, HashBody::Request(check.revision));
             }
         }
         None

@@ -10,7 +10,7 @@
 use std::time::{Duration, Instant};
 
 use crate::disk::{DiskError, FileName, Op, Outcome, Owner, Token};
-use crate::mvcc::history::OpenError;
+use crate::mvcc::history::HistoryError;
 use crate::replica::Fatal;
 
 /// Minimum time from deleting the file, or failing to create it, to the next attempt to create it.
@@ -120,7 +120,7 @@ impl DiskReserve {
                 (self.is_space_scarce, self.checkpoints_due) = (true, CHECKPOINTS_TO_FREE_FILES);
                 FileState::Absent(Some(now + RETRY_INTERVAL))
             }
-            (_, Err(error)) => return Err(Fatal::History(OpenError::Disk(error))),
+            (_, Err(error)) => return Err(Fatal::History(HistoryError::Disk(error))),
             (state, Ok(_)) => unreachable!("an operation on the reserve file completed in state {state:?}"),
         };
         Ok(())

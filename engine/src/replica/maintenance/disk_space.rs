@@ -23,7 +23,7 @@ use raft::{MemberId, Raft};
 use crate::replica::Config;
 use crate::replica::cluster::disk_stall::transfer_round_time;
 use crate::replica::cluster::liveness::PeerLiveness;
-use crate::replica::message::{MemberBody, Outbox};
+use crate::replica::message::{MembershipBody, Outbox};
 
 /// How long a peer's report of a full disk remains valid. The peer repeats it four times within this period.
 const REPORT_TTL: Duration = Duration::from_secs(2);
@@ -98,7 +98,7 @@ impl DiskSpaceMonitor {
             && self.reported_at.is_none_or(|at| now >= at + REPORT_TTL / 4)
         {
             self.reported_at = Some(now);
-            outbox.send_membership(leader.0, MemberBody::DISK_FULL);
+            outbox.send_membership(leader.0, MembershipBody::DISK_FULL);
         }
         self.blocked_at = Some(now);
         let full_since = *self.full_since.get_or_insert(now);

@@ -69,7 +69,7 @@ impl Maintenance {
             disk_space: DiskSpaceMonitor::new(config),
             reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, checkpointed.index > 0),
             quota: StorageQuota::new(config.quota_bytes),
-            trimmer: MemoryTrimmer::new(now, config.sweep_interval),
+            trimmer: MemoryTrimmer::new(now, config.trim_interval),
             priority: MaintenancePriority::default(),
         }
     }

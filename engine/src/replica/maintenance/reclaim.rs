@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::disk_reserve::DiskReserve;
 use super::priority::POLL_INTERVAL;
-use crate::mvcc::reclaim::{DEAD_PART, Spend};
+use crate::mvcc::reclaim::{OBSOLETE_MAX_DIVISOR, ReclaimBudget};
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::view::ViewPublisher;
 use crate::replica::{Fatal, WritableStore};
@@ -47,7 +47,7 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 /// The base rate limits of reclaim. They are raised automatically, up to 16 times, when the backlog is large.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct ReclaimRate {
     /// Bytes of history chunks rewritten per second.
     pub bytes_per_second: u64,
     /// Records examined per second. A scan that would take more than 15 seconds at this rate runs faster.
@@ -56,20 +56,20 @@ pub struct Pace {
     pub steps: u32,
 }
 
-impl Default for Pace {
+impl Default for ReclaimRate {
     /// Returns limits of about one gigabyte per 15 seconds and a quarter of a CPU, in slices of 0.1 ms. Much
     /// shorter slices keep the thread busy with iterations, which delays clients on the same CPU by
     /// milliseconds.
-    fn default() -> Pace {
-        Pace { bytes_per_second: 64 << 20, records_per_second: 250_000, steps: 96 }
+    fn default() -> ReclaimRate {
+        ReclaimRate { bytes_per_second: 64 << 20, records_per_second: 250_000, steps: 96 }
     }
 }
 
-impl Pace {
+impl ReclaimRate {
     /// Scales the limits up so that `backlog_bytes` are processed within [`BACKLOG_SECONDS`].
-    fn scaled_for(self, backlog_bytes: u64) -> Pace {
+    fn scaled_for(self, backlog_bytes: u64) -> ReclaimRate {
         let factor = (backlog_bytes / BACKLOG_SECONDS / self.bytes_per_second.max(1)).clamp(1, 16);
-        Pace {
+        ReclaimRate {
             bytes_per_second: self.bytes_per_second * factor,
             records_per_second: self.records_per_second * factor,
             steps: self.steps * factor as u32,
@@ -114,7 +114,7 @@ pub struct ReclaimInput {
 /// Runs reclaim in rate-limited slices.
 #[derive(Debug, Default)]
 pub struct ReclaimTask {
-    base_rate: Pace,
+    base_rate: ReclaimRate,
     /// The oldest revision that the driver still reads.
     pin: Option<Revision>,
     /// Whether reclaim waits for a load after a cache miss.
@@ -131,7 +131,7 @@ pub struct ReclaimTask {
 }
 
 impl ReclaimTask {
-    pub fn new(base_rate: Pace) -> ReclaimTask {
+    pub fn new(base_rate: ReclaimRate) -> ReclaimTask {
         ReclaimTask { base_rate, ..ReclaimTask::default() }
     }
 
@@ -187,8 +187,8 @@ impl ReclaimTask {
             self.unfinished = false;
             return Ok(false);
         }
-        store.reclaim_by_file(reserve.is_space_scarce());
-        self.unfinished = !store.reclaimed().is_done(limit);
+        store.set_reclaim_low_space(reserve.is_space_scarce());
+        self.unfinished = !store.reclaim_state().is_done(limit);
         if !self.unfinished {
             self.last_seq = store.history().records().last_seq().0;
             return Ok(false);
@@ -198,8 +198,8 @@ impl ReclaimTask {
         }
 
         let steps = rate.steps + self.assist_steps(store, records_to_scan > 0);
-        let rewritten_before = store.reclaimed().tally().moved;
-        let granted = Spend { steps, bytes: self.bytes.available() };
+        let rewritten_before = store.reclaim_state().stats().rewritten_bytes;
+        let granted = ReclaimBudget { steps, bytes: self.bytes.available() };
         let mut remaining = granted;
         let outcome = store.reclaim(limit, &mut remaining);
         self.bytes.spend(granted.bytes - remaining.bytes);
@@ -208,26 +208,27 @@ impl ReclaimTask {
             Ok(has_more) => self.unfinished = has_more,
             Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
         }
-        if store.reclaimed().tally().moved > rewritten_before {
+        if store.reclaim_state().stats().rewritten_bytes > rewritten_before {
             // Until the next write, read views would otherwise keep requesting chunks that no longer exist.
             views.send_deltas(store.history_mut());
         }
-        let unpublished_removals = store.reclaimed().tally().forgotten - self.published_removals;
+        let unpublished_removals = store.reclaim_state().stats().removed_keys - self.published_removals;
         Ok(unpublished_removals >= UNPUBLISHED_REMOVALS_MAX || (!self.unfinished && !store.is_published()))
     }
 
     /// Records that the publication which [`ReclaimTask::poll`] requested has happened.
     pub fn on_published(&mut self, store: &WritableStore) {
-        self.published_removals = store.reclaimed().tally().forgotten;
+        self.published_removals = store.reclaim_state().stats().removed_keys;
     }
 
-    fn current_rate(&self, store: &WritableStore) -> Pace {
+    fn current_rate(&self, store: &WritableStore) -> ReclaimRate {
         let history = store.history();
         // Reclaim deliberately leaves a fraction of the history obsolete, so that part is not backlog.
-        self.base_rate.scaled_for(history.dead_bytes().saturating_sub(history.size() / DEAD_PART))
+        self.base_rate
+            .scaled_for(history.obsolete_bytes().saturating_sub(history.size() / OBSOLETE_MAX_DIVISOR))
     }
 
-    fn refill(&mut self, now: Instant, rate: Pace, records_to_scan: u64) {
+    fn refill(&mut self, now: Instant, rate: ReclaimRate, records_to_scan: u64) {
         let elapsed = self.refilled_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
         let micros = elapsed.as_micros().min(1_000_000) as u64;
         if micros > 0 || self.refilled_at.is_none() {
@@ -241,7 +242,7 @@ impl ReclaimTask {
     }
 
     /// Returns whether the rate limiter has enough tokens for one slice.
-    fn has_tokens(&self, rate: Pace) -> bool {
+    fn has_tokens(&self, rate: ReclaimRate) -> bool {
         self.bytes.available() > 0 && self.records.available() >= i64::from(rate.steps)
     }
 
@@ -256,7 +257,7 @@ impl ReclaimTask {
         let last_seq = history.records().last_seq().0;
         let written = last_seq.saturating_sub(std::mem::replace(&mut self.last_seq, last_seq));
         let steps_max = written.min(ASSIST_RECORDS_MAX) * ASSIST_STEPS_MAX;
-        let (obsolete, live) = (history.dead_bytes(), history.size() - history.dead_bytes());
+        let (obsolete, live) = (history.obsolete_bytes(), history.size() - history.obsolete_bytes());
         (if is_scanning || obsolete >= live { steps_max } else { steps_max * obsolete / live }) as u32
     }
 }
@@ -277,7 +278,7 @@ mod tests {
 
     #[test]
     fn rate_grows_with_the_backlog_up_to_sixteen_times() {
-        let rate = Pace::default();
+        let rate = ReclaimRate::default();
         let steps =
             [0, 3, 100].map(|factor| rate.scaled_for(factor * BACKLOG_SECONDS * rate.bytes_per_second).steps);
         assert_eq!(steps, [rate.steps, 3 * rate.steps, 16 * rate.steps]);
@@ -285,7 +286,7 @@ mod tests {
 
     #[test]
     fn overspent_bytes_delay_the_next_slice() {
-        let (clock, rate) = (Clock::new(), Pace { bytes_per_second: 1000, ..Pace::default() });
+        let (clock, rate) = (Clock::new(), ReclaimRate { bytes_per_second: 1000, ..ReclaimRate::default() });
         let mut task = ReclaimTask::new(rate);
         task.refill(clock.at(0), rate, 0);
         task.bytes.spend(100);

@@ -10,7 +10,8 @@ use std::fs::File;
 use std::time::Instant;
 
 use raft::{
-    ConfState, Entry, EntryKind, HardState, LogIndex, MemberId, Promise, Raft, RestoreError, Restored, Term,
+    ConfState, Entry, EntryKind, HardState, LogIndex, MemberId, Raft, RecoveryTarget, RestoreError, Restored,
+    Term,
 };
 
 use super::apply::ApplyQueue;
@@ -21,7 +22,7 @@ use super::lease::expiry::LeaseExpiry;
 use super::lease::forward::LeaseForwarder;
 use super::log::RaftLog;
 use super::maintenance::Maintenance;
-use super::maintenance::checkpoint_meta::{self, Members, Payload};
+use super::maintenance::checkpoint_meta::{self, CheckpointMeta, IndexedConfState};
 use super::message::Outbox;
 use super::propose::Proposals;
 use super::read_index::Reads;
@@ -34,19 +35,19 @@ use crate::auth::{self, Auth};
 use crate::disk::{Disk, FileName};
 use crate::lease::record::{self, Lease};
 use crate::membership::record::Row;
-use crate::membership::{Roster, change};
+use crate::membership::{ClusterMembers, change};
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::{self, History};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{self, Index, Root};
-use crate::mvcc::reclaim::{self, Reclaim, Saved};
-use crate::mvcc::store::{self, State, Store};
-use crate::pager::{self, MapError};
+use crate::mvcc::reclaim::{self, Reclaim, ReclaimCheckpoint};
+use crate::mvcc::store::{self, Store, StoreState};
+use crate::pager::{self, PagerError};
 use crate::request::AlarmKind;
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::install;
 use crate::types::LeaseId;
-use crate::wal::recover::{RecoverError, Standing, Voters};
+use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use crate::wal::{self, EntryId, Recovered};
 
 /// The reason why a data directory cannot be opened. Each message is meant for the operator.
@@ -54,13 +55,13 @@ use crate::wal::{self, EntryId, Recovered};
 pub enum Error {
     /// The WAL cannot be read or written, or is corrupt.
     #[error("{0}")]
-    Log(RecoverError),
+    Wal(RecoverError),
     /// The index file cannot be opened, or is corrupt.
     #[error("{0}")]
-    Index(MapError),
+    Index(PagerError),
     /// The history files cannot be opened, or are corrupt.
     #[error("{0}")]
-    History(history::OpenError),
+    History(history::HistoryError),
     /// The WAL, the index and the history do not belong together, or contain data that this version cannot
     /// decode.
     #[error("{0}")]
@@ -70,7 +71,7 @@ pub enum Error {
     Raft(RestoreError),
     /// A Raft snapshot received from the leader cannot be installed.
     #[error("{0}")]
-    Transfer(install::Error),
+    Snapshot(install::Error),
 }
 
 impl Error {
@@ -78,25 +79,25 @@ impl Error {
     /// once there is free space.
     pub fn is_full(&self) -> bool {
         match self {
-            Error::Transfer(install::Error::NoRoom) => true,
-            Error::Log(RecoverError::Disk(error))
-            | Error::Index(MapError::Disk(error))
-            | Error::History(history::OpenError::Disk(error))
-            | Error::Transfer(install::Error::Disk(error)) => error.is_full(),
+            Error::Snapshot(install::Error::DiskFull) => true,
+            Error::Wal(RecoverError::Disk(error))
+            | Error::Index(PagerError::Disk(error))
+            | Error::History(history::HistoryError::Disk(error))
+            | Error::Snapshot(install::Error::Disk(error)) => error.is_full(),
             _ => false,
         }
     }
 }
 
 /// An opened replica, and the findings to report to the operator.
-pub struct Opened {
+pub struct OpenedReplica {
     /// The replica. If it is the only voter, it becomes the leader as soon as its first WAL blocks are
     /// durable.
     pub replica: Replica,
     /// Messages to log as warnings.
     pub warnings: Vec<String>,
     /// Whether the data directory had no WAL, so that the member is new.
-    pub fresh: bool,
+    pub is_new: bool,
     /// The reason why a received Raft snapshot was discarded, if one was.
     pub discarded: Option<install::Error>,
     /// The number of WAL entries after the checkpoint, which are applied again.
@@ -118,16 +119,16 @@ pub fn open(
     mapping: Option<&dyn Fn() -> std::io::Result<File>>,
     nonce: u64,
     now: Instant,
-) -> Result<Opened, Error> {
+) -> Result<OpenedReplica, Error> {
     let mut warnings = Vec::new();
     let mut discarded = None;
-    let installed = match install::install(disk, config.map) {
-        Err(error @ install::Error::Damaged(_)) => {
-            install::discard(disk).map_err(Error::Transfer)?;
+    let installed = match install::install(disk, config.index_limits) {
+        Err(error @ install::Error::Corrupt(_)) => {
+            install::discard(disk).map_err(Error::Snapshot)?;
             discarded = Some(error);
             None
         }
-        installed => installed.map_err(Error::Transfer)?,
+        installed => installed.map_err(Error::Snapshot)?,
     };
     warnings.extend(
         installed.map(|index| format!("installed a Raft snapshot from the leader, up to entry {index}")),
@@ -137,15 +138,15 @@ pub fn open(
             format!("{error}; discarded the received snapshot, and the leader will send it again")
         }),
     );
-    let opened = pager::open(disk, mapping, config.map).map_err(Error::Index)?;
+    let opened = pager::open(disk, mapping, config.index_limits).map_err(Error::Index)?;
     warnings.extend(
         opened
-            .passed_over
+            .fallback_reason
             .as_ref()
             .map(|error| format!("the newest checkpoint is unusable, so the previous one is used: {error}")),
     );
-    let checkpoint = Payload::found(&opened).map_err(Error::Mismatch)?;
-    let files = disk.list().map_err(|error| Error::History(history::OpenError::Disk(error)))?;
+    let checkpoint = CheckpointMeta::from_index(&opened).map_err(Error::Mismatch)?;
+    let files = disk.list().map_err(|error| Error::History(history::HistoryError::Disk(error)))?;
     let has_reserve = files.iter().any(|(file, _)| *file == FileName::Reserve);
     let OpenedStore { mut store, loader, leases, members } =
         open_store(&config, disk, opened.writer, checkpoint)?;
@@ -161,15 +162,15 @@ pub fn open(
     warnings.extend(recovered.warnings.iter().cloned());
     let newest = newest_conf(&recovered, members)?;
     if let Some(newest) =
-        newest.as_ref().filter(|_| store.roster().is_empty() && !replays_initial_members(&recovered))
+        newest.as_ref().filter(|_| store.members().is_empty() && !replays_initial_members(&recovered))
     {
-        store.set_roster(Roster::of_ids(&newest.conf_state, &config.founders));
+        store.set_members(ClusterMembers::from_ids(&newest.conf_state, &config.initial_members));
     }
     let (mut raft, conf_index) = open_raft(&config, &recovered, applied, newest)?;
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
     // deleted or created before this point.
-    store.history().remove_strays(disk).map_err(Error::History)?;
-    let wal = wal::open(disk, &recovered, config.wal, nonce).map_err(Error::Log)?;
+    store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
+    let wal = wal::open(disk, &recovered, config.wal, nonce).map_err(Error::Wal)?;
     if raft.conf_state().voters == [MemberId(config.member)] {
         // No other member can be the leader, so there is no need to wait for an election timeout.
         raft.campaign();
@@ -198,10 +199,10 @@ pub fn open(
         stopping: false,
         config,
     };
-    Ok(Opened {
+    Ok(OpenedReplica {
         replica,
         warnings,
-        fresh: recovered.fresh,
+        is_new: recovered.fresh,
         discarded,
         replayed: recovered.entries.len() as u64,
     })
@@ -212,31 +213,31 @@ fn recover(
     config: &Config,
     disk: &mut dyn Disk,
     applied: EntryId,
-    members: Option<&Members>,
+    members: Option<&IndexedConfState>,
 ) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     let voters = voters(config, members);
     let error = match wal::recover(disk, identity, applied, voters) {
         Err(error) if voters == Voters::Single => error,
-        recovered => return recovered.map_err(Error::Log),
+        recovered => return recovered.map_err(Error::Wal),
     };
     // Voters may have joined since the last checkpoint. If the WAL shows that, they can supply the missing
     // entries.
-    let recovered = wal::recover(disk, identity, applied, Voters::Group).ok();
+    let recovered = wal::recover(disk, identity, applied, Voters::Multiple).ok();
     let has_other_voters =
-        |recovered: &Recovered| newest_voters(config, recovered, members.cloned()) == Ok(Voters::Group);
-    recovered.filter(has_other_voters).ok_or(Error::Log(error))
+        |recovered: &Recovered| newest_voters(config, recovered, members.cloned()) == Ok(Voters::Multiple);
+    recovered.filter(has_other_voters).ok_or(Error::Wal(error))
 }
 
 /// Returns whether other voters hold copies of the entries that this member has acknowledged. A single voter
 /// must reject a corrupt WAL, whereas a member of a larger cluster can repair it from its peers.
-fn voters(config: &Config, members: Option<&Members>) -> Voters {
+fn voters(config: &Config, members: Option<&IndexedConfState>) -> Voters {
     let local_id = MemberId(config.member);
     let is_sole_voter = match members {
         Some(members) => members.conf_state.voters == [local_id],
-        None => config.founders.iter().map(|member| member.id).eq([config.member]),
+        None => config.initial_members.iter().map(|member| member.id).eq([config.member]),
     };
-    if is_sole_voter { Voters::Single } else { Voters::Group }
+    if is_sole_voter { Voters::Single } else { Voters::Multiple }
 }
 
 /// Returns whether the member on `disk` is the only voter, according to its index and its WAL. This also
@@ -246,9 +247,9 @@ fn voters(config: &Config, members: Option<&Members>) -> Voters {
 ///
 /// Returns an error if the index or the WAL cannot be read.
 pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error> {
-    let opened = pager::open(disk, None, config.map).map_err(Error::Index)?;
+    let opened = pager::open(disk, None, config.index_limits).map_err(Error::Index)?;
     let (mut applied, mut members) = (EntryId::default(), None);
-    if let Some(meta) = Payload::found(&opened).map_err(Error::Mismatch)? {
+    if let Some(meta) = CheckpointMeta::from_index(&opened).map_err(Error::Mismatch)? {
         let mut index = Index::new(opened.writer, meta.root);
         let misc = read_table(&mut index, &mut pager::Loader::new(), disk, Table::Misc, decode_misc_row)?;
         applied = meta.applied;
@@ -259,20 +260,27 @@ pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error
     }
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     // Recovery tolerates corruption if there are other voters.
-    let recovered = wal::recover(disk, identity, applied, Voters::Group).map_err(Error::Log)?;
+    let recovered = wal::recover(disk, identity, applied, Voters::Multiple).map_err(Error::Wal)?;
     newest_voters(config, &recovered, members)
 }
 
 /// Returns whether there are other voters in the newer of the WAL's configuration and the checkpoint's,
 /// `indexed`.
-fn newest_voters(config: &Config, recovered: &Recovered, indexed: Option<Members>) -> Result<Voters, Error> {
+fn newest_voters(
+    config: &Config,
+    recovered: &Recovered,
+    indexed: Option<IndexedConfState>,
+) -> Result<Voters, Error> {
     Ok(voters(config, newest_conf(recovered, indexed)?.as_ref()))
 }
 
 /// Returns the newer of the WAL's configuration and the checkpoint's, `indexed`.
-fn newest_conf(recovered: &Recovered, indexed: Option<Members>) -> Result<Option<Members>, Error> {
+fn newest_conf(
+    recovered: &Recovered,
+    indexed: Option<IndexedConfState>,
+) -> Result<Option<IndexedConfState>, Error> {
     let logged = match &recovered.conf_state {
-        Some(bytes) => Some(Members::decode(bytes).ok_or_else(|| {
+        Some(bytes) => Some(IndexedConfState::decode(bytes).ok_or_else(|| {
             Error::Mismatch("the WAL contains a cluster configuration that cannot be decoded".into())
         })?),
         None => None,
@@ -293,34 +301,37 @@ fn open_raft(
     config: &Config,
     recovered: &Recovered,
     applied: EntryId,
-    newest: Option<Members>,
+    newest: Option<IndexedConfState>,
 ) -> Result<(Raft, u64), Error> {
     let local_id = MemberId(config.member);
     // A member that stopped before its bootstrap entries were durable is still new. A member that lost them
     // to corruption is not, because it may have voted. Early versions wrote no such entries for a single
     // member.
-    let is_intact = recovered.standing == Standing::Sound;
+    let is_intact = recovered.status == RecoveryStatus::Intact;
     let is_new = newest.is_none() && recovered.last().index == 0 && is_intact;
-    if is_new && !config.founders.is_empty() {
-        let initial_members =
-            config.founders.iter().map(|member| (MemberId(member.id), change::founding_context(member)));
+    if is_new && !config.initial_members.is_empty() {
+        let initial_members = config
+            .initial_members
+            .iter()
+            .map(|member| (MemberId(member.id), change::bootstrap_context(member)));
         let raft = Raft::bootstrap(config.raft.clone(), initial_members).map_err(Error::Raft)?;
         return Ok((raft, 0));
     }
     // A joining member has an empty configuration until the leader sends one.
-    let initial_members = ConfState::new(config.founders.iter().map(|member| MemberId(member.id)), []);
-    let Members { conf_state, index } = newest.unwrap_or(Members { conf_state: initial_members, index: 0 });
-    let recovering = match recovered.standing {
-        Standing::Sound => None,
-        Standing::Recovering { promised: acknowledged } if conf_state.voters == [local_id] => {
+    let initial_members = ConfState::new(config.initial_members.iter().map(|member| MemberId(member.id)), []);
+    let IndexedConfState { conf_state, index } =
+        newest.unwrap_or(IndexedConfState { conf_state: initial_members, index: 0 });
+    let recovering = match recovered.status {
+        RecoveryStatus::Intact => None,
+        RecoveryStatus::Recovering { recovery_target: acknowledged } if conf_state.voters == [local_id] => {
             return Err(Error::Mismatch(format!(
                 "the WAL has lost acknowledged entries up to index {}, and there is no other voter to \
                  recover them from. Restore this member from a backup",
                 acknowledged.index
             )));
         }
-        Standing::Recovering { promised: acknowledged } => {
-            Some(Promise { index: LogIndex(acknowledged.index), term: Term(acknowledged.term) })
+        RecoveryStatus::Recovering { recovery_target: acknowledged } => {
+            Some(RecoveryTarget { index: LogIndex(acknowledged.index), term: Term(acknowledged.term) })
         }
     };
     let restored = Restored {
@@ -334,7 +345,7 @@ fn open_raft(
         boundary_index: LogIndex(recovered.boundary.index),
         boundary_term: Term(recovered.boundary.term),
         entries: recovered.entries.iter().map(raft_entry).collect::<Result<_, _>>()?,
-        starts: recovered.start,
+        incarnation: recovered.incarnation,
         recovering,
     };
     Ok((Raft::new(config.raft.clone(), restored).map_err(Error::Raft)?, index))
@@ -359,7 +370,7 @@ struct OpenedStore {
     store: WritableStore,
     loader: pager::Loader,
     leases: Vec<(LeaseId, Lease)>,
-    members: Option<Members>,
+    members: Option<IndexedConfState>,
 }
 
 /// Creates the empty store of a member that has no checkpoint.
@@ -373,10 +384,11 @@ pub(super) fn create_store(
     index.put_row(Table::Misc, b"format", &[1]).expect("a new tree has all its pages in memory");
     let root = index.root().page;
     index.pages_mut().publish(root, pager::Tag::default());
-    let start = history::Mark { last_main: State::INITIAL.revision.0, ..history::Mark::default() };
+    let start =
+        history::HistoryMark { last_main: StoreState::INITIAL.revision.0, ..history::HistoryMark::default() };
     let history =
         History::open(config.history, Vec::new(), start, Vec::new(), disk).map_err(Error::History)?;
-    Ok(Store::new(index, history, State::INITIAL, BTreeSet::new(), Reclaim::default()))
+    Ok(Store::new(index, history, StoreState::INITIAL, BTreeSet::new(), Reclaim::default()))
 }
 
 /// Opens the store at `checkpoint` and reads its metadata tables.
@@ -384,7 +396,7 @@ fn open_store(
     config: &Config,
     disk: &mut dyn Disk,
     writer: pager::Writer,
-    checkpoint: Option<Payload>,
+    checkpoint: Option<CheckpointMeta>,
 ) -> Result<OpenedStore, Error> {
     let mut loader = pager::Loader::new();
     let Some(meta) = checkpoint else {
@@ -392,7 +404,7 @@ fn open_store(
         return Ok(OpenedStore { store, loader, leases: Vec::new(), members: None });
     };
     let mut index = Index::new(writer, meta.root);
-    let chunks = read_table(&mut index, &mut loader, disk, Table::HistorySegment, ChunkInfo::decode)?;
+    let chunks = read_table(&mut index, &mut loader, disk, Table::HistoryChunk, ChunkInfo::decode)?;
     let alarms: BTreeSet<(u64, AlarmKind)> =
         read_table(&mut index, &mut loader, disk, Table::Alarm, |key, _| store::parse_alarm_row(key))?
             .into_iter()
@@ -411,28 +423,28 @@ fn open_store(
     }
     let (reclaim, released, obsolete) = match saved {
         None => (Reclaim::default(), Vec::new(), 0),
-        Some(saved) => (Reclaim::new(saved.clone()), saved.let_go, saved.active_dead),
+        Some(saved) => (Reclaim::new(saved.clone()), saved.released_segments, saved.active_obsolete),
     };
     let history = History::open(config.history, chunks, meta.mark, released, disk);
     let mut history = history.map_err(Error::History)?;
-    history.set_active_dead(obsolete);
+    history.set_active_obsolete(obsolete);
     let mut store = Store::new(index, history, meta.state, alarms, reclaim);
-    store.set_roster(Roster::of_rows(members_rows));
-    store.set_auth(Auth::of_rows(auth_rows));
+    store.set_members(ClusterMembers::from_rows(members_rows));
+    store.set_auth(Auth::from_rows(auth_rows));
     Ok(OpenedStore { store, loader, leases, members })
 }
 
 /// A row of [`Table::Misc`], which holds individual values.
 enum MiscRow {
-    Reclaim(Saved),
-    Conf(Members),
+    Reclaim(ReclaimCheckpoint),
+    Conf(IndexedConfState),
     Other,
 }
 
 fn decode_misc_row(key: &[u8], row: &[u8]) -> Option<MiscRow> {
     match key {
-        reclaim::ROW => Saved::decode(row).map(MiscRow::Reclaim),
-        store::MEMBERS_ROW => Members::decode(row).map(MiscRow::Conf),
+        reclaim::ROW => ReclaimCheckpoint::decode(row).map(MiscRow::Reclaim),
+        store::MEMBERS_ROW => IndexedConfState::decode(row).map(MiscRow::Conf),
         _ => Some(MiscRow::Other),
     }
 }
@@ -468,7 +480,7 @@ fn read_table<T>(
             }
         };
         match loader.load(index.pages_mut(), disk, missing).map_err(Error::Index)? {
-            pager::Wanted::Ready => {}
+            pager::LoadStatus::Ready => {}
             state => {
                 return Err(Error::Mismatch(format!(
                     "cannot load index page {}: its state is {state:?}",

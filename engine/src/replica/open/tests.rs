@@ -3,16 +3,16 @@
 use super::*;
 use crate::disk::Op;
 use crate::disk::mem::MemDisk;
-use crate::replica::force_new_cluster::make_alone;
+use crate::replica::force_new_cluster::force_new_cluster;
 use crate::replica::tests::fixtures::{Clock, snapshot_header};
-use crate::snapshot::transfer::Piece;
+use crate::snapshot::transfer::SnapshotChunk;
 use crate::types::Member;
 
 /// Returns a member that has been started before, with a stray history file that its checkpoint does not
 /// refer to.
 fn started_member() -> (Config, MemDisk, Instant) {
     let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
-    make_alone(config.clone(), &mut disk, 1 << 40, now).unwrap();
+    force_new_cluster(config.clone(), &mut disk, 1 << 40, now).unwrap();
     disk.put(FileName::History(7), vec![1; 4096]);
     config.has_served = true;
     (config, disk, now)
@@ -21,13 +21,17 @@ fn started_member() -> (Config, MemDisk, Instant) {
 /// Returns a committed snapshot spool that has fewer records than its header announces.
 fn truncated_snapshot() -> Vec<u8> {
     let header = snapshot_header(1 << 20);
-    [Piece::Head(Box::new(header)).encode(), Piece::Chunks(Vec::new()).encode(), Piece::Commit.encode()]
-        .concat()
+    [
+        SnapshotChunk::Header(Box::new(header)).encode(),
+        SnapshotChunk::HistoryChunks(Vec::new()).encode(),
+        SnapshotChunk::Commit.encode(),
+    ]
+    .concat()
 }
 
 fn remove_wal(disk: &mut MemDisk) {
     for (file, _) in disk.list().unwrap() {
-        if matches!(file, FileName::Log(_) | FileName::LogSpare(_)) {
+        if matches!(file, FileName::Wal(_) | FileName::WalSpare(_)) {
             disk.run(Op::Remove { file }).unwrap();
         }
     }
@@ -56,7 +60,7 @@ fn full_disk_opens_after_the_reserve_is_deleted() {
     let mut used = 0;
     for (file, len) in disk.list().unwrap() {
         match file {
-            FileName::LogSpare(_) => drop(disk.run(Op::Remove { file }).unwrap()),
+            FileName::WalSpare(_) => drop(disk.run(Op::Remove { file }).unwrap()),
             _ => used += len,
         }
     }
@@ -81,7 +85,7 @@ fn corrupt_snapshot_is_discarded_and_the_member_starts() {
     let (config, mut disk, now) = started_member();
     disk.put(FileName::Incoming, truncated_snapshot());
     let opened = open(config.clone(), &mut disk, None, 1 << 41, now).unwrap();
-    assert!(matches!(opened.discarded, Some(install::Error::Damaged(_))), "{:?}", opened.discarded);
+    assert!(matches!(opened.discarded, Some(install::Error::Corrupt(_))), "{:?}", opened.discarded);
     assert!(opened.warnings.iter().any(|warning| warning.contains("send it again")), "{:?}", opened.warnings);
     assert!(disk.content(FileName::Incoming).is_none());
 }
@@ -91,12 +95,12 @@ fn corrupt_snapshot_is_discarded_and_the_member_starts() {
 #[test]
 fn restarts_without_a_quorum_do_not_fill_the_disk() {
     let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
-    config.founders = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
+    config.initial_members = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
     for start in 1..=100 {
         open(config.clone(), &mut disk, None, start << 40, now).unwrap();
         config.has_served = true;
     }
-    let is_wal = |file: &FileName| matches!(file, FileName::Log(_) | FileName::LogSpare(_));
+    let is_wal = |file: &FileName| matches!(file, FileName::Wal(_) | FileName::WalSpare(_));
     let bytes: u64 = disk.list().unwrap().iter().filter(|(file, _)| is_wal(file)).map(|(_, len)| len).sum();
     assert!(bytes < 16 << 20, "{bytes} bytes");
 }

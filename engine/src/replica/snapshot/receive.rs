@@ -19,10 +19,10 @@ use raft::{LogIndex, LogPosition, Raft};
 
 use crate::disk::{FileName, Op, Outcome, Owner, Token};
 use crate::mvcc::history::History;
-use crate::pager::MapError;
+use crate::pager::PagerError;
 use crate::replica::Fatal;
-use crate::replica::message::{Outbox, TransferBody};
-use crate::snapshot::transfer::Piece;
+use crate::replica::message::{Outbox, SnapshotBody};
+use crate::snapshot::transfer::SnapshotChunk;
 use crate::snapshot::transfer::spool::{Spool, Stage};
 use crate::types::Seq;
 
@@ -114,7 +114,7 @@ impl SnapshotReceiver {
     ) {
         let raft::Payload::Snapshot { meta } = &raft_message.payload else { return };
         let from = raft_message.from.0;
-        let mut ack = |next| outbox.send_snapshot(from, transfer_id, TransferBody::Taken(next));
+        let mut ack = |next| outbox.send_snapshot(from, transfer_id, SnapshotBody::Ack(next));
         if raft_message.term < raft.term() {
             // The sender is no longer the leader. Raft responds to that itself.
             let _ = raft.step(raft_message);
@@ -126,16 +126,16 @@ impl SnapshotReceiver {
             let _ = raft.step(raft_message);
             return ack(Seq(u64::MAX));
         }
-        let Some(chunk) = Piece::decode(bytes) else { return };
+        let Some(chunk) = SnapshotChunk::decode(bytes) else { return };
         let spool = match &mut self.spool {
-            Some(spool) if spool.number == transfer_id && spool.meta.from.0 == from => spool,
-            _ if chunk.at() != Seq(0) => return ack(Seq(0)),
+            Some(spool) if spool.transfer_id == transfer_id && spool.meta.from.0 == from => spool,
+            _ if chunk.start() != Seq(0) => return ack(Seq(0)),
             _ => {
                 self.abandon();
-                self.spool.insert(Spool::new(raft_message, transfer_id, history.successor()))
+                self.spool.insert(Spool::new(raft_message, transfer_id, history.begin_import()))
             }
         };
-        if let Some(next) = spool.take(&chunk) {
+        if let Some(next) = spool.receive(&chunk) {
             ack(next);
         }
     }
@@ -151,11 +151,11 @@ impl SnapshotReceiver {
         conf_index: u64,
     ) -> Option<CompleteSnapshot> {
         let spool = self.spool.as_mut()?;
-        if spool.stage() != Stage::Whole {
+        if spool.stage() != Stage::Received {
             let raft::Payload::Snapshot { meta } = &spool.meta.payload else {
                 unreachable!("a spool is created only from a snapshot message")
             };
-            if spool.stage() == Stage::Gathering && meta.index <= commit_index {
+            if spool.stage() == Stage::Receiving && meta.index <= commit_index {
                 // Another leader has brought this member up to date from its log.
                 self.abandon();
             }
@@ -167,7 +167,7 @@ impl SnapshotReceiver {
             }
             return None;
         }
-        let snapshot_conf_index = spool.head.as_ref().expect("a complete spool has a header").members.index;
+        let snapshot_conf_index = spool.header.as_ref().expect("a complete spool has a header").members.index;
         if snapshot_conf_index < conf_index {
             // A member must never return to an older configuration. The leader will send a newer snapshot.
             self.abandon();
@@ -187,7 +187,7 @@ impl SnapshotReceiver {
         // With an earlier acknowledgement, the leader would send the following entries before Raft knew of
         // the snapshot, and Raft would reject them.
         let spool = self.spool.as_ref().expect("a snapshot that is being installed has a spool");
-        outbox.send_snapshot(spool.meta.from.0, spool.number, TransferBody::Taken(spool.next()));
+        outbox.send_snapshot(spool.meta.from.0, spool.transfer_id, SnapshotBody::Ack(spool.next()));
         true
     }
 
@@ -198,7 +198,7 @@ impl SnapshotReceiver {
         }
         let (operation, op) = match self.files_to_delete.pop() {
             Some(file) => (Operation::Cleanup, Op::Remove { file }),
-            None => (Operation::Spool, self.spool.as_ref()?.op()?.clone()),
+            None => (Operation::Spool, self.spool.as_ref()?.pending_op()?.clone()),
         };
         self.in_flight = Some(operation);
         self.last_token_id += 1;
@@ -213,7 +213,7 @@ impl SnapshotReceiver {
                 let spool =
                     self.spool.as_mut().expect("the operation of an abandoned spool counts as cleanup");
                 if let Some(next) = spool.on_done() {
-                    outbox.send_snapshot(spool.meta.from.0, spool.number, TransferBody::Taken(next));
+                    outbox.send_snapshot(spool.meta.from.0, spool.transfer_id, SnapshotBody::Ack(next));
                 }
             }
             // The leader sends the snapshot again, or times out and begins a new transfer.
@@ -224,7 +224,7 @@ impl SnapshotReceiver {
             (Operation::Cleanup, Ok(_)) => {}
             // The abandoned spool never created this file, or its last write found the disk full.
             (Operation::Cleanup, Err(error)) if error.is_missing() || error.is_full() => {}
-            (_, Err(error)) => return Err(Fatal::Index(MapError::Disk(error))),
+            (_, Err(error)) => return Err(Fatal::Index(PagerError::Disk(error))),
         }
         Ok(())
     }

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
 
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::ALIGN;
 use crate::mvcc::index::table::Table;
 use crate::replica::cache_miss::CacheLoader;
-use crate::replica::maintenance::checkpoint_meta::Members;
-use crate::replica::message::{Outbox, TransferBody};
+use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
+use crate::replica::message::{Outbox, SnapshotBody};
 use crate::replica::{Fatal, WritableStore};
 use crate::seeded::{self, Bug};
-use crate::snapshot::transfer::chunk::TABLES;
-use crate::snapshot::transfer::{Head, Piece};
+use crate::snapshot::transfer::chunk::METADATA_TABLES;
+use crate::snapshot::transfer::{SnapshotChunk, SnapshotHeader};
 use crate::types::{Revision, Seq};
 use crate::wal::EntryId;
 
@@ -70,7 +70,7 @@ struct OutgoingTransfer {
     id: u64,
     /// Raft's snapshot message, which accompanies every chunk.
     raft_message: raft::Message,
-    header: Box<Head>,
+    header: Box<SnapshotHeader>,
     /// The last record at the header's reclaim watermark, once it has been looked up.
     last_seq_at_watermark: Option<Seq>,
     /// Everything before this position has been acknowledged.
@@ -94,7 +94,7 @@ impl SnapshotSender {
 
     /// Returns the oldest revision that a transfer in progress needs. Reclaim must not pass it.
     pub fn oldest_revision(&self) -> Option<Revision> {
-        self.transfers.values().map(|transfer| transfer.header.floor).min()
+        self.transfers.values().map(|transfer| transfer.header.watermark).min()
     }
 
     /// Returns the index after which the Raft log must be kept for the followers that are receiving or
@@ -145,7 +145,7 @@ impl SnapshotSender {
                 self.requested.push(to);
                 continue;
             }
-            let conf = Members { conf_state: raft.conf_state().clone(), index: conf_index };
+            let conf = IndexedConfState { conf_state: raft.conf_state().clone(), index: conf_index };
             match build_header(store, published, conf) {
                 Ok(header) => self.begin(now, to, header, raft, outbox),
                 Err(miss) => {
@@ -157,7 +157,14 @@ impl SnapshotSender {
         Ok(())
     }
 
-    fn begin(&mut self, now: Instant, to: MemberId, header: Head, raft: &mut Raft, outbox: &mut Outbox) {
+    fn begin(
+        &mut self,
+        now: Instant,
+        to: MemberId,
+        header: SnapshotHeader,
+        raft: &mut Raft,
+        outbox: &mut Outbox,
+    ) {
         let meta = SnapshotMeta {
             index: LogIndex(header.applied.index),
             term: Term(header.applied.term),
@@ -208,11 +215,11 @@ impl SnapshotSender {
             }
             match transfer.read_chunk(store) {
                 Ok(chunk) => {
-                    transfer.in_flight.push(chunk.at());
-                    transfer.next = chunk.behind();
+                    transfer.in_flight.push(chunk.start());
+                    transfer.next = chunk.end();
                     transfer.sent_at = now;
                     let body =
-                        TransferBody::Piece { meta: transfer.raft_message.clone(), bytes: chunk.encode() };
+                        SnapshotBody::Chunk { meta: transfer.raft_message.clone(), bytes: chunk.encode() };
                     outbox.send_snapshot(to.0, transfer.id, body);
                 }
                 Err(miss) => {
@@ -265,7 +272,7 @@ impl SnapshotSender {
 }
 
 impl OutgoingTransfer {
-    fn new(now: Instant, id: u64, raft_message: raft::Message, header: Head) -> OutgoingTransfer {
+    fn new(now: Instant, id: u64, raft_message: raft::Message, header: SnapshotHeader) -> OutgoingTransfer {
         OutgoingTransfer {
             id,
             raft_message,
@@ -288,11 +295,11 @@ impl OutgoingTransfer {
     ///
     /// A cache miss is an error only at the first record. A later miss ends the chunk, and recurs for the
     /// next chunk.
-    fn read_chunk(&mut self, store: &WritableStore) -> Result<Piece, Cold> {
+    fn read_chunk(&mut self, store: &WritableStore) -> Result<SnapshotChunk, CacheMiss> {
         if self.next == Seq(0) {
-            return Ok(Piece::Head(self.header.clone()));
+            return Ok(SnapshotChunk::Header(self.header.clone()));
         }
-        let (history, watermark) = (store.history().records(), self.header.floor);
+        let (history, watermark) = (store.history().records(), self.header.watermark);
         let last_seq_at_watermark = match self.last_seq_at_watermark {
             Some(seq) => seq,
             None => *self.last_seq_at_watermark.insert(history.last_seq_at(watermark)?),
@@ -301,18 +308,18 @@ impl OutgoingTransfer {
         let (mut bytes, mut end, mut examined) =
             (Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8), start, 0);
         // Copies one run of adjacent records, and returns whether to continue with the next run.
-        let mut copy_run = || -> Result<bool, Cold> {
+        let mut copy_run = || -> Result<bool, CacheMiss> {
             let run = history.run(end)?;
             let run = run.unwrap_or_else(|| {
                 panic!("the history ends before record {end}, but the snapshot extends to record {last}")
             });
-            let run_end = run.behind;
+            let run_end = run.end_seq;
             for record in run.take_while(|record| record.seq() <= last) {
                 if bytes.len() >= CHUNK_BYTES || examined == CHUNK_RECORDS_MAX {
                     return Ok(false);
                 }
                 examined += 1;
-                if store.is_alive(&record, watermark, last_seq_at_watermark)? {
+                if store.is_record_needed(&record, watermark, last_seq_at_watermark)? {
                     bytes.extend_from_slice(record.bytes());
                     bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
                 }
@@ -329,13 +336,17 @@ impl OutgoingTransfer {
         };
         match outcome {
             Err(miss) if end == start => Err(miss),
-            _ => Ok(Piece::Records { at: start, behind: end, bytes: bytes.into() }),
+            _ => Ok(SnapshotChunk::Records { start, end, bytes: bytes.into() }),
         }
     }
 }
 
 /// Builds the header for a snapshot of the published version, which includes the entries up to `applied`.
-fn build_header(store: &WritableStore, mut applied: EntryId, conf: Members) -> Result<Head, Cold> {
+fn build_header(
+    store: &WritableStore,
+    mut applied: EntryId,
+    conf: IndexedConfState,
+) -> Result<SnapshotHeader, CacheMiss> {
     let view = store.view();
     let mut rows = Vec::new();
     let is_omitted = |table: &Table| match table {
@@ -343,7 +354,7 @@ fn build_header(store: &WritableStore, mut applied: EntryId, conf: Members) -> R
         Table::Auth => seeded::is(Bug::TransferWithoutUsers),
         _ => false,
     };
-    for table in TABLES.into_iter().filter(|table| !is_omitted(table)) {
+    for table in METADATA_TABLES.into_iter().filter(|table| !is_omitted(table)) {
         let mut cursor = view.index.rows(table, &[]);
         while let Some((key, value)) = cursor.next()? {
             rows.push((table, key.to_vec(), value.to_vec()));
@@ -352,10 +363,10 @@ fn build_header(store: &WritableStore, mut applied: EntryId, conf: Members) -> R
     if seeded::is(Bug::TransferClaimsMore) {
         applied.index += 1;
     }
-    Ok(Head {
+    Ok(SnapshotHeader {
         applied,
         state: store.published().1,
-        floor: store.reclaimed().floor(),
+        watermark: store.reclaim_state().watermark(),
         last_seq: view.now()?.last,
         members: conf,
         rows,

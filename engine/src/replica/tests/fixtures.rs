@@ -8,15 +8,15 @@ use raft::{ConfState, HardState, LogIndex, MemberId, Raft, Restored, Term};
 use crate::disk::mem::MemDisk;
 use crate::disk::{DiskError, Outcome};
 use crate::error::ApiError;
-use crate::mvcc::store::State;
+use crate::mvcc::store::StoreState;
 use crate::pager;
 use crate::replica::cluster::liveness::PeerLiveness;
 use crate::replica::event::EventQueue;
 use crate::replica::force_new_cluster::simulate_agreement;
-use crate::replica::maintenance::checkpoint_meta::Members;
+use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::replica::message::{Message, Outbox};
 use crate::replica::{CallId, Caller, Config, Event, WritableStore, open};
-use crate::snapshot::transfer::Head;
+use crate::snapshot::transfer::SnapshotHeader;
 use crate::types::{Revision, Seq};
 use crate::wal::EntryId;
 
@@ -54,7 +54,7 @@ pub fn follower() -> Raft {
         boundary_index: LogIndex(0),
         boundary_term: Term(0),
         entries: Vec::new(),
-        starts: 1,
+        incarnation: 1,
         recovering: None,
     };
     Raft::new(config().raft, restored).unwrap()
@@ -77,7 +77,7 @@ pub fn leader() -> Raft {
             raft.applied(entries.last().unwrap().index);
         }
     }
-    assert!(raft.is_leader() && raft.takes_conf_changes(), "the election did not complete");
+    assert!(raft.is_leader() && raft.accepts_conf_changes(), "the election did not complete");
     raft
 }
 
@@ -91,8 +91,8 @@ pub fn active_peers(now: Instant, peers: &[u64]) -> PeerLiveness {
 /// Drains `events`, which must only resume or fail calls.
 pub fn take_outcomes(events: &mut EventQueue) -> Vec<(Caller, Result<(), ApiError>)> {
     let outcome = |event| match event {
-        Event::Go { call } => (call, Ok(())),
-        Event::Refused { call, error } => (call, Err(error)),
+        Event::Resume { call } => (call, Ok(())),
+        Event::Failed { call, error } => (call, Err(error)),
         event => panic!("unexpected event {event:?}"),
     };
     events.drain(..).map(outcome).collect()
@@ -110,13 +110,13 @@ pub fn disk_full() -> Outcome {
 
 /// Returns the header of a snapshot of eight records and the entries up to `index`, with the reclaim
 /// watermark at revision 3.
-pub fn snapshot_header(index: u64) -> Head {
-    Head {
+pub fn snapshot_header(index: u64) -> SnapshotHeader {
+    SnapshotHeader {
         applied: EntryId { index, term: 3 },
-        state: State { revision: Revision(7), compacted: Revision(-1) },
-        floor: Revision(3),
+        state: StoreState { revision: Revision(7), compacted: Revision(-1) },
+        watermark: Revision(3),
         last_seq: Seq(8),
-        members: Members::default(),
+        members: IndexedConfState::default(),
         rows: Vec::new(),
     }
 }
@@ -135,6 +135,6 @@ pub fn snapshot_message(from: u64, to: u64, index: u64) -> raft::Message {
 /// Returns an empty store that has never been written to a disk.
 pub fn empty_store() -> WritableStore {
     let (config, mut disk) = (config(), MemDisk::new());
-    let pages = pager::open(&mut disk, None, config.map).unwrap().writer;
+    let pages = pager::open(&mut disk, None, config.index_limits).unwrap().writer;
     open::create_store(&config, &mut disk, pages).unwrap()
 }

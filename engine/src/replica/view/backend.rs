@@ -4,17 +4,17 @@
 use std::time::Instant;
 
 use crate::auth::Auth;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::view::View;
 use crate::pager;
 use crate::pager::page::ReadPages;
 use crate::replica::{CallId, Fatal, ReadStart, Replica};
 
-use super::{Outpost, Visit};
+use super::{ReadGuard, ReadView};
 
 /// The identity and current role of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct MemberStatus {
     /// The cluster ID.
     pub cluster: u64,
     /// The ID of this member.
@@ -26,12 +26,12 @@ pub struct Standing {
     /// Whether this member is a learner.
     pub is_learner: bool,
     /// Whether authentication is enabled. If so, frontend threads forward every call to the replica thread.
-    pub asks_who: bool,
+    pub auth_enabled: bool,
 }
 
 /// Read access to a member. [`Replica`] implements it on the replica thread, and [`ReadGuard`] on frontend
 /// threads.
-pub trait Backend {
+pub trait ReadStore {
     /// The type through which index pages are read.
     type Pages: ReadPages;
 
@@ -39,11 +39,11 @@ pub trait Backend {
     fn view(&self) -> View<'_, Self::Pages>;
 
     /// Returns the identity and current role of the member.
-    fn standing(&self) -> Standing;
+    fn status(&self) -> MemberStatus;
 
     /// Returns the users and roles. They are available only on the replica thread, so frontend threads get
     /// `None`.
-    fn auth_here(&self) -> Option<&Auth>;
+    fn local_auth(&self) -> Option<&Auth>;
 
     /// Starts loading the page or record that a read missed. Emits
     /// [`Event::Resume`](crate::replica::Event::Resume) for `call` when the read should be retried.
@@ -51,7 +51,7 @@ pub trait Backend {
     /// # Errors
     ///
     /// Returns [`Fatal::Damaged`] if the data is corrupt.
-    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal>;
+    fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal>;
 
     /// Begins a linearizable read; see [`Replica::read_index`].
     fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart;
@@ -64,22 +64,22 @@ pub trait Backend {
     fn replica(&mut self) -> &mut Replica;
 }
 
-impl Backend for Replica {
+impl ReadStore for Replica {
     type Pages = pager::Writer;
 
     fn view(&self) -> View<'_, pager::Writer> {
         Replica::view(self)
     }
 
-    fn standing(&self) -> Standing {
-        Replica::standing(self)
+    fn status(&self) -> MemberStatus {
+        Replica::status(self)
     }
 
-    fn auth_here(&self) -> Option<&Auth> {
+    fn local_auth(&self) -> Option<&Auth> {
         Some(Replica::auth(self))
     }
 
-    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+    fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {
         Replica::fetch(self, miss, call)
     }
 
@@ -92,22 +92,22 @@ impl Backend for Replica {
     }
 }
 
-impl<B: Backend> Backend for &mut B {
+impl<B: ReadStore> ReadStore for &mut B {
     type Pages = B::Pages;
 
     fn view(&self) -> View<'_, B::Pages> {
         (**self).view()
     }
 
-    fn standing(&self) -> Standing {
-        (**self).standing()
+    fn status(&self) -> MemberStatus {
+        (**self).status()
     }
 
-    fn auth_here(&self) -> Option<&Auth> {
-        (**self).auth_here()
+    fn local_auth(&self) -> Option<&Auth> {
+        (**self).local_auth()
     }
 
-    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+    fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {
         (**self).fetch(miss, call)
     }
 
@@ -121,26 +121,26 @@ impl<B: Backend> Backend for &mut B {
 }
 
 /// A thread's long-lived handle to the member: the [`Replica`] itself, or a [`ReadView`].
-pub trait Host: 'static {
+pub trait StoreHandle: 'static {
     /// Access to the member for one synchronous slice of work.
-    type Visit<'a>: Backend;
+    type Guard<'a>: ReadStore;
 
     /// Begins a slice of work. On a frontend thread this pins the newest published version.
-    fn visit(&mut self) -> Self::Visit<'_>;
+    fn pin(&mut self) -> Self::Guard<'_>;
 }
 
-impl Host for Replica {
-    type Visit<'a> = &'a mut Replica;
+impl StoreHandle for Replica {
+    type Guard<'a> = &'a mut Replica;
 
-    fn visit(&mut self) -> &mut Replica {
+    fn pin(&mut self) -> &mut Replica {
         self
     }
 }
 
-impl Host for Outpost {
-    type Visit<'a> = Visit<'a>;
+impl StoreHandle for ReadView {
+    type Guard<'a> = ReadGuard<'a>;
 
-    fn visit(&mut self) -> Visit<'_> {
-        Outpost::visit(self)
+    fn pin(&mut self) -> ReadGuard<'_> {
+        ReadView::pin(self)
     }
 }

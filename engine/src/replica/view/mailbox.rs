@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::{Floor, Standing};
+use super::{MemberStatus, ReadWatermark};
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
-use crate::mvcc::history::delta::{Lent, News};
+use crate::mvcc::history::delta::{HistoryDelta, LoadedData};
 use crate::replica::CallId;
 
 /// A request from a read view to the replica thread.
@@ -20,7 +20,7 @@ pub enum ViewRequest {
     /// Requests a reply once a linearizable read may be served.
     ReadIndex(CallId),
     /// Requests the data behind a cache miss.
-    Load(Cold, CallId),
+    Load(CacheMiss, CallId),
 }
 
 /// The replica thread's reply to a [`ViewRequest`].
@@ -28,7 +28,7 @@ pub enum ViewRequest {
 pub struct ViewReply {
     pub call: CallId,
     /// The history data that was loaded, which is empty for other requests, or the error for the call.
-    pub outcome: Result<Lent, ApiError>,
+    pub outcome: Result<LoadedData, ApiError>,
 }
 
 /// The updates that a read view has not taken yet.
@@ -37,9 +37,9 @@ pub struct Inbox {
     /// A complete copy of the history's directory, if the view is new or has fallen too far behind.
     pub records: Option<Box<Records>>,
     /// The changes to the history after that copy, or after the view's last update.
-    pub deltas: VecDeque<News>,
+    pub deltas: VecDeque<HistoryDelta>,
     pub replies: Vec<ViewReply>,
-    pub status: Standing,
+    pub status: MemberStatus,
 }
 
 /// The two-way channel between the replica thread and one read view.
@@ -49,7 +49,7 @@ pub struct Mailbox {
     has_updates: AtomicBool,
     requests: Mutex<Vec<ViewRequest>>,
     has_requests: AtomicBool,
-    pub watermark: Floor,
+    pub watermark: ReadWatermark,
     local_reads_linearizable: AtomicBool,
     wake_on_publish: AtomicBool,
 }

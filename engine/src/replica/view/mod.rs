@@ -39,7 +39,7 @@ mod publisher;
 mod reader;
 mod watermark;
 
-pub use backend::{Backend, Host, Standing};
+pub use backend::{MemberStatus, ReadStore, StoreHandle};
 pub(super) use publisher::ViewPublisher;
-pub use reader::{Outpost, Visit};
-pub use watermark::Floor;
+pub use reader::{ReadGuard, ReadView};
+pub use watermark::ReadWatermark;

@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::mailbox::{Mailbox, ViewReply, ViewRequest};
-use super::{Outpost, Standing};
+use super::{MemberStatus, ReadView};
 use crate::error::ApiError;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::History;
-use crate::mvcc::history::delta::Lent;
+use crate::mvcc::history::delta::LoadedData;
 use crate::mvcc::index::Root;
 use crate::mvcc::published::Published;
-use crate::mvcc::store::State;
+use crate::mvcc::store::StoreState;
 use crate::pager::Reader;
 use crate::replica::{CallId, Caller, WritableStore};
 use crate::types::Revision;
@@ -36,7 +36,7 @@ pub struct ViewPublisher {
 struct ViewHandle {
     mailbox: Arc<Mailbox>,
     /// The status that was last sent to the view.
-    status: Standing,
+    status: MemberStatus,
     /// Whether the view has been sent its first copy of the chunk directory.
     is_initialized: bool,
     needs_wakeup: bool,
@@ -47,20 +47,20 @@ struct PendingRequest {
     /// The index of the requesting view.
     view: usize,
     call: CallId,
-    miss: Option<Cold>,
+    miss: Option<CacheMiss>,
 }
 
 impl ViewPublisher {
     /// Adds a view. It must not be read before the next publication.
-    pub fn add(&mut self, reader: Reader) -> Outpost {
+    pub fn add(&mut self, reader: Reader) -> ReadView {
         let mailbox = Arc::new(Mailbox::default());
         self.views.push(ViewHandle {
             mailbox: Arc::clone(&mailbox),
-            status: Standing::default(),
+            status: MemberStatus::default(),
             is_initialized: false,
             needs_wakeup: false,
         });
-        Outpost::new(reader, mailbox)
+        ReadView::new(reader, mailbox)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -69,7 +69,7 @@ impl ViewPublisher {
 
     /// Makes the version with this `root` and `state` visible to other threads. The history deltas are sent
     /// first, so that no view sees an index entry whose record it does not know.
-    pub fn publish(&mut self, store: &mut WritableStore, root: Root, state: State) {
+    pub fn publish(&mut self, store: &mut WritableStore, root: Root, state: StoreState) {
         self.send_deltas(store.history_mut());
         let next_seq = store.history().next_seq();
         store.pages_mut().publish(root.page, Published { root, state, next_seq }.tag());
@@ -80,8 +80,8 @@ impl ViewPublisher {
         if self.views.is_empty() {
             return;
         }
-        history.begin_news();
-        let deltas = history.take_news();
+        history.enable_deltas();
+        let deltas = history.take_deltas();
         for view in &mut self.views {
             let mut queued = 0;
             view.mailbox.update_inbox(|inbox| {
@@ -99,7 +99,7 @@ impl ViewPublisher {
     }
 
     /// Sends `status` to the views that have a different one.
-    pub fn set_status(&mut self, status: Standing) {
+    pub fn set_status(&mut self, status: MemberStatus) {
         for view in self.views.iter_mut().filter(|view| view.status != status) {
             view.status = status;
             view.needs_wakeup = true;
@@ -118,7 +118,7 @@ impl ViewPublisher {
 
     /// Takes the new requests of all views. Each is returned with its cache miss, or with `None` if it needs
     /// a read index.
-    pub fn take_requests(&mut self) -> Vec<(Caller, Option<Cold>)> {
+    pub fn take_requests(&mut self) -> Vec<(Caller, Option<CacheMiss>)> {
         let mut requests = Vec::new();
         for (view, handle) in self.views.iter().enumerate() {
             for request in handle.mailbox.take_requests() {
@@ -137,7 +137,7 @@ impl ViewPublisher {
     /// Replies to a request. If the view missed history data, the reply shares that data from `history`.
     pub fn reply(&mut self, request_id: u64, outcome: Result<(), ApiError>, history: &History) {
         let Some(PendingRequest { view, call, miss }) = self.pending.remove(&request_id) else { return };
-        let loaded = |()| miss.map_or_else(Lent::default, |miss| history.records().lend(&miss));
+        let loaded = |()| miss.map_or_else(LoadedData::default, |miss| history.records().share_loaded(&miss));
         let view = &mut self.views[view];
         view.needs_wakeup = true;
         view.mailbox

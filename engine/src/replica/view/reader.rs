@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::mailbox::{Inbox, Mailbox, ViewReply, ViewRequest};
-use super::{Backend, Standing};
+use super::{MemberStatus, ReadStore};
 use crate::auth::Auth;
-use crate::mvcc::Cold;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::published::Published;
 use crate::mvcc::view::View;
-use crate::pager::{Guard, Reader};
+use crate::pager::{Reader, VersionGuard};
 use crate::replica::{CallId, Event, Fatal, ReadStart, Replica};
 use crate::types::Revision;
 
@@ -22,24 +22,24 @@ use crate::types::Revision;
 /// the guard. It then calls [`ReadView::set_watermark`] with the oldest revision that it still needs, and
 /// wakes the replica thread if [`ReadView::flush_requests`] returns true.
 #[derive(Debug)]
-pub struct Outpost {
+pub struct ReadView {
     reader: Reader,
     records: Records,
     mailbox: Arc<Mailbox>,
-    status: Standing,
+    status: MemberStatus,
     requests: Vec<ViewRequest>,
     replies: VecDeque<ViewReply>,
     /// The watermark that was last stored in the mailbox.
     watermark: Option<Revision>,
 }
 
-impl Outpost {
-    pub(super) fn new(reader: Reader, mailbox: Arc<Mailbox>) -> Outpost {
-        Outpost {
+impl ReadView {
+    pub(super) fn new(reader: Reader, mailbox: Arc<Mailbox>) -> ReadView {
+        ReadView {
             reader,
             records: Records::default(),
             mailbox,
-            status: Standing::default(),
+            status: MemberStatus::default(),
             requests: Vec::new(),
             replies: VecDeque::new(),
             watermark: None,
@@ -51,14 +51,14 @@ impl Outpost {
     ///
     /// The guard returns only the replies that had arrived before this call. Replies that arrive with it may
     /// refer to a newer version, and wait for the next guard.
-    pub fn visit(&mut self) -> Visit<'_> {
+    pub fn pin(&mut self) -> ReadGuard<'_> {
         let ready_replies = self.replies.len();
         let compacted = Published::of(&self.reader.newest()).state.compacted;
         if self.watermark.is_none_or(|watermark| compacted < watermark) {
             self.watermark = Some(compacted);
             self.mailbox.watermark.set(self.watermark);
         }
-        let Outpost { reader, records, mailbox, status, requests, replies, .. } = self;
+        let ReadView { reader, records, mailbox, status, requests, replies, .. } = self;
         let guard = reader.pin();
         if let Some(inbox) = mailbox.take_inbox() {
             apply_updates(inbox, records, status, replies);
@@ -69,12 +69,12 @@ impl Outpost {
             last_seq.0 + 1 >= published.next_seq.0,
             "version {published:?} is ahead of the view's records, which end at {last_seq}"
         );
-        Visit { guard, records, mailbox, status: *status, requests, replies, ready_replies, published }
+        ReadGuard { guard, records, mailbox, status: *status, requests, replies, ready_replies, published }
     }
 
     /// Sets the oldest revision that this thread still reads, which reclaim must keep. `None` means that it
     /// reads nothing.
-    pub fn settle(&mut self, oldest: Option<Revision>) {
+    pub fn set_watermark(&mut self, oldest: Option<Revision>) {
         if self.watermark != oldest {
             self.watermark = oldest;
             self.mailbox.watermark.set(oldest);
@@ -85,7 +85,7 @@ impl Outpost {
     ///
     /// Returns true if that has just been enabled. A publication may then have been missed, so the caller
     /// must pin the view again.
-    pub fn listen(&self, enabled: bool) -> bool {
+    pub fn set_wake_on_publish(&self, enabled: bool) -> bool {
         let is_new = enabled && !self.mailbox.wakes_on_publish();
         self.mailbox.set_wake_on_publish(enabled);
         is_new
@@ -93,7 +93,7 @@ impl Outpost {
 
     /// Sends the queued requests to the replica thread. Returns true if there were any, in which case the
     /// caller must wake that thread.
-    pub fn has_asked(&mut self) -> bool {
+    pub fn flush_requests(&mut self) -> bool {
         let has_requests = !self.requests.is_empty();
         if has_requests {
             self.mailbox.send_requests(&mut self.requests);
@@ -110,24 +110,24 @@ impl Outpost {
 fn apply_updates(
     inbox: Inbox,
     records: &mut Records,
-    status: &mut Standing,
+    status: &mut MemberStatus,
     replies: &mut VecDeque<ViewReply>,
 ) {
     if let Some(copy) = inbox.records {
         *records = *copy;
     }
-    inbox.deltas.into_iter().for_each(|delta| records.hear(delta));
+    inbox.deltas.into_iter().for_each(|delta| records.apply_delta(delta));
     *status = inbox.status;
     replies.extend(inbox.replies);
 }
 
 /// A pinned version of the store. Its index pages stay valid until the guard is dropped.
 #[derive(Debug)]
-pub struct Visit<'a> {
-    guard: Guard<'a>,
+pub struct ReadGuard<'a> {
+    guard: VersionGuard<'a>,
     records: &'a mut Records,
     mailbox: &'a Mailbox,
-    status: Standing,
+    status: MemberStatus,
     requests: &'a mut Vec<ViewRequest>,
     replies: &'a mut VecDeque<ViewReply>,
     /// The number of replies at the front of the queue that this guard may return.
@@ -135,7 +135,7 @@ pub struct Visit<'a> {
     published: Published,
 }
 
-impl Visit<'_> {
+impl ReadGuard<'_> {
     /// Returns the next event for one of this thread's calls.
     pub fn poll_event(&mut self) -> Option<Event> {
         loop {
@@ -144,21 +144,21 @@ impl Visit<'_> {
                 self.replies.pop_front().expect("ready replies are in the queue");
             match outcome {
                 Ok(loaded) => {
-                    self.records.keep_lent(loaded);
-                    if call != CallId::NOBODY {
-                        return Some(Event::Go { call });
+                    self.records.install_loaded(loaded);
+                    if call != CallId::DETACHED {
+                        return Some(Event::Resume { call });
                     }
                 }
-                Err(error) => return Some(Event::Refused { call, error }),
+                Err(error) => return Some(Event::Failed { call, error }),
             }
         }
     }
 }
 
-impl<'a> Backend for Visit<'a> {
-    type Pages = Guard<'a>;
+impl<'a> ReadStore for ReadGuard<'a> {
+    type Pages = VersionGuard<'a>;
 
-    fn view(&self) -> View<'_, Guard<'a>> {
+    fn view(&self) -> View<'_, VersionGuard<'a>> {
         View {
             index: IndexView::new(&self.guard, self.published.root),
             history: self.records,
@@ -167,15 +167,15 @@ impl<'a> Backend for Visit<'a> {
         }
     }
 
-    fn standing(&self) -> Standing {
+    fn status(&self) -> MemberStatus {
         self.status
     }
 
-    fn auth_here(&self) -> Option<&Auth> {
+    fn local_auth(&self) -> Option<&Auth> {
         None
     }
 
-    fn fetch(&mut self, miss: &Cold, call: CallId) -> Result<(), Fatal> {
+    fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {
         self.requests.push(ViewRequest::Load(miss.clone(), call));
         Ok(())
     }

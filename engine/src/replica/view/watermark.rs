@@ -12,18 +12,18 @@ use crate::types::Revision;
 ///
 /// [`Publication::pin`]: crate::pager::epoch::Publication::pin
 #[derive(Debug)]
-pub struct Floor(AtomicU64);
+pub struct ReadWatermark(AtomicU64);
 
 /// The stored value while the view reads nothing.
 const NONE: u64 = u64::MAX;
 
-impl Default for Floor {
-    fn default() -> Floor {
-        Floor(AtomicU64::new(NONE))
+impl Default for ReadWatermark {
+    fn default() -> ReadWatermark {
+        ReadWatermark(AtomicU64::new(NONE))
     }
 }
 
-impl Floor {
+impl ReadWatermark {
     /// Declares that the view reads no revision older than `oldest` until the next call. `None` means that it
     /// reads nothing.
     pub fn set(&self, oldest: Option<Revision>) {

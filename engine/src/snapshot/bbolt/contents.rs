@@ -14,7 +14,7 @@ use crate::lease::record::{self, Lease};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
 use crate::mvcc::view::View;
-use crate::mvcc::{Cold, wire};
+use crate::mvcc::{CacheMiss, wire};
 use crate::pager::page::ReadPages;
 use crate::request::AlarmKind;
 use crate::types::{LeaseId, Member, Revision};
@@ -26,7 +26,7 @@ pub const BUCKETS: [&str; 9] =
 
 /// Everything that a snapshot file contains in addition to the keys.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub struct SnapshotMetadata {
     /// The last log entry whose effect the snapshot includes.
     pub applied: EntryId,
     /// The voters and learners.
@@ -50,35 +50,35 @@ pub struct Facts {
 /// # Errors
 ///
 /// Returns a [`CacheMiss`] if an index page must be loaded first. The same type reports a corrupt row.
-pub fn leases<R: ReadPages>(view: &View<'_, R>) -> Result<Vec<(LeaseId, Lease)>, Cold> {
+pub fn leases<R: ReadPages>(view: &View<'_, R>) -> Result<Vec<(LeaseId, Lease)>, CacheMiss> {
     let mut leases = Vec::new();
     let mut rows = view.index.rows(Table::Lease, &[]);
     while let Some((key, value)) = rows.next()? {
         let lease = record::parse_row(key, &value);
-        leases.push(lease.ok_or_else(|| Cold::Damaged(format!("malformed lease table row {key:?}")))?);
+        leases.push(lease.ok_or_else(|| CacheMiss::Corrupt(format!("malformed lease table row {key:?}")))?);
     }
     Ok(leases)
 }
 
 /// The key-value pairs of one bucket.
-pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the rows of every bucket except `key`, by bucket name.
-pub fn rows(facts: &Facts) -> BTreeMap<&'static str, Rows> {
-    let mut rows: BTreeMap<_, Rows> = BUCKETS.map(|bucket| (bucket, Rows::new())).into();
-    rows.insert("alarm", facts.alarms.iter().map(|&alarm| (alarm_key(alarm), Vec::new())).collect());
-    put_auth(&facts.auth, &mut rows);
-    let version = facts.storage_version.clone().into_bytes();
+pub fn rows(metadata: &SnapshotMetadata) -> BTreeMap<&'static str, BucketRows> {
+    let mut rows: BTreeMap<_, BucketRows> = BUCKETS.map(|bucket| (bucket, BucketRows::new())).into();
+    rows.insert("alarm", metadata.alarms.iter().map(|&alarm| (alarm_key(alarm), Vec::new())).collect());
+    put_auth(&metadata.auth, &mut rows);
+    let version = metadata.storage_version.clone().into_bytes();
     rows.insert("cluster", [(b"clusterVersion".to_vec(), version)].into());
-    rows.insert("lease", facts.leases.iter().map(lease_row).collect());
+    rows.insert("lease", metadata.leases.iter().map(lease_row).collect());
     let member =
         |member: &Member| (format!("{:x}", member.id).into_bytes(), member_json(member).into_bytes());
-    rows.insert("members", facts.members.iter().map(member).collect());
-    rows.insert("meta", meta_rows(facts));
+    rows.insert("members", metadata.members.iter().map(member).collect());
+    rows.insert("meta", meta_rows(metadata));
     rows
 }
 
-fn put_auth(auth: &Auth, rows: &mut BTreeMap<&'static str, Rows>) {
+fn put_auth(auth: &Auth, rows: &mut BTreeMap<&'static str, BucketRows>) {
     if *auth == Auth::default() {
         return;
     }
@@ -94,16 +94,16 @@ fn put_auth(auth: &Auth, rows: &mut BTreeMap<&'static str, Rows>) {
     rows.insert("authRoles", roles.collect());
 }
 
-fn meta_rows(facts: &Facts) -> Rows {
-    let mut rows: Rows = [
-        (b"confState".to_vec(), conf_state_json(&facts.conf_state).into_bytes()),
-        (b"consistent_index".to_vec(), facts.applied.index.to_be_bytes().to_vec()),
-        (b"storageVersion".to_vec(), facts.storage_version.clone().into_bytes()),
-        (b"term".to_vec(), facts.applied.term.to_be_bytes().to_vec()),
+fn meta_rows(metadata: &SnapshotMetadata) -> BucketRows {
+    let mut rows: BucketRows = [
+        (b"confState".to_vec(), conf_state_json(&metadata.conf_state).into_bytes()),
+        (b"consistent_index".to_vec(), metadata.applied.index.to_be_bytes().to_vec()),
+        (b"storageVersion".to_vec(), metadata.storage_version.clone().into_bytes()),
+        (b"term".to_vec(), metadata.applied.term.to_be_bytes().to_vec()),
     ]
     .into();
-    if facts.compacted > Revision::NEVER_COMPACTED {
-        let compacted = RowKey::new(facts.compacted, 0, false).to_vec();
+    if metadata.compacted > Revision::NEVER_COMPACTED {
+        let compacted = RowKey::new(metadata.compacted, 0, false).to_vec();
         rows.insert(b"finishedCompactRev".to_vec(), compacted.clone());
         rows.insert(b"scheduledCompactRev".to_vec(), compacted);
     }
@@ -188,7 +188,7 @@ mod tests {
         let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
         let ann = User { password: b"hash".to_vec(), no_password: false, roles: vec!["some".into()] };
         auth.users.insert("ann".into(), ann);
-        let facts = Facts {
+        let metadata = SnapshotMetadata {
             applied: EntryId { index: 258, term: 3 },
             conf_state: ConfState::new([MemberId(7)], [MemberId(5)]),
             compacted: Revision(-1),
@@ -198,7 +198,7 @@ mod tests {
             auth,
             storage_version: "3.6.0".into(),
         };
-        let all = rows(&facts);
+        let all = rows(&metadata);
         assert_eq!(all.keys().copied().collect::<Vec<_>>(), BUCKETS);
         let check = |bucket: &str, key: &[u8], value: &[u8]| {
             let found = all[bucket].get(key).unwrap_or_else(|| panic!("{bucket} has {:?}", all[bucket]));
@@ -219,7 +219,7 @@ mod tests {
         check("meta", b"consistent_index", b"\0\0\0\0\0\0\x01\x02");
         check("meta", b"term", b"\0\0\0\0\0\0\0\x03");
         assert_eq!(all["meta"].len(), 4, "an uncompacted store has no compaction rows");
-        let compacted = rows(&Facts { compacted: Revision(9), ..facts });
+        let compacted = rows(&SnapshotMetadata { compacted: Revision(9), ..metadata });
         assert_eq!(compacted["meta"][&b"finishedCompactRev"[..]], b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\0");
         assert_eq!(json_string("a\"\\\n\u{e9}"), "\"a\\\"\\\\\\u000a\u{e9}\"");
     }

@@ -9,23 +9,23 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest, Sha256};
 
-use super::contents::{self, Facts};
-use super::layout::{FIRST_PAGE, PAGE, put_meta};
-use super::tree::{Pages, Tree};
-use crate::mvcc::Cold;
+use super::contents::{self, SnapshotMetadata};
+use super::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
+use super::tree::{PageOutput, TreeWriter};
+use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
-use crate::mvcc::rows::{Purpose, Rows};
+use crate::mvcc::rows::{BucketScan, RowPurpose};
 use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::types::Revision;
 
 /// The size in bytes of the SHA-256 digest that follows the image.
-pub const DIGEST: usize = 32;
+pub const DIGEST_LEN: usize = 32;
 
 /// Bytes that are only counted or have already been sent are dropped from the buffer when they exceed this
 /// size.
-const UNWANTED_MAX: usize = 64 << 10;
+const DISCARD_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// The resumable state of generating a bbolt file.
 ///
@@ -33,24 +33,32 @@ const UNWANTED_MAX: usize = 64 << 10;
 /// [`Image::consume`] until [`Image::encoded_len`] bytes have been consumed, and append [`Image::digest`].
 #[derive(Debug)]
 pub struct Image {
-    facts: Facts,
-    rows: Rows,
+    metadata: SnapshotMetadata,
+    rows: BucketScan,
     /// The writer of the `key` bucket, or `None` once the current pass has finished.
-    keys: Option<Tree>,
-    pages: Pages,
+    keys: Option<TreeWriter>,
+    pages: PageOutput,
     /// The number of bytes at the start of the output buffer that have been consumed.
     sent: usize,
     /// The number of pages in the file, known after the first pass.
-    counted: Option<u64>,
+    page_count: Option<u64>,
     digest: Sha256,
 }
 
 impl Image {
     /// Creates an image of the store at `revision`. `metadata` must describe the same point in time.
-    pub fn new(facts: Facts, revision: Revision) -> Image {
-        let rows = Rows::new(Purpose::Image, facts.compacted, revision);
-        let pages = Pages { out: Vec::new(), next: FIRST_PAGE };
-        Image { facts, rows, keys: Some(Tree::new()), pages, sent: 0, counted: None, digest: Sha256::new() }
+    pub fn new(metadata: SnapshotMetadata, revision: Revision) -> Image {
+        let rows = BucketScan::new(RowPurpose::Image, metadata.compacted, revision);
+        let pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+        Image {
+            metadata,
+            rows,
+            keys: Some(TreeWriter::new()),
+            pages,
+            sent: 0,
+            page_count: None,
+            digest: Sha256::new(),
+        }
     }
 
     /// Returns the revision to pin. Reclaim must keep all versions that are visible at or after it.
@@ -71,23 +79,23 @@ impl Image {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-    ) -> Result<Progress<()>, Cold> {
-        assert!(self.counted.is_none(), "the pages have already been counted");
-        let passed = self.advance(view, budget, |pages| {
-            if pages.out.len() > UNWANTED_MAX {
+    ) -> Result<Progress<()>, CacheMiss> {
+        assert!(self.page_count.is_none(), "the pages have already been counted");
+        let progress = self.advance(view, budget, |pages| {
+            if pages.out.len() > DISCARD_THRESHOLD_BYTES {
                 pages.out.clear();
             }
             true
         })?;
-        if let Progress::Done(root) = passed {
-            self.counted = Some(root + 1);
-            self.pages = Pages { out: Vec::new(), next: FIRST_PAGE };
+        if let Progress::Done(root) = progress {
+            self.page_count = Some(root + 1);
+            self.pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
             self.rows.rewind();
-            self.keys = Some(Tree::new());
+            self.keys = Some(TreeWriter::new());
             put_meta(&mut self.pages.out, 0, root, root + 1, 2);
             put_meta(&mut self.pages.out, 1, root, root + 1, 1);
         }
-        Ok(passed.map(|_| ()))
+        Ok(progress.map(|_| ()))
     }
 
     /// Returns the size of the image in bytes, excluding the digest.
@@ -96,11 +104,11 @@ impl Image {
     ///
     /// Panics if [`Image::count`] is not done.
     pub fn encoded_len(&self) -> u64 {
-        self.counted.expect("the pages must be counted first") * PAGE as u64
+        self.page_count.expect("the pages must be counted first") * PAGE_SIZE as u64
     }
 
     /// Returns the bytes that have been generated but not yet consumed.
-    pub fn at_hand(&self) -> &[u8] {
+    pub fn buffered(&self) -> &[u8] {
         &self.pages.out[self.sent..]
     }
 
@@ -112,7 +120,7 @@ impl Image {
     pub fn consume(&mut self, len: usize) {
         self.digest.update(&self.pages.out[self.sent..][..len]);
         self.sent += len;
-        if self.sent == self.pages.out.len() || self.sent > UNWANTED_MAX {
+        if self.sent == self.pages.out.len() || self.sent > DISCARD_THRESHOLD_BYTES {
             self.pages.out.drain(..std::mem::take(&mut self.sent));
         }
     }
@@ -131,22 +139,22 @@ impl Image {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-        wanted: usize,
-    ) -> Result<Progress<()>, Cold> {
-        let counted = self.counted.expect("the pages must be counted first");
-        if self.at_hand().len() >= wanted || self.keys.is_none() {
+        min_len: usize,
+    ) -> Result<Progress<()>, CacheMiss> {
+        let page_count = self.page_count.expect("the pages must be counted first");
+        if self.buffered().len() >= min_len || self.keys.is_none() {
             return Ok(Progress::Done(()));
         }
-        let end = self.sent + wanted;
+        let end = self.sent + min_len;
         if let Progress::Done(root) = self.advance(view, budget, |pages| pages.out.len() < end)? {
-            assert_eq!(root + 1, counted, "both passes must produce the same number of pages");
+            assert_eq!(root + 1, page_count, "both passes must produce the same number of pages");
             return Ok(Progress::Done(()));
         }
-        Ok(if self.at_hand().len() >= wanted { Progress::Done(()) } else { Progress::More })
+        Ok(if self.buffered().len() >= min_len { Progress::Done(()) } else { Progress::More })
     }
 
     /// Returns the SHA-256 of all bytes consumed so far.
-    pub fn digest(&self) -> [u8; DIGEST] {
+    pub fn digest(&self) -> [u8; DIGEST_LEN] {
         self.digest.clone().finalize().into()
     }
 
@@ -156,14 +164,14 @@ impl Image {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-        mut on: impl FnMut(&mut Pages) -> bool,
-    ) -> Result<Progress<u64>, Cold> {
+        mut should_continue: impl FnMut(&mut PageOutput) -> bool,
+    ) -> Result<Progress<u64>, CacheMiss> {
         let (pages, keys) = (&mut self.pages, self.keys.as_mut().expect("the pass has already finished"));
-        let passed = self.rows.advance(view, budget, |row| {
+        let progress = self.rows.advance(view, budget, |row| {
             keys.push(pages, &row.key, row.value);
-            on(pages)
+            should_continue(pages)
         })?;
-        Ok(match passed {
+        Ok(match progress {
             Progress::Done(()) => Progress::Done(self.finish()),
             Progress::More => Progress::More,
         })
@@ -173,12 +181,12 @@ impl Image {
         let pages = &mut self.pages;
         let mut buckets = BTreeMap::new();
         buckets.insert("key", self.keys.take().expect("the pass has already finished").finish(pages));
-        for (name, rows) in contents::rows(&self.facts) {
-            let mut tree = Tree::new();
+        for (name, rows) in contents::rows(&self.metadata) {
+            let mut tree = TreeWriter::new();
             rows.iter().for_each(|(key, value)| tree.push(pages, key, value));
             buckets.insert(name, tree.finish(pages));
         }
-        let mut root = Tree::new();
+        let mut root = TreeWriter::new();
         buckets.iter().for_each(|(name, page)| root.push_bucket(pages, name, *page));
         root.finish(pages)
     }
@@ -190,33 +198,34 @@ mod tests {
     use crate::apply::tests::world::World;
     use crate::mvcc::index::tests::pages::Random;
     use crate::request::{Compact, DeleteRange, KeyRange, Put, Write};
-    use crate::snapshot::bbolt::layout::{ELEMENT, HEADER, Kind};
+    use crate::snapshot::bbolt::layout::{ELEMENT_LEN, HEADER_LEN, PageKind};
 
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
     /// A minimal independent bbolt reader. Appends the rows of the tree at `page` to `rows` in order, and
     /// marks the tree's pages in `seen`.
     fn read(file: &[u8], page: u64, rows: &mut Pairs, seen: &mut [bool]) {
-        let bytes = &file[page as usize * PAGE..];
-        let long = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
-        let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
-        let short = |at: usize| u16::from_le_bytes(bytes[at..at + 2].try_into().unwrap());
-        assert_eq!(long(0), page);
-        for part in 0..=word(12) {
+        let bytes = &file[page as usize * PAGE_SIZE..];
+        let read_u64 = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
+        let read_u32 = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
+        let read_u16 = |at: usize| u16::from_le_bytes(bytes[at..at + 2].try_into().unwrap());
+        assert_eq!(read_u64(0), page);
+        for part in 0..=read_u32(12) {
             assert!(
                 !std::mem::replace(&mut seen[page as usize + part], true),
                 "page {page} is reached twice"
             );
         }
-        for n in 0..usize::from(short(10)) {
-            let element = HEADER + n * ELEMENT;
-            if short(8) == Kind::Leaf as u16 {
-                let (at, key, value) = (element + word(element + 4), word(element + 8), word(element + 12));
+        for n in 0..usize::from(read_u16(10)) {
+            let element = HEADER_LEN + n * ELEMENT_LEN;
+            if read_u16(8) == PageKind::Leaf as u16 {
+                let (at, key, value) =
+                    (element + read_u32(element + 4), read_u32(element + 8), read_u32(element + 12));
                 rows.push((bytes[at..at + key].to_vec(), bytes[at + key..at + key + value].to_vec()));
             } else {
-                let (at, key) = (element + word(element), word(element + 4));
+                let (at, key) = (element + read_u32(element), read_u32(element + 4));
                 let before = rows.len();
-                read(file, long(element + 8), rows, seen);
+                read(file, read_u64(element + 8), rows, seen);
                 assert_eq!(rows[before].0, bytes[at..at + key], "a branch key must be the child's first key");
             }
         }
@@ -224,8 +233,8 @@ mod tests {
 
     /// Reads all buckets of a file and checks that every page is reachable.
     fn buckets(file: &[u8]) -> BTreeMap<String, Pairs> {
-        assert_eq!(file.len() % PAGE, 0);
-        let pages = file.len() / PAGE;
+        assert_eq!(file.len() % PAGE_SIZE, 0);
+        let pages = file.len() / PAGE_SIZE;
         let mut seen = vec![false; pages];
         let meta = |at: usize| u64::from_le_bytes(file[16 + at..24 + at].try_into().unwrap());
         assert_eq!((meta(16) + 1, meta(40)), (pages as u64, pages as u64));
@@ -243,39 +252,39 @@ mod tests {
     }
 
     /// Generates an image in slices, with a concurrent put before each slice.
-    fn take(world: &mut World, facts: Facts, random: &mut Random) -> Vec<u8> {
-        let random_piece = random.below(2);
+    fn take_image(world: &mut World, metadata: SnapshotMetadata, random: &mut Random) -> Vec<u8> {
+        let size_choice = random.below(2);
         let revision = world.store.view().revision;
-        let mut image = Image::new(facts, revision);
-        let mut disturb = |world: &mut World| {
+        let mut image = Image::new(metadata, revision);
+        let mut concurrent_put = |world: &mut World| {
             let key = format!("key{}", random.below(900)).into_bytes();
             world.run(&Write::Put(Put { key: &key, ..Put::default() })).unwrap();
         };
         loop {
-            disturb(world);
+            concurrent_put(world);
             let mut budget = world.budget();
             match image.count(&world.store.view(), &mut budget) {
                 Ok(Progress::Done(())) => break,
                 Ok(Progress::More) => {}
-                Err(cold) => world.warm(cold),
+                Err(miss) => world.load(miss),
             }
         }
         let mut file = Vec::new();
         while (file.len() as u64) < image.encoded_len() {
-            disturb(world);
+            concurrent_put(world);
             let mut budget = world.budget();
-            let wanted = [9000, 32 << 10][random_piece];
-            match image.write(&world.store.view(), &mut budget, wanted) {
+            let min_len = [9000, 32 << 10][size_choice];
+            match image.write(&world.store.view(), &mut budget, min_len) {
                 Ok(Progress::Done(())) => {
-                    let len = image.at_hand().len().min(wanted);
-                    file.extend_from_slice(&image.at_hand()[..len]);
+                    let len = image.buffered().len().min(min_len);
+                    file.extend_from_slice(&image.buffered()[..len]);
                     image.consume(len);
                 }
                 Ok(Progress::More) => {}
-                Err(cold) => world.warm(cold),
+                Err(miss) => world.load(miss),
             }
         }
-        let digest: [u8; DIGEST] = Sha256::digest(&file).into();
+        let digest: [u8; DIGEST_LEN] = Sha256::digest(&file).into();
         assert_eq!(image.digest(), digest);
         file
     }
@@ -285,7 +294,11 @@ mod tests {
         for (seed, slice_max, evict_one_in) in [(1, 1 << 20, 0), (2, 300, 4)] {
             let mut world = World::new(seed, slice_max, evict_one_in, 300_000);
             let mut random = Random(seed);
-            let empty = take(&mut world, Facts { compacted: Revision(-1), ..Facts::default() }, &mut random);
+            let empty = take_image(
+                &mut world,
+                SnapshotMetadata { compacted: Revision(-1), ..SnapshotMetadata::default() },
+                &mut random,
+            );
             assert_eq!(buckets(&empty)["key"], []);
             for n in 0..3000 {
                 let key = format!("key{}", random.below(900)).into_bytes();
@@ -295,13 +308,17 @@ mod tests {
             let keys = KeyRange::new(b"key1", b"key3");
             world.run(&Write::DeleteRange(DeleteRange { keys, prev_kv: false })).unwrap();
             let at = world.store.view().revision;
-            let full = take(&mut world, Facts { compacted: Revision(-1), ..Facts::default() }, &mut random);
+            let full = take_image(
+                &mut world,
+                SnapshotMetadata { compacted: Revision(-1), ..SnapshotMetadata::default() },
+                &mut random,
+            );
             let rows = &buckets(&full)["key"];
             assert!(rows.len() > 3000 && rows.last().unwrap().0[..8] == at.0.to_be_bytes());
             assert!(rows.last().unwrap().0.ends_with(b"t") && rows.last().unwrap().1.starts_with(b"\x0a"));
             world.run(&Write::Compact(Compact { revision: at.0, physical: false })).unwrap();
-            let facts = Facts { compacted: at, ..Facts::default() };
-            let compacted = take(&mut world, facts, &mut random);
+            let metadata = SnapshotMetadata { compacted: at, ..SnapshotMetadata::default() };
+            let compacted = take_image(&mut world, metadata, &mut random);
             let kept =
                 buckets(&compacted)["key"].iter().filter(|row| row.0[..8] <= at.0.to_be_bytes()[..]).count();
             let tombstones = rows.iter().filter(|row| row.0.len() == 18).count();
@@ -320,8 +337,8 @@ mod tests {
 
     #[test]
     fn multi_level_tree_round_trips() {
-        let mut pages = Pages { out: Vec::new(), next: 0 };
-        let mut tree = Tree::new();
+        let mut pages = PageOutput { out: Vec::new(), next: 0 };
+        let mut tree = TreeWriter::new();
         let rows: Vec<_> = (0..40_000u32).map(|n| (n.to_be_bytes().to_vec(), vec![7; 300])).collect();
         rows.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
         let root = tree.finish(&mut pages);

@@ -24,19 +24,19 @@
 //! elements. A key's position is relative to the start of its element.
 
 /// The page size in bytes of the files that Kontiki writes.
-pub const PAGE: usize = 4096;
+pub const PAGE_SIZE: usize = 4096;
 
 /// The page sizes in bytes that are accepted when reading a file.
 pub const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
 
 /// The size of a page header in bytes.
-pub const HEADER: usize = 8 + 2 + 2 + 4;
+pub const HEADER_LEN: usize = 8 + 2 + 2 + 4;
 
 /// The size of a leaf or branch element in bytes.
-pub const ELEMENT: usize = 16;
+pub const ELEMENT_LEN: usize = 16;
 
 /// The size in bytes of the value that describes a bucket, excluding any inline page.
-pub const BUCKET: usize = 16;
+pub const BUCKET_LEN: usize = 16;
 
 /// The ID of the first page after the two meta pages.
 pub const FIRST_PAGE: u64 = 2;
@@ -44,13 +44,13 @@ pub const FIRST_PAGE: u64 = 2;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 /// The offset of the checksum in the meta structure, which is also the number of bytes that it covers.
-const META_SUM: usize = 4 + 4 + 4 + 4 + 8 + 8 + 8 + 8 + 8;
-const _: () = assert!(META_SUM == 56 && HEADER == 16);
+const META_CHECKSUM_OFFSET: usize = 4 + 4 + 4 + 4 + 8 + 8 + 8 + 8 + 8;
+const _: () = assert!(META_CHECKSUM_OFFSET == 56 && HEADER_LEN == 16);
 
 /// The type of a page, stored in the flags of its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
-pub enum Kind {
+pub enum PageKind {
     /// An inner page with keys and child page IDs.
     Branch = 0x01,
     /// A page with keys and values.
@@ -64,7 +64,7 @@ pub enum Kind {
 /// # Panics
 ///
 /// Panics if `count` does not fit in 16 bits or `overflow` does not fit in 32 bits.
-pub fn put_header(out: &mut Vec<u8>, id: u64, kind: Kind, count: usize, overflow: usize) {
+pub fn put_header(out: &mut Vec<u8>, id: u64, kind: PageKind, count: usize, overflow: usize) {
     out.extend_from_slice(&id.to_le_bytes());
     out.extend_from_slice(&(kind as u16).to_le_bytes());
     out.extend_from_slice(
@@ -79,8 +79,8 @@ pub fn put_words(out: &mut Vec<u8>, words: [u32; 4]) {
 }
 
 /// Encodes the value of a bucket whose root page is `root`.
-pub fn bucket(root: u64) -> [u8; BUCKET] {
-    let mut value = [0; BUCKET];
+pub fn bucket_value(root: u64) -> [u8; BUCKET_LEN] {
+    let mut value = [0; BUCKET_LEN];
     value[..8].copy_from_slice(&root.to_le_bytes());
     value
 }
@@ -89,14 +89,14 @@ pub fn bucket(root: u64) -> [u8; BUCKET] {
 ///
 /// Readers use the meta page with the higher transaction ID.
 pub fn put_meta(out: &mut Vec<u8>, id: u64, root: u64, pages: u64, transaction: u64) {
-    let end = out.len() + PAGE;
-    put_header(out, id, Kind::Meta, 0, 0);
+    let end = out.len() + PAGE_SIZE;
+    put_header(out, id, PageKind::Meta, 0, 0);
     let start = out.len();
-    put_words(out, [MAGIC, VERSION, PAGE as u32, 0]);
+    put_words(out, [MAGIC, VERSION, PAGE_SIZE as u32, 0]);
     for word in [root, 0, u64::MAX, pages, transaction] {
         out.extend_from_slice(&word.to_le_bytes());
     }
-    assert_eq!(out.len(), start + META_SUM);
+    assert_eq!(out.len(), start + META_CHECKSUM_OFFSET);
     let sum = fnv1a(&out[start..]);
     out.extend_from_slice(&sum.to_le_bytes());
     out.resize(end, 0);
@@ -117,14 +117,17 @@ pub struct Meta {
 
 impl Meta {
     /// The size in bytes of the meta structure, which follows the page header.
-    pub const LEN: usize = META_SUM + 8;
+    pub const LEN: usize = META_CHECKSUM_OFFSET + 8;
 
     /// Decodes a meta structure. Returns `None` if its checksum, magic number, version or page size is
     /// invalid.
     pub fn parse(bytes: &[u8; Meta::LEN]) -> Option<Meta> {
         let [magic, version, page_bytes] = [0, 4, 8].map(|at| u32_at(bytes, at));
-        let is_sound = u64_at(bytes, META_SUM) == fnv1a(&bytes[..META_SUM]);
-        if !is_sound || (magic, version) != (MAGIC, VERSION) || !PAGE_SIZES.contains(&u64::from(page_bytes)) {
+        let checksum_matches = u64_at(bytes, META_CHECKSUM_OFFSET) == fnv1a(&bytes[..META_CHECKSUM_OFFSET]);
+        if !checksum_matches
+            || (magic, version) != (MAGIC, VERSION)
+            || !PAGE_SIZES.contains(&u64::from(page_bytes))
+        {
             return None;
         }
         let [root, pages, transaction] = [16, 40, 48].map(|at| u64_at(bytes, at));
@@ -175,7 +178,7 @@ mod tests {
         assert_eq!(fnv1a(b"a"), 0xAF63_DC4C_8601_EC8C);
         let mut page = Vec::new();
         put_meta(&mut page, 1, 7, 9, 3);
-        assert_eq!(page.len(), PAGE);
+        assert_eq!(page.len(), PAGE_SIZE);
         assert_eq!(page[..16], [1, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(page[16..28], [0xED, 0xDA, 0x0C, 0xED, 2, 0, 0, 0, 0, 16, 0, 0]);
         assert_eq!(page[72..80], fnv1a(&page[16..72]).to_le_bytes());

@@ -7,9 +7,11 @@ use std::io;
 
 use sha2::{Digest, Sha256};
 
-use super::contents::Rows;
-use super::image::DIGEST;
-use super::layout::{BUCKET, ELEMENT, FIRST_PAGE, HEADER, Kind, Meta, PAGE_SIZES, u16_at, u32_at, u64_at};
+use super::contents::BucketRows;
+use super::image::DIGEST_LEN;
+use super::layout::{
+    BUCKET_LEN, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Meta, PAGE_SIZES, PageKind, u16_at, u32_at, u64_at,
+};
 use crate::disk::DiskError;
 use crate::mvcc::index::layout::CHAIN_MAX;
 
@@ -24,7 +26,7 @@ const DEPTH_MAX: u32 = 64;
 const ROW_LEN_MAX: usize = CHAIN_MAX - 64;
 
 /// The size in bytes of each read while the file is hashed.
-const HASHED_AT_ONCE: usize = 1 << 20;
+const HASH_READ_BYTES: usize = 1 << 20;
 
 /// An error reading a snapshot file. The messages for a missing or wrong hash are etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,22 +36,22 @@ pub enum Error {
     Disk(DiskError),
     /// The file does not end with a SHA-256 digest.
     #[error("snapshot missing hash but --skip-hash-check=false")]
-    NoHash,
+    MissingHash,
     /// The digest at the end of the file does not match its contents.
     #[error("expected sha256 [{}], got [{}]", go_byte_list(.expected), go_byte_list(.found))]
-    Hash {
+    HashMismatch {
         /// The digest stored in the file.
-        expected: [u8; DIGEST],
+        expected: [u8; DIGEST_LEN],
         /// The digest computed from the contents.
-        found: [u8; DIGEST],
+        found: [u8; DIGEST_LEN],
     },
     /// The contents are malformed. The string describes the fault.
     #[error("the snapshot file is corrupt: {0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
 /// Formats a digest as Go prints the elements of a byte slice: decimal numbers separated by spaces.
-fn go_byte_list(digest: &[u8; DIGEST]) -> String {
+fn go_byte_list(digest: &[u8; DIGEST_LEN]) -> String {
     digest.map(|byte| byte.to_string()).join(" ")
 }
 
@@ -58,7 +60,7 @@ pub struct Database<'a> {
     read: ReadAt<'a>,
     meta: Meta,
     /// The rows of the root bucket, which map each bucket's name to its location.
-    buckets: Rows,
+    buckets: BucketRows,
 }
 
 /// An element of a leaf page.
@@ -69,7 +71,7 @@ struct Item<'a> {
 }
 
 /// A callback that receives the elements of a tree in key order.
-type Each<'a, E> = &'a mut dyn FnMut(Item<'_>) -> Result<(), E>;
+type Visitor<'a, E> = &'a mut dyn FnMut(Item<'_>) -> Result<(), E>;
 
 impl<'a> Database<'a> {
     /// Opens a file of `len` bytes. Verifies its SHA-256 digest first, unless `skip_hash_check` is set.
@@ -82,13 +84,13 @@ impl<'a> Database<'a> {
         let len = check_hash(read, len, skip_hash_check)?;
         let meta = newest_meta(read, len)?;
         if meta.pages.checked_mul(meta.page_bytes).is_none_or(|needed| needed > len) {
-            return Err(Error::Damaged("the file is truncated".into()));
+            return Err(Error::Corrupt("the file is truncated".into()));
         }
-        let mut database = Database { read, meta, buckets: Rows::new() };
-        let mut buckets = Rows::new();
+        let mut database = Database { read, meta, buckets: BucketRows::new() };
+        let mut buckets = BucketRows::new();
         database.walk(meta.root, &mut |item: Item<'_>| {
-            if !item.is_bucket || item.value.len() < BUCKET {
-                return Err(Error::Damaged(format!(
+            if !item.is_bucket || item.value.len() < BUCKET_LEN {
+                return Err(Error::Corrupt(format!(
                     "root entry {} is not a bucket",
                     item.key.escape_ascii()
                 )));
@@ -105,20 +107,20 @@ impl<'a> Database<'a> {
     /// # Errors
     ///
     /// Returns the first error from `visit`, or an [`Error`] if a page cannot be read or is corrupt.
-    pub fn each<E: From<Error>>(
+    pub fn for_each_row<E: From<Error>>(
         &self,
         bucket: &str,
-        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let Some(value) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
-        let damaged = || Error::Damaged(format!("bucket {bucket} contains a malformed row"));
+        let corrupt = || Error::Corrupt(format!("bucket {bucket} contains a malformed row"));
         let mut row = |item: Item<'_>| match item.is_bucket {
-            true => Err(damaged().into()),
-            false => each(item.key, item.value),
+            true => Err(corrupt().into()),
+            false => visit(item.key, item.value),
         };
         match u64_at(value, 0) {
             // Root page 0 marks an inline bucket, whose single leaf is stored in the bucket's value.
-            0 => items(&value[BUCKET..]).try_for_each(|item| row(item.ok_or_else(damaged)?)),
+            0 => items(&value[BUCKET_LEN..]).try_for_each(|item| row(item.ok_or_else(corrupt)?)),
             root => self.walk(root, &mut row),
         }
     }
@@ -128,18 +130,18 @@ impl<'a> Database<'a> {
     /// # Errors
     ///
     /// Returns an [`Error`] if a page cannot be read or is corrupt.
-    pub fn rows(&self, bucket: &str) -> Result<Rows, Error> {
-        let mut rows = Rows::new();
-        self.each(bucket, |key, value| {
+    pub fn rows(&self, bucket: &str) -> Result<BucketRows, Error> {
+        let mut rows = BucketRows::new();
+        self.for_each_row(bucket, |key, value| {
             rows.insert(key.to_vec(), value.to_vec());
             Ok::<_, Error>(())
         })?;
         Ok(rows)
     }
 
-    fn walk<E: From<Error>>(&self, root: u64, each: Each<'_, E>) -> Result<(), E> {
-        let mut left = self.meta.pages;
-        self.descend(root, 0, &mut left, each)
+    fn walk<E: From<Error>>(&self, root: u64, visit: Visitor<'_, E>) -> Result<(), E> {
+        let mut pages_left = self.meta.pages;
+        self.descend(root, 0, &mut pages_left, visit)
     }
 
     /// Visits the subtree at page `id`. `pages_left` is the number of pages that the traversal may still
@@ -148,24 +150,25 @@ impl<'a> Database<'a> {
         &self,
         id: u64,
         depth: u32,
-        left: &mut u64,
-        each: Each<'_, E>,
+        pages_left: &mut u64,
+        visit: Visitor<'_, E>,
     ) -> Result<(), E> {
-        let damaged = || Error::Damaged(format!("page {id} is malformed"));
-        let page = self.page(id)?.ok_or_else(damaged)?;
-        let passed = page.len() as u64 / self.meta.page_bytes;
-        *left = left.checked_sub(passed).filter(|_| depth < DEPTH_MAX).ok_or_else(damaged)?;
+        let corrupt = || Error::Corrupt(format!("page {id} is malformed"));
+        let page = self.page(id)?.ok_or_else(corrupt)?;
+        let pages_read = page.len() as u64 / self.meta.page_bytes;
+        *pages_left = pages_left.checked_sub(pages_read).filter(|_| depth < DEPTH_MAX).ok_or_else(corrupt)?;
         let kind = u16_at(&page, 8);
-        if kind == Kind::Leaf as u16 {
-            return items(&page).try_for_each(|item| each(item.ok_or_else(damaged)?));
+        if kind == PageKind::Leaf as u16 {
+            return items(&page).try_for_each(|item| visit(item.ok_or_else(corrupt)?));
         }
-        if kind != Kind::Branch as u16 {
-            return Err(damaged().into());
+        if kind != PageKind::Branch as u16 {
+            return Err(corrupt().into());
         }
         for n in 0..usize::from(u16_at(&page, 10)) {
-            let element = page.get(HEADER + n * ELEMENT..).and_then(|rest| rest.first_chunk::<ELEMENT>());
-            let child = u64_at(element.ok_or_else(damaged)?, 8);
-            self.descend(child, depth + 1, left, each)?;
+            let element =
+                page.get(HEADER_LEN + n * ELEMENT_LEN..).and_then(|rest| rest.first_chunk::<ELEMENT_LEN>());
+            let child = u64_at(element.ok_or_else(corrupt)?, 8);
+            self.descend(child, depth + 1, pages_left, visit)?;
         }
         Ok(())
     }
@@ -177,14 +180,14 @@ impl<'a> Database<'a> {
             return Ok(None);
         }
         let page = read(self.read, id * page_bytes, page_bytes)?;
-        let more = u64::from(u32_at(&page, 12));
-        if u64_at(&page, 0) != id || more >= pages - id {
+        let overflow = u64::from(u32_at(&page, 12));
+        if u64_at(&page, 0) != id || overflow >= pages - id {
             return Ok(None);
         }
-        if more == 0 {
+        if overflow == 0 {
             return Ok(Some(page));
         }
-        read(self.read, id * page_bytes, (1 + more) * page_bytes).map(Some)
+        read(self.read, id * page_bytes, (1 + overflow) * page_bytes).map(Some)
     }
 }
 
@@ -197,10 +200,10 @@ fn read(read: ReadAt<'_>, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
 
 /// Iterates over the elements of a leaf. Yields `None` for an element that is out of bounds or too large.
 fn items(page: &[u8]) -> impl Iterator<Item = Option<Item<'_>>> {
-    let count = if page.len() < HEADER { 0 } else { u16_at(page, 10) };
+    let count = if page.len() < HEADER_LEN { 0 } else { u16_at(page, 10) };
     (0..usize::from(count)).map(move |n| {
-        let element = page.get(HEADER + n * ELEMENT..)?;
-        let words = element.first_chunk::<ELEMENT>()?;
+        let element = page.get(HEADER_LEN + n * ELEMENT_LEN..)?;
+        let words = element.first_chunk::<ELEMENT_LEN>()?;
         let [flags, at, key_len, value_len] = [0, 4, 8, 12].map(|at| u32_at(words, at) as usize);
         let (key, rest) = element.get(at..)?.split_at_checked(key_len)?;
         let value = rest.get(..value_len)?;
@@ -213,26 +216,26 @@ fn items(page: &[u8]) -> impl Iterator<Item = Option<Item<'_>>> {
 ///
 /// The pages always add up to a multiple of 512 bytes, so the length shows whether a digest is present.
 fn check_hash(read_at: ReadAt<'_>, len: u64, skip: bool) -> Result<u64, Error> {
-    if len % 512 != DIGEST as u64 {
-        return if skip { Ok(len) } else { Err(Error::NoHash) };
+    if len % 512 != DIGEST_LEN as u64 {
+        return if skip { Ok(len) } else { Err(Error::MissingHash) };
     }
-    let end = len - DIGEST as u64;
+    let end = len - DIGEST_LEN as u64;
     if skip {
         return Ok(end);
     }
     let mut hash = Sha256::new();
-    for at in (0..end).step_by(HASHED_AT_ONCE) {
-        hash.update(read(read_at, at, (end - at).min(HASHED_AT_ONCE as u64))?);
+    for at in (0..end).step_by(HASH_READ_BYTES) {
+        hash.update(read(read_at, at, (end - at).min(HASH_READ_BYTES as u64))?);
     }
-    let found: [u8; DIGEST] = hash.finalize().into();
-    let expected = *read(read_at, end, DIGEST as u64)?.first_chunk().expect("a whole digest was read");
-    if found == expected { Ok(end) } else { Err(Error::Hash { expected, found }) }
+    let found: [u8; DIGEST_LEN] = hash.finalize().into();
+    let expected = *read(read_at, end, DIGEST_LEN as u64)?.first_chunk().expect("a whole digest was read");
+    if found == expected { Ok(end) } else { Err(Error::HashMismatch { expected, found }) }
 }
 
 /// Returns the newer of the two meta pages, or the intact one if the other is corrupt.
 fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
     let meta_at = |page: u64| -> Result<Option<Meta>, Error> {
-        let at = page + HEADER as u64;
+        let at = page + HEADER_LEN as u64;
         if at + Meta::LEN as u64 > len {
             return Ok(None);
         }
@@ -248,17 +251,17 @@ fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
         }
     }
     let newest = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
-    newest.ok_or_else(|| Error::Damaged("no valid bbolt meta page was found".into()))
+    newest.ok_or_else(|| Error::Corrupt("no valid bbolt meta page was found".into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::bbolt::layout::{PAGE, bucket, put_header, put_meta, put_words};
-    use crate::snapshot::bbolt::tree::{Pages, Tree};
+    use crate::snapshot::bbolt::layout::{PAGE_SIZE, bucket_value, put_header, put_meta, put_words};
+    use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 
     /// Opens an in-memory file and reads all of its buckets.
-    fn open(file: &[u8], skip_hash_check: bool) -> Result<Vec<(String, Rows)>, Error> {
+    fn open(file: &[u8], skip_hash_check: bool) -> Result<Vec<(String, BucketRows)>, Error> {
         let read = |buffer: &mut [u8], at: u64| -> io::Result<()> {
             let bytes = file.get(at as usize..).and_then(|rest| rest.get(..buffer.len()));
             buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
@@ -270,11 +273,11 @@ mod tests {
     }
 
     /// Builds a file with one bucket that has three levels and a row larger than a page.
-    fn file() -> (Vec<u8>, Rows) {
-        let mut pages = Pages { out: Vec::new(), next: FIRST_PAGE };
-        let mut rows: Rows = (0..90u32).map(|n| (n.to_be_bytes().repeat(150), vec![7; 300])).collect();
-        rows.insert(b"long".to_vec(), vec![8; 3 * PAGE]);
-        let (mut tree, mut root) = (Tree::new(), Tree::new());
+    fn file() -> (Vec<u8>, BucketRows) {
+        let mut pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+        let mut rows: BucketRows = (0..90u32).map(|n| (n.to_be_bytes().repeat(150), vec![7; 300])).collect();
+        rows.insert(b"long".to_vec(), vec![8; 3 * PAGE_SIZE]);
+        let (mut tree, mut root) = (TreeWriter::new(), TreeWriter::new());
         rows.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
         let key = tree.finish(&mut pages);
         root.push_bucket(&mut pages, "key", key);
@@ -291,8 +294,8 @@ mod tests {
         let (mut file, rows) = file();
         let expected = Ok(vec![("key".to_owned(), rows)]);
         assert_eq!(open(&file, true), expected);
-        assert_eq!(open(&file, false), Err(Error::NoHash));
-        let hash: [u8; DIGEST] = Sha256::digest(&file).into();
+        assert_eq!(open(&file, false), Err(Error::MissingHash));
+        let hash: [u8; DIGEST_LEN] = Sha256::digest(&file).into();
         file.extend_from_slice(&hash);
         assert_eq!(open(&file, false), expected);
         *file.last_mut().unwrap() ^= 1;
@@ -302,24 +305,24 @@ mod tests {
         // One intact meta page is sufficient.
         file[20] ^= 1;
         assert_eq!(open(&file, true), expected);
-        file[PAGE + 20] ^= 1;
-        assert!(matches!(open(&file, true), Err(Error::Damaged(_))));
+        file[PAGE_SIZE + 20] ^= 1;
+        assert!(matches!(open(&file, true), Err(Error::Corrupt(_))));
     }
 
     #[test]
     fn inline_bucket_is_read() {
-        let mut inline = bucket(0).to_vec();
-        put_header(&mut inline, 0, Kind::Leaf, 1, 0);
-        put_words(&mut inline, [0, ELEMENT as u32, 1, 2]);
+        let mut inline = bucket_value(0).to_vec();
+        put_header(&mut inline, 0, PageKind::Leaf, 1, 0);
+        put_words(&mut inline, [0, ELEMENT_LEN as u32, 1, 2]);
         inline.extend_from_slice(b"kvv");
         let mut file = Vec::new();
         (0..2).for_each(|id| put_meta(&mut file, id, FIRST_PAGE, FIRST_PAGE + 1, 1));
-        put_header(&mut file, FIRST_PAGE, Kind::Leaf, 1, 0);
-        put_words(&mut file, [1, ELEMENT as u32, 4, inline.len() as u32]);
+        put_header(&mut file, FIRST_PAGE, PageKind::Leaf, 1, 0);
+        put_words(&mut file, [1, ELEMENT_LEN as u32, 4, inline.len() as u32]);
         file.extend_from_slice(b"meta");
         file.extend_from_slice(&inline);
-        file.resize(3 * PAGE, 0);
-        let rows = Rows::from([(b"k".to_vec(), b"vv".to_vec())]);
+        file.resize(3 * PAGE_SIZE, 0);
+        let rows = BucketRows::from([(b"k".to_vec(), b"vv".to_vec())]);
         assert_eq!(open(&file, true), Ok(vec![("meta".to_owned(), rows)]));
     }
 
@@ -327,19 +330,19 @@ mod tests {
     fn traversal_is_bounded_by_the_page_count() {
         let mut file = Vec::new();
         (0..2).for_each(|id| put_meta(&mut file, id, FIRST_PAGE, FIRST_PAGE + 1, 1));
-        put_header(&mut file, FIRST_PAGE, Kind::Branch, 200, 0);
+        put_header(&mut file, FIRST_PAGE, PageKind::Branch, 200, 0);
         (0..200).for_each(|_| put_words(&mut file, [0, 0, FIRST_PAGE as u32, 0]));
-        file.resize(3 * PAGE, 0);
-        assert!(matches!(open(&file, true), Err(Error::Damaged(_))));
+        file.resize(3 * PAGE_SIZE, 0);
+        assert!(matches!(open(&file, true), Err(Error::Corrupt(_))));
     }
 
     #[test]
     fn corrupt_or_truncated_file_does_not_panic() {
         let (file, _) = file();
-        for at in (0..file.len()).step_by(61).chain(0..3 * PAGE) {
-            let mut damaged = file.clone();
-            damaged[at] ^= 1 << (at % 8);
-            let _ = open(&damaged, true);
+        for at in (0..file.len()).step_by(61).chain(0..3 * PAGE_SIZE) {
+            let mut corrupt = file.clone();
+            corrupt[at] ^= 1 << (at % 8);
+            let _ = open(&corrupt, true);
         }
         for len in (0..file.len()).step_by(509) {
             assert!(open(&file[..len], true).is_err(), "truncated to {len} bytes");

@@ -9,37 +9,40 @@ use super::hint::Hint;
 use super::install::Error;
 use crate::disk::{Disk, FileName};
 use crate::lease::record as lease;
-use crate::mvcc::history::Mark;
+use crate::mvcc::history::HistoryMark;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, Root};
-use crate::mvcc::reclaim::{self, Saved};
-use crate::mvcc::store::{self, State};
+use crate::mvcc::reclaim::{self, ReclaimCheckpoint};
+use crate::mvcc::store::{self, StoreState};
 use crate::pager;
 use crate::replica::CheckpointJob;
-use crate::replica::maintenance::checkpoint_meta::{Members, Payload};
+use crate::replica::maintenance::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wal::EntryId;
 
 /// Builds a new index in memory.
-pub struct Build {
+pub struct StoreBuilder {
     index: Index<pager::Writer>,
     /// The reclaim watermark of the source. Records that are obsolete at this revision must be absent.
-    floor: Revision,
+    watermark: Revision,
     /// The sequence number and revision of the last record added.
     last: (Seq, Revision),
 }
 
-impl Build {
+impl StoreBuilder {
     /// Starts an empty index in the pages of `writer`, which must not contain a tree yet.
     ///
     /// The records to be added must not include any that a compaction at `watermark` makes obsolete.
-    pub fn begin(writer: pager::Writer, floor: Revision) -> Build {
-        let mut build =
-            Build { index: Index::new(writer, Root::EMPTY), floor, last: (Seq(0), Revision::INITIAL) };
-        build.row(Table::Misc, b"format", &[1]);
-        build
+    pub fn begin(writer: pager::Writer, watermark: Revision) -> StoreBuilder {
+        let mut builder = StoreBuilder {
+            index: Index::new(writer, Root::EMPTY),
+            watermark,
+            last: (Seq(0), Revision::INITIAL),
+        };
+        builder.put_row(Table::Misc, b"format", &[1]);
+        builder
     }
 
     /// Returns the sequence number and revision of the last record added.
@@ -48,12 +51,12 @@ impl Build {
     }
 
     /// Returns the sequence number of the newest record of `key` added so far.
-    pub fn newest(&self, key: &[u8]) -> Option<Seq> {
+    pub fn newest_seq(&self, key: &[u8]) -> Option<Seq> {
         self.index.get(key).expect("all pages of a new index are in memory").map(|entry| entry.seq)
     }
 
     /// Adds a row to a metadata table.
-    pub fn row(&mut self, table: Table, key: &[u8], value: &[u8]) {
+    pub fn put_row(&mut self, table: Table, key: &[u8], value: &[u8]) {
         self.index.put_row(table, key, value).expect("all pages of a new index are in memory");
     }
 
@@ -66,7 +69,7 @@ impl Build {
     pub fn add(&mut self, Hint { key, mut entry }: Hint<'_>) -> Result<(), Error> {
         let KeyEntry { seq, modified: main, tombstone, .. } = entry;
         if seq <= self.last.0 || main < self.last.1 {
-            return Err(Error::Damaged(format!(
+            return Err(Error::Corrupt(format!(
                 "record {seq} at revision {main} is out of order after {:?}",
                 self.last
             )));
@@ -76,17 +79,17 @@ impl Build {
         // The sender must omit all obsolete records, because omitting only some could resurrect a deleted
         // key. A tombstone exactly at the watermark is not obsolete, even if the same revision wrote the key
         // again.
-        let replaced = older.is_some_and(|older| !older.tombstone || older.modified < self.floor);
-        if main <= self.floor && (replaced || (tombstone && main < self.floor)) {
-            return Err(Error::Damaged(format!(
+        let replaced = older.is_some_and(|older| !older.tombstone || older.modified < self.watermark);
+        if main <= self.watermark && (replaced || (tombstone && main < self.watermark)) {
+            return Err(Error::Corrupt(format!(
                 "record {seq} at revision {main} should have been reclaimed at revision {}",
-                self.floor
+                self.watermark
             )));
         }
         self.attach(key, older.map_or(LeaseId::NONE, |older| older.lease), entry.lease);
         // A tombstone's hint lacks the create revision and version of the key that it deletes.
-        if let Some(ended) = older.filter(|_| tombstone) {
-            (entry.created, entry.version) = (ended.created, ended.version);
+        if let Some(deleted) = older.filter(|_| tombstone) {
+            (entry.created, entry.version) = (deleted.created, deleted.version);
         }
         self.index.put(key, &entry).expect("all pages of a new index are in memory");
         Ok(())
@@ -102,7 +105,7 @@ impl Build {
             self.index.remove_row(Table::LeaseKeys, &row).expect("all pages of a new index are in memory");
         }
         if to != LeaseId::NONE {
-            self.row(Table::LeaseKeys, &lease::attachment_row(to, key), &[]);
+            self.put_row(Table::LeaseKeys, &lease::attachment_row(to, key), &[]);
         }
     }
 
@@ -123,34 +126,43 @@ impl Build {
         mut self,
         disk: &mut dyn Disk,
         chunks: &[ChunkInfo],
-        state: State,
+        state: StoreState,
         applied: EntryId,
-        members: &Members,
+        members: &IndexedConfState,
     ) -> Result<(), Error> {
         assert!(state.revision >= self.last.1, "{state:?} is older than the last record {:?}", self.last);
         let segment = |(file, _): &(FileName, u64)| match file {
             FileName::History(segment) => Some(*segment),
             _ => None,
         };
-        let mut others: BTreeSet<u64> = disk.list()?.iter().filter_map(segment).collect();
-        let segment = others.last().map_or(0, |newest| newest + 1);
-        let mark = Mark { last_seq: self.last.0.0, last_main: state.revision.0, segment, ..Mark::default() };
+        let mut old_segments: BTreeSet<u64> = disk.list()?.iter().filter_map(segment).collect();
+        let segment = old_segments.last().map_or(0, |newest| newest + 1);
+        let mark = HistoryMark {
+            last_seq: self.last.0.0,
+            last_main: state.revision.0,
+            segment,
+            ..HistoryMark::default()
+        };
         for info in chunks {
-            self.row(Table::HistorySegment, &info.key(), &info.encode());
-            others.remove(&info.segment);
+            self.put_row(Table::HistoryChunk, &info.key(), &info.encode());
+            old_segments.remove(&info.segment);
         }
-        self.row(Table::Misc, store::MEMBERS_ROW, &members.encode());
-        let let_go = others.into_iter().collect();
-        let saved = Saved { marked: self.floor, let_go, ..Saved::default() };
-        self.row(Table::Misc, reclaim::ROW, &saved.encode());
+        self.put_row(Table::Misc, store::MEMBERS_ROW, &members.encode());
+        let let_go = old_segments.into_iter().collect();
+        let saved = ReclaimCheckpoint {
+            marked: self.watermark,
+            released_segments: let_go,
+            ..ReclaimCheckpoint::default()
+        };
+        self.put_row(Table::Misc, reclaim::ROW, &saved.encode());
         let root = self.index.root();
-        let payload = Payload { root, state, applied, mark };
+        let payload = CheckpointMeta { root, state, applied, mark };
         let pages = self.index.pages_mut();
         pages.publish(root.page, pager::Tag::default());
         let mut job = CheckpointJob::new(pages.begin_checkpoint(&payload.encode()), applied);
         job.run(disk, || {}).map_err(Error::Index)?;
         if !job.checkpoint.is_durable() {
-            return Err(Error::NoRoom);
+            return Err(Error::DiskFull);
         }
         Ok(())
     }
@@ -174,23 +186,23 @@ mod tests {
         let success = vec![TxnOp::DeleteRange(delete), TxnOp::Put(put(b"again"))];
         world.run(&Write::Txn(Txn { success, ..Txn::default() })).unwrap();
         world.publish();
-        let (view, floor) = (world.store.view(), Revision(3));
-        let floor_last = view.history.last_seq_at(floor).unwrap();
+        let (view, watermark) = (world.store.view(), Revision(3));
+        let last_seq_at_watermark = view.history.last_seq_at(watermark).unwrap();
         let limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
         let mut disk = MemDisk::new();
         let writer = pager::open(&mut disk, None, limits).unwrap().writer;
-        let mut build = Build::begin(writer, floor);
+        let mut builder = StoreBuilder::begin(writer, watermark);
         let mut sent = 0;
-        for seq in (1..=floor_last.0).map(Seq) {
+        for seq in (1..=last_seq_at_watermark.0).map(Seq) {
             let record = view.history.record(seq).unwrap().unwrap();
-            if world.store.is_alive(&record, floor, floor_last).unwrap() {
-                build.add(Hint::of(&record).unwrap()).unwrap();
+            if world.store.is_record_needed(&record, watermark, last_seq_at_watermark).unwrap() {
+                builder.add(Hint::from_record(&record).unwrap()).unwrap();
                 sent += 1;
             }
         }
         assert_eq!(sent, 2, "expected the tombstone and the put that follows it");
-        let entry = build.index.get(b"k").unwrap().unwrap();
-        assert_eq!((entry.seq, entry.modified, entry.version), (floor_last, floor, 1));
+        let entry = builder.index.get(b"k").unwrap().unwrap();
+        assert_eq!((entry.seq, entry.modified, entry.version), (last_seq_at_watermark, watermark, 1));
     }
 
     #[test]
@@ -198,11 +210,14 @@ mod tests {
         let limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
         let mut disk = MemDisk::new();
         let writer = pager::open(&mut disk, None, limits).unwrap().writer;
-        let floor = Revision::NEVER_COMPACTED;
-        let build = Build::begin(writer, floor);
-        let state = State { revision: Revision(9), compacted: Revision(9) };
-        build.finish(&mut disk, &[], state, EntryId { index: 1, term: 1 }, &Members::default()).unwrap();
-        let found = Payload::found(&pager::open(&mut disk, None, limits).unwrap()).unwrap().unwrap();
+        let watermark = Revision::NEVER_COMPACTED;
+        let builder = StoreBuilder::begin(writer, watermark);
+        let state = StoreState { revision: Revision(9), compacted: Revision(9) };
+        builder
+            .finish(&mut disk, &[], state, EntryId { index: 1, term: 1 }, &IndexedConfState::default())
+            .unwrap();
+        let found =
+            CheckpointMeta::from_index(&pager::open(&mut disk, None, limits).unwrap()).unwrap().unwrap();
         assert_eq!((found.state, found.mark.last_main), (state, 9));
     }
 }

@@ -23,74 +23,78 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::store::State;
-use crate::replica::maintenance::checkpoint_meta::Members;
+use crate::mvcc::store::StoreState;
+use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::types::{Revision, Seq};
 use crate::wal::EntryId;
 
 /// The size in bytes of the length and checksum that precede the body of a chunk.
-pub const PREFIX: usize = 8;
+pub const PREFIX_LEN: usize = 8;
 
 /// The first chunk of a Raft snapshot, which contains everything except the history records.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct SnapshotHeader {
     /// The last log entry whose effect the snapshot includes.
     pub applied: EntryId,
     /// The current and compaction revisions.
-    pub state: State,
+    pub state: StoreState,
     /// The sender's reclaim watermark. The snapshot omits exactly the records that are obsolete at this
     /// revision.
-    pub floor: Revision,
+    pub watermark: Revision,
     /// The sequence number of the last record.
     pub last_seq: Seq,
     /// The Raft configuration.
-    pub members: Members,
+    pub members: IndexedConfState,
     /// The rows of the metadata tables, as (table, key, value).
     pub rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
 }
 
 /// The metadata tables that are sent in the header. The receiver rebuilds the other tables itself.
-pub const TABLES: [Table; 4] = [Table::Alarm, Table::Auth, Table::Lease, Table::Member];
+pub const METADATA_TABLES: [Table; 4] = [Table::Alarm, Table::Auth, Table::Lease, Table::Member];
 
 /// One unit of a Raft snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum SnapshotChunk {
     /// The first chunk.
-    Head(Box<Head>),
+    Header(Box<SnapshotHeader>),
     /// A batch of history records.
     Records {
         /// The first sequence number that this chunk covers. Earlier chunks cover all lower ones.
-        at: Seq,
+        start: Seq,
         /// The sequence number at which the next chunk starts.
-        behind: Seq,
+        end: Seq,
         /// The encoded records. Obsolete records in `start..end` are omitted.
         bytes: Bytes,
     },
     /// Encoded hints for a batch of records. Occurs only in the spool file.
     Hints(Bytes),
     /// The locations of the history chunks that the receiver wrote. Occurs only in the spool file.
-    Chunks(Vec<ChunkInfo>),
+    HistoryChunks(Vec<ChunkInfo>),
     /// Marks that the snapshot is complete and recorded in the WAL. Occurs only in the spool file.
     Commit,
 }
 
-impl Piece {
+impl SnapshotChunk {
     /// Returns the chunk's position in the transfer: 0 for the header, the first sequence number for records,
     /// and `u64::MAX` for chunks that are never sent.
-    pub fn at(&self) -> Seq {
+    pub fn start(&self) -> Seq {
         match self {
-            Piece::Head(_) => Seq(0),
-            Piece::Records { at, .. } => *at,
-            Piece::Hints(_) | Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
+            SnapshotChunk::Header(_) => Seq(0),
+            SnapshotChunk::Records { start, .. } => *start,
+            SnapshotChunk::Hints(_) | SnapshotChunk::HistoryChunks(_) | SnapshotChunk::Commit => {
+                Seq(u64::MAX)
+            }
         }
     }
 
     /// Returns the position of the next chunk, or `u64::MAX` for chunks that are never sent.
-    pub fn behind(&self) -> Seq {
+    pub fn end(&self) -> Seq {
         match self {
-            Piece::Head(_) => Seq(1),
-            Piece::Records { behind, .. } => *behind,
-            Piece::Hints(_) | Piece::Chunks(_) | Piece::Commit => Seq(u64::MAX),
+            SnapshotChunk::Header(_) => Seq(1),
+            SnapshotChunk::Records { end, .. } => *end,
+            SnapshotChunk::Hints(_) | SnapshotChunk::HistoryChunks(_) | SnapshotChunk::Commit => {
+                Seq(u64::MAX)
+            }
         }
     }
 
@@ -99,90 +103,101 @@ impl Piece {
         let mut out = BytesMut::new();
         out.put_u64_le(0);
         match self {
-            Piece::Head(head) => {
+            SnapshotChunk::Header(header) => {
                 out.put_u8(1);
-                out.put_u64_le(head.applied.index);
-                out.put_u64_le(head.applied.term);
-                out.put_i64_le(head.state.revision.0);
-                out.put_i64_le(head.state.compacted.0);
-                out.put_i64_le(head.floor.0);
-                out.put_u64_le(head.last_seq.0);
-                put_bytes(&mut out, &head.members.encode());
-                for (table, key, value) in &head.rows {
+                out.put_u64_le(header.applied.index);
+                out.put_u64_le(header.applied.term);
+                out.put_i64_le(header.state.revision.0);
+                out.put_i64_le(header.state.compacted.0);
+                out.put_i64_le(header.watermark.0);
+                out.put_u64_le(header.last_seq.0);
+                put_bytes(&mut out, &header.members.encode());
+                for (table, key, value) in &header.rows {
                     out.put_u8(table.byte());
                     put_bytes(&mut out, key);
                     put_bytes(&mut out, value);
                 }
             }
-            Piece::Records { at, behind, bytes } => {
+            SnapshotChunk::Records { start, end, bytes } => {
                 out.put_u8(2);
-                out.put_u64_le(at.0);
-                out.put_u64_le(behind.0);
+                out.put_u64_le(start.0);
+                out.put_u64_le(end.0);
                 out.put_slice(bytes);
             }
-            Piece::Commit => out.put_u8(3),
-            Piece::Chunks(chunks) => {
+            SnapshotChunk::Commit => out.put_u8(3),
+            SnapshotChunk::HistoryChunks(chunks) => {
                 out.put_u8(4);
                 for info in chunks {
                     out.put_slice(&info.key());
                     out.put_slice(&info.encode());
                 }
             }
-            Piece::Hints(hints) => {
+            SnapshotChunk::Hints(hints) => {
                 out.put_u8(5);
                 out.put_slice(hints);
             }
         }
-        let len = (out.len() - PREFIX) as u32;
-        let crc = crc32fast::hash(&out[PREFIX..]);
+        let len = (out.len() - PREFIX_LEN) as u32;
+        let crc = crc32fast::hash(&out[PREFIX_LEN..]);
         out[..4].copy_from_slice(&len.to_le_bytes());
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         out.freeze()
     }
 
     /// Returns the number of bytes that follow `prefix` in its chunk.
-    pub fn len_of(prefix: &[u8; PREFIX]) -> usize {
+    pub fn body_len(prefix: &[u8; PREFIX_LEN]) -> usize {
         u32::from_le_bytes([prefix[0], prefix[1], prefix[2], prefix[3]]) as usize
     }
 
     /// Decodes one chunk from the disk or from a peer. Returns `None` if it is truncated, corrupt or
     /// malformed.
-    pub fn decode(bytes: &Bytes) -> Option<Piece> {
-        let prefix = bytes.first_chunk::<PREFIX>()?;
-        let body = bytes.slice(PREFIX..);
+    pub fn decode(bytes: &Bytes) -> Option<SnapshotChunk> {
+        let prefix = bytes.first_chunk::<PREFIX_LEN>()?;
+        let body = bytes.slice(PREFIX_LEN..);
         let crc = u32::from_le_bytes([prefix[4], prefix[5], prefix[6], prefix[7]]);
-        if body.len() != Piece::len_of(prefix) || crc32fast::hash(&body) != crc {
+        if body.len() != SnapshotChunk::body_len(prefix) || crc32fast::hash(&body) != crc {
             return None;
         }
         let (&kind, fields) = body.split_first()?;
-        let mut rest = Rest(fields);
+        let mut rest = Reader(fields);
         match kind {
             1 => {
-                let applied = EntryId { index: rest.long()?, term: rest.long()? };
-                let revision = Revision(i64::try_from(rest.long()?).ok()?);
-                let state = State { revision, compacted: Revision(rest.long()? as i64) };
-                let floor = Revision(rest.long()? as i64);
-                let last_seq = Seq(rest.long()?);
-                let members = Members::decode(rest.bytes()?)?;
+                let applied = EntryId { index: rest.u64()?, term: rest.u64()? };
+                let revision = Revision(i64::try_from(rest.u64()?).ok()?);
+                let state = StoreState { revision, compacted: Revision(rest.u64()? as i64) };
+                let watermark = Revision(rest.u64()? as i64);
+                let last_seq = Seq(rest.u64()?);
+                let members = IndexedConfState::decode(rest.bytes()?)?;
                 let mut rows = Vec::new();
                 while !rest.0.is_empty() {
                     let byte = rest.take(1)?[0];
-                    let table = TABLES.into_iter().find(|table| table.byte() == byte)?;
+                    let table = METADATA_TABLES.into_iter().find(|table| table.byte() == byte)?;
                     rows.push((table, rest.bytes()?.to_vec(), rest.bytes()?.to_vec()));
                 }
-                Some(Piece::Head(Box::new(Head { applied, state, floor, last_seq, members, rows })))
+                Some(SnapshotChunk::Header(Box::new(SnapshotHeader {
+                    applied,
+                    state,
+                    watermark,
+                    last_seq,
+                    members,
+                    rows,
+                })))
             }
             2 => {
-                let (at, behind) = (Seq(rest.long()?), Seq(rest.long()?));
+                let (start, end) = (Seq(rest.u64()?), Seq(rest.u64()?));
                 let bytes = body.slice(17..);
-                (at < behind).then_some(Piece::Records { at, behind, bytes })
+                (start < end).then_some(SnapshotChunk::Records { start, end, bytes })
             }
-            3 => Some(Piece::Commit),
+            3 => Some(SnapshotChunk::Commit),
             4 => {
                 let info = |row: &[u8]| ChunkInfo::decode(row.get(..8)?, &row[8..]);
-                fields.chunks(8 + ChunkInfo::ROW).map(info).collect::<Option<_>>().map(Piece::Chunks)
+                fields
+                    .chunks(8 + ChunkInfo::ROW_LEN)
+                    .map(info)
+                    .collect::<Option<_>>()
+                    .map(SnapshotChunk::HistoryChunks)
             }
-            5 => Some(Piece::Hints(body.slice(1..))),
+            5 => Some(SnapshotChunk::Hints(body.slice(1..))),
             _ => None,
         }
     }
@@ -206,16 +221,16 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 }
 
 /// A cursor over the bytes that have not been decoded yet.
-struct Rest<'a>(&'a [u8]);
+struct Reader<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> Reader<'a> {
     fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
         Some(taken)
     }
 
-    fn long(&mut self) -> Option<u64> {
+    fn u64(&mut self) -> Option<u64> {
         self.take(8).map(|bytes| u64::from_le_bytes(bytes.try_into().expect("eight bytes")))
     }
 
@@ -233,11 +248,12 @@ mod tests {
 
     #[test]
     fn chunks_round_trip_and_corruption_is_detected() {
-        let members = Members { conf_state: ConfState::new([MemberId(1), MemberId(2)], []), index: 2 };
-        let head = Head {
+        let members =
+            IndexedConfState { conf_state: ConfState::new([MemberId(1), MemberId(2)], []), index: 2 };
+        let header = SnapshotHeader {
             applied: EntryId { index: 9, term: 3 },
-            state: State { revision: Revision(7), compacted: Revision(-1) },
-            floor: Revision(3),
+            state: StoreState { revision: Revision(7), compacted: Revision(-1) },
+            watermark: Revision(3),
             last_seq: Seq(8),
             members,
             rows: vec![
@@ -245,27 +261,33 @@ mod tests {
                 (Table::Alarm, b"a".to_vec(), vec![]),
             ],
         };
-        let records = Piece::Records { at: Seq(4), behind: Seq(9), bytes: Bytes::from_static(b"records.") };
+        let records =
+            SnapshotChunk::Records { start: Seq(4), end: Seq(9), bytes: Bytes::from_static(b"records.") };
         assert_eq!(
-            Piece::decode(&Bytes::from_static(&[0; PREFIX])),
+            SnapshotChunk::decode(&Bytes::from_static(&[0; PREFIX_LEN])),
             None,
             "an all-zero prefix has a valid checksum but is not a chunk"
         );
-        for piece in [Piece::Head(Box::new(head)), records, Piece::Hints("hints".into()), Piece::Commit] {
-            let bytes = piece.encode();
-            assert_eq!(Piece::decode(&bytes), Some(piece.clone()));
+        for chunk in [
+            SnapshotChunk::Header(Box::new(header)),
+            records,
+            SnapshotChunk::Hints("hints".into()),
+            SnapshotChunk::Commit,
+        ] {
+            let bytes = chunk.encode();
+            assert_eq!(SnapshotChunk::decode(&bytes), Some(chunk.clone()));
             for offset in 0..bytes.len() {
-                let mut damaged = bytes.to_vec();
-                damaged[offset] ^= 4;
+                let mut corrupt = bytes.to_vec();
+                corrupt[offset] ^= 4;
                 assert_eq!(
-                    Piece::decode(&Bytes::from(damaged)),
+                    SnapshotChunk::decode(&Bytes::from(corrupt)),
                     None,
-                    "{piece:?} corrupted at byte {offset}"
+                    "{chunk:?} corrupted at byte {offset}"
                 );
                 assert_eq!(
-                    Piece::decode(&bytes.slice(..offset)),
+                    SnapshotChunk::decode(&bytes.slice(..offset)),
                     None,
-                    "{piece:?} truncated to {offset} bytes"
+                    "{chunk:?} truncated to {offset} bytes"
                 );
             }
         }

@@ -26,7 +26,7 @@ pub struct Hint<'a> {
 impl<'a> Hint<'a> {
     /// Creates the hint for a record, which may come from a peer. Returns `None` if the record's revisions or
     /// version are inconsistent.
-    pub fn of(record: &Record<'a>) -> Option<Hint<'a>> {
+    pub fn from_record(record: &Record<'a>) -> Option<Hint<'a>> {
         let fields = record.fields();
         let entry = KeyEntry {
             seq: record.seq(),
@@ -37,7 +37,7 @@ impl<'a> Hint<'a> {
             lease: LeaseId(fields.lease),
             tombstone: record.is_tombstone(),
         };
-        entry.is_possible().then_some(Hint { key: fields.key, entry })
+        entry.is_valid().then_some(Hint { key: fields.key, entry })
     }
 
     /// Appends the encoded hint to `out`.
@@ -51,7 +51,7 @@ impl<'a> Hint<'a> {
 
     /// Decodes the hint at the start of `bytes` and advances past it. Returns `None` if it is truncated or
     /// malformed.
-    pub fn take(bytes: &mut &'a [u8]) -> Option<Hint<'a>> {
+    pub fn decode_next(bytes: &mut &'a [u8]) -> Option<Hint<'a>> {
         let (&[key_len @ .., entry_len], rest) = bytes.split_first_chunk::<5>()?;
         let (key, rest) = rest.split_at_checked(u32::from_le_bytes(key_len) as usize)?;
         let (entry, rest) = rest.split_at_checked(entry_len.into())?;
@@ -85,11 +85,11 @@ mod tests {
     #[test]
     fn hints_round_trip_and_truncated_hints_are_rejected() {
         for record in [put(5, 2), Change::Delete].map(record) {
-            let (hint, mut bytes) = (Hint::of(&Record::trusted(&record)).unwrap(), Vec::new());
+            let (hint, mut bytes) = (Hint::from_record(&Record::trusted(&record)).unwrap(), Vec::new());
             hint.encode(&mut bytes);
             let mut rest = &bytes[..];
-            assert_eq!((Hint::take(&mut rest), rest.len()), (Some(hint), 0));
-            assert!((0..bytes.len()).all(|len| Hint::take(&mut &bytes[..len]).is_none()));
+            assert_eq!((Hint::decode_next(&mut rest), rest.len()), (Some(hint), 0));
+            assert!((0..bytes.len()).all(|len| Hint::decode_next(&mut &bytes[..len]).is_none()));
         }
     }
 
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn inconsistent_record_has_no_hint() {
         for record in [put(10, 1), put(-1, 1), put(5, -1)].map(record) {
-            assert_eq!(Hint::of(&Record::trusted(&record)), None);
+            assert_eq!(Hint::from_record(&Record::trusted(&record)), None);
         }
     }
 }

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::build::Build;
-use super::chunk::{Head, PREFIX, Piece};
+use super::build::StoreBuilder;
+use super::chunk::{PREFIX_LEN, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
 use crate::disk::{self, Disk, DiskError, FileName, Op};
-use crate::pager::{self, MapError};
-use crate::replica::maintenance::checkpoint_meta::Payload;
+use crate::pager::{self, PagerError};
+use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 
 /// An error installing a Raft snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,16 +22,16 @@ pub enum Error {
     Disk(#[from] DiskError),
     /// The index could not be opened or written.
     #[error(transparent)]
-    Index(MapError),
+    Index(PagerError),
     /// The disk cannot hold the new index next to the old state. Retry once there is free space.
     #[error("cannot install the Raft snapshot: the disk is full. Free disk space to continue")]
-    NoRoom,
+    DiskFull,
     /// The member's existing checkpoint could not be read.
     #[error("{0}")]
     Store(String),
     /// The snapshot is corrupt or inconsistent. Call [`discard`], and the leader will send it again.
     #[error("the received Raft snapshot is corrupt: {0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
 /// Installs the snapshot in the spool file if it is committed and newer than the index, and then removes the
@@ -48,17 +48,17 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
     let Some((_, len)) = disk.list()?.into_iter().find(|(file, _)| *file == FileName::Incoming) else {
         return Ok(None);
     };
-    let installed = match committed(disk, len)? {
+    let installed = match committed_header(disk, len)? {
         None => None,
-        Some((head, behind)) => {
-            let opened = pager::open_anew(disk, limits).map_err(Error::Index)?;
-            let found = Payload::found(&opened).map_err(Error::Store)?;
-            let has = found.map_or(0, |payload| payload.applied.index);
-            let index = head.applied.index;
-            if index > has {
-                build(disk, behind..len, &head, opened.writer)?;
+        Some((header, next_offset)) => {
+            let opened = pager::open_for_rebuild(disk, limits).map_err(Error::Index)?;
+            let found = CheckpointMeta::from_index(&opened).map_err(Error::Store)?;
+            let current_index = found.map_or(0, |payload| payload.applied.index);
+            let index = header.applied.index;
+            if index > current_index {
+                build_store(disk, next_offset..len, &header, opened.writer)?;
             }
-            (index > has).then_some(index)
+            (index > current_index).then_some(index)
         }
     };
     discard(disk)?;
@@ -83,82 +83,87 @@ pub fn discard(disk: &mut dyn Disk) -> Result<(), Error> {
 ///
 /// Chunk boundaries are followed from the start of the file. Checking only the last bytes would be wrong,
 /// because rows and hints contain client data, which can look like a commit chunk.
-fn committed(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<Head>, u64)>, Error> {
+fn committed_header(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<SnapshotHeader>, u64)>, Error> {
     let (mut last, mut at) = (0, 0);
-    while at + PREFIX as u64 <= len {
-        let rest = Piece::len_of(&read_prefix(disk, at)?);
+    while at + PREFIX_LEN as u64 <= len {
+        let rest = SnapshotChunk::body_len(&read_prefix(disk, at)?);
         // No chunk has an empty body. These are zeroes left by a power failure.
         if rest == 0 {
             return Ok(None);
         }
-        (last, at) = (at, at + (PREFIX + rest) as u64);
+        (last, at) = (at, at + (PREFIX_LEN + rest) as u64);
     }
-    let commit = Piece::Commit.encode();
-    let fits = at == len && len - last == commit.len() as u64;
-    if !fits || disk::read(disk, FileName::Incoming, last, commit.len())? != commit {
+    let commit = SnapshotChunk::Commit.encode();
+    let ends_at_commit = at == len && len - last == commit.len() as u64;
+    if !ends_at_commit || disk::read(disk, FileName::Incoming, last, commit.len())? != commit {
         return Ok(None);
     }
-    match read_piece(disk, 0, len)? {
-        (Piece::Head(head), behind) => Ok(Some((head, behind))),
-        _ => Err(Error::Damaged("the spool file does not start with a header".into())),
+    match read_chunk(disk, 0, len)? {
+        (SnapshotChunk::Header(header), next_offset) => Ok(Some((header, next_offset))),
+        _ => Err(Error::Corrupt("the spool file does not start with a header".into())),
     }
 }
 
 /// Reads the chunk at offset `at`, and returns it with the offset of the next chunk.
-fn read_piece(disk: &mut dyn Disk, at: u64, len: u64) -> Result<(Piece, u64), Error> {
-    let damaged = || Error::Damaged(format!("invalid chunk at offset {at} of {}", FileName::Incoming));
-    if at + PREFIX as u64 > len {
-        return Err(damaged());
+fn read_chunk(disk: &mut dyn Disk, at: u64, len: u64) -> Result<(SnapshotChunk, u64), Error> {
+    let corrupt = || Error::Corrupt(format!("invalid chunk at offset {at} of {}", FileName::Incoming));
+    if at + PREFIX_LEN as u64 > len {
+        return Err(corrupt());
     }
-    let whole = PREFIX + Piece::len_of(&read_prefix(disk, at)?);
-    if at + whole as u64 > len {
-        return Err(damaged());
+    let chunk_len = PREFIX_LEN + SnapshotChunk::body_len(&read_prefix(disk, at)?);
+    if at + chunk_len as u64 > len {
+        return Err(corrupt());
     }
-    let bytes = disk::read(disk, FileName::Incoming, at, whole)?;
-    Ok((Piece::decode(&bytes).ok_or_else(damaged)?, at + whole as u64))
+    let bytes = disk::read(disk, FileName::Incoming, at, chunk_len)?;
+    Ok((SnapshotChunk::decode(&bytes).ok_or_else(corrupt)?, at + chunk_len as u64))
 }
 
-fn read_prefix(disk: &mut dyn Disk, at: u64) -> Result<[u8; PREFIX], DiskError> {
-    let prefix = disk::read(disk, FileName::Incoming, at, PREFIX)?;
+fn read_prefix(disk: &mut dyn Disk, at: u64) -> Result<[u8; PREFIX_LEN], DiskError> {
+    let prefix = disk::read(disk, FileName::Incoming, at, PREFIX_LEN)?;
     Ok(prefix[..].try_into().expect("a whole prefix was read"))
 }
 
 /// Builds the store from `header` and the chunks in the byte range `rest` of the spool file.
-fn build(disk: &mut dyn Disk, mut rest: Range<u64>, head: &Head, writer: pager::Writer) -> Result<(), Error> {
-    let mut build = Build::begin(writer, head.floor);
-    let chunks = loop {
-        let (piece, behind) = read_piece(disk, rest.start, rest.end)?;
-        match piece {
-            Piece::Hints(hints) => add_all(&mut build, &hints)?,
-            Piece::Chunks(chunks) => break chunks,
-            _ => return Err(Error::Damaged("the list of history chunks is missing".into())),
+fn build_store(
+    disk: &mut dyn Disk,
+    mut rest: Range<u64>,
+    header: &SnapshotHeader,
+    writer: pager::Writer,
+) -> Result<(), Error> {
+    let mut builder = StoreBuilder::begin(writer, header.watermark);
+    let history_chunks = loop {
+        let (chunk, next_offset) = read_chunk(disk, rest.start, rest.end)?;
+        match chunk {
+            SnapshotChunk::Hints(hints) => add_hints(&mut builder, &hints)?,
+            SnapshotChunk::HistoryChunks(history_chunks) => break history_chunks,
+            _ => return Err(Error::Corrupt("the list of history chunks is missing".into())),
         }
-        rest.start = behind;
+        rest.start = next_offset;
     };
     let lens: BTreeMap<FileName, u64> = disk.list()?.into_iter().collect();
-    for info in &chunks {
+    for info in &history_chunks {
         if lens.get(&info.file()).is_none_or(|len| len.saturating_sub(info.offset) < info.region.into()) {
-            return Err(Error::Damaged(format!("{} is missing or too short", info.file())));
+            return Err(Error::Corrupt(format!("{} is missing or too short", info.file())));
         }
     }
-    let (last_seq, last_main) = build.last();
-    if last_seq != head.last_seq || last_main > head.state.revision {
-        return Err(Error::Damaged(format!(
+    let (last_seq, last_main) = builder.last();
+    if last_seq != header.last_seq || last_main > header.state.revision {
+        return Err(Error::Corrupt(format!(
             "its last record {:?} does not match its header {:?}",
-            build.last(),
-            head.state
+            builder.last(),
+            header.state
         )));
     }
-    for (table, key, value) in &head.rows {
-        build.row(*table, key, value);
+    for (table, key, value) in &header.rows {
+        builder.put_row(*table, key, value);
     }
-    build.finish(disk, &chunks, head.state, head.applied, &head.members)
+    builder.finish(disk, &history_chunks, header.state, header.applied, &header.members)
 }
 
-fn add_all(build: &mut Build, mut hints: &[u8]) -> Result<(), Error> {
+fn add_hints(builder: &mut StoreBuilder, mut hints: &[u8]) -> Result<(), Error> {
     while !hints.is_empty() {
-        let damaged = || Error::Damaged(format!("invalid hint after record {:?}", build.last()));
-        build.add(Hint::take(&mut hints).ok_or_else(damaged)?)?;
+        let corrupt = || Error::Corrupt(format!("invalid hint after record {:?}", builder.last()));
+        builder.add(Hint::decode_next(&mut hints).ok_or_else(corrupt)?)?;
     }
     Ok(())
 }
@@ -169,17 +174,18 @@ mod tests {
 
     use super::*;
     use crate::disk::mem::MemDisk;
-    use crate::mvcc::store::State;
-    use crate::replica::maintenance::checkpoint_meta::Members;
+    use crate::mvcc::store::StoreState;
+    use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
     use crate::types::{Revision, Seq};
     use crate::wal::EntryId;
 
-    fn head() -> Piece {
-        let members = Members { conf_state: ConfState::new([MemberId(1), MemberId(2)], []), index: 2 };
-        Piece::Head(Box::new(Head {
+    fn sample_header() -> SnapshotChunk {
+        let members =
+            IndexedConfState { conf_state: ConfState::new([MemberId(1), MemberId(2)], []), index: 2 };
+        SnapshotChunk::Header(Box::new(SnapshotHeader {
             applied: EntryId { index: 9, term: 3 },
-            state: State { revision: Revision(7), compacted: Revision(-1) },
-            floor: Revision(3),
+            state: StoreState { revision: Revision(7), compacted: Revision(-1) },
+            watermark: Revision(3),
             last_seq: Seq(8),
             members,
             rows: Vec::new(),
@@ -187,29 +193,29 @@ mod tests {
     }
 
     /// Returns the header if a spool file with these contents is committed.
-    fn committed_in(pieces: &[&[u8]]) -> Option<Box<Head>> {
+    fn committed_in(chunks: &[&[u8]]) -> Option<Box<SnapshotHeader>> {
         let mut disk = MemDisk::new();
-        let spool = pieces.concat();
+        let spool = chunks.concat();
         let len = spool.len() as u64;
         disk.put(FileName::Incoming, spool);
-        committed(&mut disk, len).unwrap().map(|(head, _)| head)
+        committed_header(&mut disk, len).unwrap().map(|(header, _)| header)
     }
 
     #[test]
     fn commit_is_recognized_only_at_a_chunk_boundary() {
-        let (head, commit) = (head().encode(), Piece::Commit.encode());
+        let (header, commit) = (sample_header().encode(), SnapshotChunk::Commit.encode());
         // A client can store the bytes of a commit chunk, so another chunk can end with them.
-        let forged = Piece::Records { at: Seq(1), behind: Seq(9), bytes: commit.clone() }.encode();
-        assert!(committed_in(&[&head, &forged, &commit]).is_some());
-        for pieces in [
+        let forged = SnapshotChunk::Records { start: Seq(1), end: Seq(9), bytes: commit.clone() }.encode();
+        assert!(committed_in(&[&header, &forged, &commit]).is_some());
+        for chunks in [
             &[] as &[&[u8]],
-            &[&head],
-            &[&head, &forged],
-            &[&head, &forged[..forged.len() - 1]],
-            &[&head, &[0; 4096]],
-            &[&head, &commit, &[0; 9]],
+            &[&header],
+            &[&header, &forged],
+            &[&header, &forged[..forged.len() - 1]],
+            &[&header, &[0; 4096]],
+            &[&header, &commit, &[0; 9]],
         ] {
-            assert_eq!(committed_in(pieces), None, "{pieces:?}");
+            assert_eq!(committed_in(chunks), None, "{chunks:?}");
         }
     }
 }

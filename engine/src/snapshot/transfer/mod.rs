@@ -34,4 +34,4 @@ pub mod spool;
 #[cfg(test)]
 mod tests;
 
-pub use chunk::{Head, Piece};
+pub use chunk::{SnapshotChunk, SnapshotHeader};

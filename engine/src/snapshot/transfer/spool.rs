@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
-use super::chunk::{self, Head, Piece};
+use super::chunk::{self, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
 use crate::disk::{Durability, FileName, Op};
-use crate::mvcc::history::import::Import;
+use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::Record;
 use crate::seeded::{self, Bug};
 use crate::types::Seq;
@@ -16,7 +16,7 @@ use crate::types::Seq;
 const FILE: FileName = FileName::Incoming;
 
 /// Buffered hints are written to the spool file when they reach this size in bytes.
-pub(super) const HINTS_BYTES: usize = 256 << 10;
+pub(super) const HINT_BUFFER_BYTES: usize = 256 << 10;
 
 /// The state machine that stores one incoming Raft snapshot.
 ///
@@ -27,42 +27,42 @@ pub struct Spool {
     /// The Raft snapshot message, which is passed to Raft once all data is durable.
     pub meta: raft::Message,
     /// The sender's identifier of this transfer.
-    pub number: u64,
+    pub transfer_id: u64,
     /// The snapshot header, once it has arrived.
-    pub head: Option<Box<Head>>,
+    pub header: Option<Box<SnapshotHeader>>,
     /// The position of the next expected chunk.
     next: Seq,
     /// The last position that was acknowledged to the sender.
-    told: Seq,
-    history: Import,
+    acknowledged: Seq,
+    history: HistoryImporter,
     /// Hints that have not been queued for writing yet.
     hints: Vec<u8>,
     /// Whether an invalid record arrived. All later records are dropped, so installation will find the
     /// snapshot incomplete and report it as corrupt.
-    is_damaged: bool,
+    is_corrupt: bool,
     /// The length in bytes of the spool file once all queued actions are done.
     len: u64,
-    steps: VecDeque<Step>,
+    actions: VecDeque<SpoolAction>,
     stage: Stage,
 }
 
 /// An entry in the spool's queue. Each one waits for the disk operations before it.
 #[derive(Debug)]
-enum Step {
+enum SpoolAction {
     Disk(Op),
     /// Acknowledges the chunks before this position, which lets the sender continue. Of the data received so
     /// far, at most one write's worth is still in memory.
-    Tell(Seq),
-    Reach(Stage),
+    Acknowledge(Seq),
+    EnterStage(Stage),
 }
 
 /// The progress of an incoming snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Chunks are still missing or not yet durable.
-    Gathering,
+    Receiving,
     /// All chunks have been written and are durable.
-    Whole,
+    Received,
     /// The commit chunk is durable too. The replica must be reopened to install the snapshot.
     Committed,
 }
@@ -70,19 +70,19 @@ pub enum Stage {
 impl Spool {
     /// Starts receiving a snapshot. The files of any earlier spool must be deleted before the first operation
     /// runs.
-    pub fn new(meta: raft::Message, number: u64, history: Import) -> Spool {
+    pub fn new(meta: raft::Message, transfer_id: u64, history: HistoryImporter) -> Spool {
         Spool {
             meta,
-            number,
-            head: None,
+            transfer_id,
+            header: None,
             next: Seq(0),
-            told: Seq(0),
+            acknowledged: Seq(0),
             history,
             hints: Vec::new(),
-            is_damaged: false,
+            is_corrupt: false,
             len: 0,
-            steps: [Step::Disk(Op::Create { file: FILE, len: 0 })].into(),
-            stage: Stage::Gathering,
+            actions: [SpoolAction::Disk(Op::Create { file: FILE, len: 0 })].into(),
+            stage: Stage::Receiving,
         }
     }
 
@@ -105,35 +105,38 @@ impl Spool {
     ///
     /// Returns the position to acknowledge to the sender, if that does not have to wait for a write. The
     /// spool does not acknowledge the last chunk; the caller decides when to report completion.
-    pub fn take(&mut self, piece: &Piece) -> Option<Seq> {
+    pub fn receive(&mut self, chunk: &SnapshotChunk) -> Option<Seq> {
         if self.is_complete() {
             // Repeat the last acknowledgement so that the sender does not time out during the final sync.
-            return Some(self.told);
+            return Some(self.acknowledged);
         }
-        let again = seeded::is(Bug::TakePieceTwice) && piece.at() < self.next;
-        if piece.at() != self.next && !again {
+        let accept_duplicate = seeded::is(Bug::TakePieceTwice) && chunk.start() < self.next;
+        if chunk.start() != self.next && !accept_duplicate {
             // If writes are pending, the acknowledgement is sent when they complete.
-            return self.steps.is_empty().then_some(self.next);
+            return self.actions.is_empty().then_some(self.next);
         }
-        match piece {
-            Piece::Head(head) => {
-                self.head = Some(head.clone());
-                self.write(piece);
+        match chunk {
+            SnapshotChunk::Header(header) => {
+                self.header = Some(header.clone());
+                self.write(chunk);
             }
-            Piece::Records { bytes, .. } => {
-                self.is_damaged = self.is_damaged
+            SnapshotChunk::Records { bytes, .. } => {
+                self.is_corrupt = self.is_corrupt
                     || !chunk::records(bytes).all(|record| record.is_some_and(|record| self.add(&record)));
             }
-            Piece::Hints(_) | Piece::Chunks(_) | Piece::Commit => return None,
+            SnapshotChunk::Hints(_) | SnapshotChunk::HistoryChunks(_) | SnapshotChunk::Commit => return None,
         }
-        self.next = piece.behind();
+        self.next = chunk.end();
         if self.is_complete() {
             self.history.end();
             self.write_history();
-            self.write_durably(&Piece::Chunks(self.history.chunks().to_vec()), Stage::Whole);
+            self.write_durably(
+                &SnapshotChunk::HistoryChunks(self.history.chunks().to_vec()),
+                Stage::Received,
+            );
         } else {
             self.write_history();
-            self.steps.push_back(Step::Tell(self.next));
+            self.actions.push_back(SpoolAction::Acknowledge(self.next));
         }
         self.advance()
     }
@@ -141,16 +144,16 @@ impl Spool {
     /// Queues the commit chunk. Call it once the WAL is durable up to the snapshot marker. It does nothing
     /// unless the stage is [`Stage::Received`] and no operation is pending.
     pub fn commit(&mut self) {
-        if self.stage == Stage::Whole && self.steps.is_empty() {
-            self.write_durably(&Piece::Commit, Stage::Committed);
+        if self.stage == Stage::Received && self.actions.is_empty() {
+            self.write_durably(&SnapshotChunk::Commit, Stage::Committed);
         }
     }
 
     /// Returns the disk operation to perform. It stays the same until [`Spool::on_done`] is called.
-    pub fn op(&self) -> Option<&Op> {
-        match self.steps.front()? {
-            Step::Disk(op) => Some(op),
-            step => unreachable!("{step:?} should have been processed already"),
+    pub fn pending_op(&self) -> Option<&Op> {
+        match self.actions.front()? {
+            SpoolAction::Disk(op) => Some(op),
+            action => unreachable!("{action:?} should have been processed already"),
         }
     }
 
@@ -160,27 +163,29 @@ impl Spool {
     ///
     /// Panics if no operation is pending.
     pub fn on_done(&mut self) -> Option<Seq> {
-        self.steps.pop_front().expect("no disk operation was pending");
+        self.actions.pop_front().expect("no disk operation was pending");
         self.advance()
     }
 
     /// Processes queued actions up to the next disk operation. Returns the position to acknowledge, if it has
     /// advanced.
     fn advance(&mut self) -> Option<Seq> {
-        let before = self.told;
+        let before = self.acknowledged;
         loop {
-            match self.steps.front() {
-                Some(&Step::Tell(next)) => self.told = next,
-                Some(&Step::Reach(stage)) => self.stage = stage,
-                Some(Step::Disk(_)) | None => return (self.told != before).then_some(self.told),
+            match self.actions.front() {
+                Some(&SpoolAction::Acknowledge(next)) => self.acknowledged = next,
+                Some(&SpoolAction::EnterStage(stage)) => self.stage = stage,
+                Some(SpoolAction::Disk(_)) | None => {
+                    return (self.acknowledged != before).then_some(self.acknowledged);
+                }
             }
-            self.steps.pop_front();
+            self.actions.pop_front();
         }
     }
 
     /// Adds a record to the history and buffers its hint. Returns false if it is invalid or out of order.
     fn add(&mut self, record: &Record<'_>) -> bool {
-        match Hint::of(record) {
+        match Hint::from_record(record) {
             Some(hint) if self.history.add(record) => hint.encode(&mut self.hints),
             _ => return false,
         }
@@ -188,21 +193,21 @@ impl Spool {
     }
 
     fn is_complete(&self) -> bool {
-        self.head.as_ref().is_some_and(|head| self.next > head.last_seq)
+        self.header.as_ref().is_some_and(|header| self.next > header.last_seq)
     }
 
     fn write_history(&mut self) {
-        self.steps.extend(std::iter::from_fn(|| self.history.poll()).map(Step::Disk));
-        if self.hints.len() >= HINTS_BYTES || self.is_complete() {
+        self.actions.extend(std::iter::from_fn(|| self.history.poll()).map(SpoolAction::Disk));
+        if self.hints.len() >= HINT_BUFFER_BYTES || self.is_complete() {
             let hints = std::mem::take(&mut self.hints);
-            self.write(&Piece::Hints(hints.into()));
+            self.write(&SnapshotChunk::Hints(hints.into()));
         }
     }
 
-    fn write(&mut self, piece: &Piece) {
-        let (offset, data) = (self.len, piece.encode());
+    fn write(&mut self, chunk: &SnapshotChunk) {
+        let (offset, data) = (self.len, chunk.encode());
         self.len += data.len() as u64;
-        self.steps.push_back(Step::Disk(Op::Write {
+        self.actions.push_back(SpoolAction::Disk(Op::Write {
             file: FILE,
             offset,
             data,
@@ -210,8 +215,8 @@ impl Spool {
         }));
     }
 
-    fn write_durably(&mut self, piece: &Piece, then: Stage) {
-        self.write(piece);
-        self.steps.extend([Step::Disk(Op::Sync { file: FILE }), Step::Reach(then)]);
+    fn write_durably(&mut self, chunk: &SnapshotChunk, then: Stage) {
+        self.write(chunk);
+        self.actions.extend([SpoolAction::Disk(Op::Sync { file: FILE }), SpoolAction::EnterStage(then)]);
     }
 }

@@ -26,8 +26,8 @@ use bytes::{Bytes, BytesMut};
 use super::block::{Block, aligned_buffer};
 use super::config::{Config, Mode};
 use super::frame;
-use super::layout::{CONF_STATE_BYTES_MAX, FRAME_BYTES, HEADER_BYTES, flags, padded};
-use super::segment::Space;
+use super::layout::{CONF_STATE_BYTES_MAX, FRAME_HEADER_BYTES, HEADER_BYTES, flags, padded};
+use super::segment::SegmentAllocator;
 use super::tail::Tail;
 use super::{Entry, EntryId, HardState};
 use crate::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
@@ -42,20 +42,20 @@ pub struct WalFailure {
 }
 
 /// A block that has been submitted to the disk.
-struct Flight {
+struct InflightBlock {
     number: u64,
     position: u64,
     file: FileName,
     /// The ID of the operation whose completion the block is waiting for.
     token: u64,
-    stage: Stage,
-    light: bool,
+    stage: BlockStage,
+    auxiliary: bool,
     /// The encoded block, kept so that its buffer can be reused afterwards.
     data: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum BlockStage {
     Writing,
     /// The write has completed and a sync must be submitted. This stage occurs only in fdatasync mode.
     Written,
@@ -70,22 +70,22 @@ enum Stage {
 /// position. Every `push_*` method panics if its position is lower than that of the previous push.
 pub struct Writer {
     config: Config,
-    space: Space,
+    allocator: SegmentAllocator,
     tail: Tail,
     /// The blocks that have not been submitted yet, oldest first. New frames are added to the last one.
-    waiting: VecDeque<Block>,
+    queued: VecDeque<Block>,
     /// The total size of the frames in those blocks, in bytes.
-    waiting_bytes: usize,
+    queued_bytes: usize,
     /// The submitted blocks, oldest first. A block stays here until it and all earlier blocks are durable.
-    flights: VecDeque<Flight>,
+    inflight_blocks: VecDeque<InflightBlock>,
     /// The last entry as of the latest push. This and the next three fields include queued blocks, whereas
     /// `tail` covers only submitted ones.
     last: EntryId,
     hard_state: HardState,
-    promised: Option<EntryId>,
+    recovery_target: Option<EntryId>,
     position: u64,
     /// The previous distinct value of `position`.
-    before: u64,
+    previous_position: u64,
     /// The highest durable position. Invariant: `durable_position <= tail.position <= position`.
     durable_position: u64,
     /// All blocks up to this number are durable. Invariant: `durable_number <= tail.number`.
@@ -95,9 +95,9 @@ pub struct Writer {
     /// The write of a head block's copy, until `poll` returns it.
     head_copy: Option<Op>,
     /// The IDs of the writes of head block copies that are in flight.
-    copies: Vec<u64>,
+    head_copy_tokens: Vec<u64>,
     /// The ID of the segment allocator's operation that is in flight.
-    space_token: Option<u64>,
+    allocator_token: Option<u64>,
     next_token: u64,
     idle_since: Option<Instant>,
     /// Whether nothing has been pushed since the last seal.
@@ -109,26 +109,26 @@ pub struct Writer {
 
 impl Writer {
     /// Creates a writer. `tail` must describe the durable head block of a new segment.
-    pub(super) fn new(config: Config, space: Space, tail: Tail) -> Writer {
+    pub(super) fn new(config: Config, allocator: SegmentAllocator, tail: Tail) -> Writer {
         config.check();
         Writer {
             last: tail.last,
             hard_state: tail.hard_state,
-            promised: tail.promised,
+            recovery_target: tail.recovery_target,
             position: 0,
-            before: 0,
+            previous_position: 0,
             durable_position: 0,
             durable_number: tail.number,
             active_head: tail.number,
             config,
-            space,
+            allocator,
             tail,
-            waiting: VecDeque::new(),
-            waiting_bytes: 0,
-            flights: VecDeque::new(),
+            queued: VecDeque::new(),
+            queued_bytes: 0,
+            inflight_blocks: VecDeque::new(),
             head_copy: None,
-            copies: Vec::new(),
-            space_token: None,
+            head_copy_tokens: Vec::new(),
+            allocator_token: None,
             next_token: 0,
             idle_since: None,
             sealed: true,
@@ -156,12 +156,12 @@ impl Writer {
             );
             self.last = entry.id();
             let frame_bytes = frame::entry_bytes(entry.data.len());
-            self.space.expect_block(HEADER_BYTES + frame_bytes);
-            let block = self.room(frame_bytes);
+            self.allocator.expect_block(HEADER_BYTES + frame_bytes);
+            let block = self.block_for_frame(frame_bytes);
             frame::put_entry(block.body(), entry);
-            self.pushed(frame_bytes);
+            self.record_push(frame_bytes);
         }
-        self.complete(position);
+        self.finish_push(position);
     }
 
     /// Writes the term, vote and commit index.
@@ -172,16 +172,16 @@ impl Writer {
     pub fn push_hard_state(&mut self, position: u64, hard_state: HardState) {
         assert!(hard_state.term >= self.hard_state.term, "term decreased to {}", hard_state.term);
         self.hard_state = hard_state;
-        self.room(0);
-        self.pushed(0);
-        self.complete(position);
+        self.block_for_frame(0);
+        self.record_push(0);
+        self.finish_push(position);
     }
 
     /// Records the commit index for inclusion in the next block. It is only a hint, so it does not cause a
     /// write of its own.
-    pub fn note_commit(&mut self, commit: u64) {
+    pub fn record_commit(&mut self, commit: u64) {
         self.hard_state.commit = self.hard_state.commit.max(commit);
-        if let Some(block) = self.waiting.back_mut() {
+        if let Some(block) = self.queued.back_mut() {
             block.hard_state.commit = self.hard_state.commit;
         }
     }
@@ -194,11 +194,11 @@ impl Writer {
     pub fn push_conf_state(&mut self, position: u64, conf_state: Bytes) {
         let len = conf_state.len();
         assert!(len <= CONF_STATE_BYTES_MAX, "Raft configuration of {len} bytes is too large");
-        let block = self.room(FRAME_BYTES + len);
+        let block = self.block_for_frame(FRAME_HEADER_BYTES + len);
         frame::put_conf_state(block.body(), &conf_state);
         block.conf_state = Some(conf_state);
-        self.pushed(FRAME_BYTES + len);
-        self.complete(position);
+        self.record_push(FRAME_HEADER_BYTES + len);
+        self.finish_push(position);
     }
 
     /// Discards all entries after `keep`.
@@ -213,11 +213,11 @@ impl Writer {
             self.last
         );
         self.last = keep;
-        let block = self.room(FRAME_BYTES);
+        let block = self.block_for_frame(FRAME_HEADER_BYTES);
         block.first_index = block.first_index.min(keep.index + 1);
         frame::put_truncate(block.body(), keep);
-        self.pushed(FRAME_BYTES);
-        self.complete(position);
+        self.record_push(FRAME_HEADER_BYTES);
+        self.finish_push(position);
     }
 
     /// Records that a Raft snapshot ending at `mark` replaces the log. The next entry must follow `mark`.
@@ -227,28 +227,28 @@ impl Writer {
     /// checkpoint of the installed snapshot is durable.
     pub fn push_snapshot_mark(&mut self, position: u64, mark: EntryId) {
         self.last = mark;
-        let block = self.room(FRAME_BYTES);
+        let block = self.block_for_frame(FRAME_HEADER_BYTES);
         block.first_index = mark.index + 1;
         frame::put_snapshot_mark(block.body(), mark);
-        self.pushed(FRAME_BYTES);
-        self.complete(position);
+        self.record_push(FRAME_HEADER_BYTES);
+        self.finish_push(position);
     }
 
     /// Records that the member has caught up with everything it had acknowledged, which ends
     /// [`super::recover::RecoveryStatus::Recovering`].
     pub fn push_recovered(&mut self, position: u64) {
-        self.promised = None;
+        self.recovery_target = None;
         self.push_hard_state(position, self.hard_state);
     }
 
     /// Writes the final block of a graceful shutdown. It tells the next recovery that the WAL ends here.
-    pub fn push_stop(&mut self, position: u64) {
+    pub fn push_shutdown(&mut self, position: u64) {
         self.close_open_block();
-        let block = self.room(FRAME_BYTES);
-        block.flags |= flags::CLEAN;
+        let block = self.block_for_frame(FRAME_HEADER_BYTES);
+        block.flags |= flags::CLEAN_SHUTDOWN;
         frame::put_seal(block.body());
-        self.pushed(FRAME_BYTES);
-        self.complete(position);
+        self.record_push(FRAME_HEADER_BYTES);
+        self.finish_push(position);
         self.sealed = true;
     }
 
@@ -256,29 +256,29 @@ impl Writer {
     ///
     /// `no_new_proposals` should be true if the caller's current event-loop iteration brought no proposal.
     /// Waiting for a larger batch is then pointless.
-    pub fn poll(&mut self, now_quiet: bool) -> Option<(Token, Op)> {
+    pub fn poll(&mut self, no_new_proposals: bool) -> Option<(Token, Op)> {
         if self.failure.is_some() {
             return None;
         }
         if let Some(op) = self.head_copy.take() {
             let token = self.new_token();
-            self.copies.push(token.id);
+            self.head_copy_tokens.push(token.id);
             return Some((token, op));
         }
         if let Some(sync) = self.poll_sync() {
             return Some(sync);
         }
-        if self.may_submit(now_quiet)
+        if self.may_submit(no_new_proposals)
             && let Some(write) = self.submit()
         {
             return Some(write);
         }
         // Old segments must not be recycled while a write to them is in flight, or that write could land in a
         // file that is being reused.
-        let nothing_behind = self.durable_number >= self.active_head && self.copies.is_empty();
-        let op = self.space.poll(nothing_behind)?;
+        let may_recycle = self.durable_number >= self.active_head && self.head_copy_tokens.is_empty();
+        let op = self.allocator.poll(may_recycle)?;
         let token = self.new_token();
-        self.space_token = Some(token.id);
+        self.allocator_token = Some(token.id);
         Some((token, op))
     }
 
@@ -288,7 +288,7 @@ impl Writer {
     /// When a seal has been queued, the next [`Writer::poll`] returns its write. At most one seal is written
     /// per idle period, and it does not delay the submission of later pushes.
     pub fn poll_timer(&mut self, now: Instant) -> Option<Instant> {
-        let busy = !self.waiting.is_empty() || !self.flights.is_empty();
+        let busy = !self.queued.is_empty() || !self.inflight_blocks.is_empty();
         if busy || self.sealed || self.failure.is_some() {
             self.idle_since = None;
             return None;
@@ -298,10 +298,10 @@ impl Writer {
             return Some(deadline);
         }
         self.idle_since = None;
-        let block = self.room(FRAME_BYTES);
-        block.light = true;
+        let block = self.block_for_frame(FRAME_HEADER_BYTES);
+        block.auxiliary = true;
         frame::put_seal(block.body());
-        self.waiting_bytes += FRAME_BYTES;
+        self.queued_bytes += FRAME_HEADER_BYTES;
         self.sealed = true;
         None
     }
@@ -321,9 +321,9 @@ impl Writer {
             return Err(failure.clone());
         }
         let handled = match outcome {
-            outcome if self.space_token == Some(token.id) => {
-                self.space_token = None;
-                self.space.on_completed(outcome.map(drop))
+            outcome if self.allocator_token == Some(token.id) => {
+                self.allocator_token = None;
+                self.allocator.on_completed(outcome.map(drop))
             }
             Err(error) => Err(error),
             Ok(_) => {
@@ -345,16 +345,16 @@ impl Writer {
 
     /// Returns the number of bytes that have been pushed but not submitted. The writer does not limit this
     /// amount, so the caller must use it to apply backpressure.
-    pub fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
     }
 
     /// Returns whether no block is queued and no operation is in flight.
     pub fn is_idle(&self) -> bool {
-        self.waiting.is_empty()
-            && self.flights.is_empty()
-            && self.copies.is_empty()
-            && self.space_token.is_none()
+        self.queued.is_empty()
+            && self.inflight_blocks.is_empty()
+            && self.head_copy_tokens.is_empty()
+            && self.allocator_token.is_none()
     }
 
     /// Returns the failure that stopped the writer, if any.
@@ -371,86 +371,88 @@ impl Writer {
     /// # Panics
     ///
     /// Panics if `upto` is lower than the applied index of the previous checkpoint.
-    pub fn release(&mut self, upto: u64, is_scarce: bool) {
-        self.space.release(upto, is_scarce);
+    pub fn release(&mut self, upto: u64, low_on_space: bool) {
+        self.allocator.release(upto, low_on_space);
     }
 
     /// Returns whether preallocation has stopped because the disk is full. The space that is already
     /// preallocated still accepts writes, so the caller has time to raise an alarm.
     pub fn needs_space(&self) -> bool {
-        self.space.needs_space()
+        self.allocator.needs_space()
     }
 
     /// Allows another attempt at preallocation after [`Writer::needs_space`] reported a full disk.
     pub fn retry_space(&mut self) {
-        self.space.retry_space();
+        self.allocator.retry_space();
     }
 
     /// Returns the total size of all WAL files including spares, in bytes.
     pub fn total_bytes(&self) -> u64 {
-        self.space.total_bytes()
+        self.allocator.total_bytes()
     }
 
     /// Returns the total size of the segments before the active one that are still needed, in bytes. They
     /// become free once two checkpoints cover their entries.
-    pub fn behind_bytes(&self) -> u64 {
-        self.space.behind()
+    pub fn retained_bytes(&self) -> u64 {
+        self.allocator.needed_bytes()
     }
 
     /// Returns the amount of preallocated space that has not been written yet, in bytes.
-    pub fn ahead_bytes(&self) -> u64 {
-        self.space.ahead()
+    pub fn preallocated_bytes(&self) -> u64 {
+        self.allocator.preallocated_bytes()
     }
 
     /// Returns the block for a frame of `frame_bytes` bytes, starting a new block if the open one cannot take
     /// it. The block is updated with the writer's current state.
-    fn room(&mut self, frame_bytes: usize) -> &mut Block {
+    fn block_for_frame(&mut self, frame_bytes: usize) -> &mut Block {
         let fits = |block: &Block| {
             let len = HEADER_BYTES + block.body_len() + frame_bytes;
-            len <= self.config.block_bytes_max && !block.light && block.flags == 0
+            len <= self.config.block_bytes_max && !block.auxiliary && block.flags == 0
         };
-        if !self.waiting.back().is_some_and(fits) {
-            let buffer = self.buffer(HEADER_BYTES + frame_bytes);
+        if !self.queued.back().is_some_and(fits) {
+            let buffer = self.take_buffer(HEADER_BYTES + frame_bytes);
             // `self.last` may already be the entry that is about to be encoded. The new block needs the last
             // entry before it.
-            let before = self.waiting.back().map_or(self.tail.last, |block| block.last);
-            self.waiting.push_back(Block::new(buffer, before, self.hard_state, self.position));
+            let before = self.queued.back().map_or(self.tail.last, |block| block.last);
+            self.queued.push_back(Block::new(buffer, before, self.hard_state, self.position));
         }
-        let (last, hard_state, promised) = (self.last, self.hard_state, self.promised);
-        let block = self.waiting.back_mut().expect("a block was just queued");
+        let (last, hard_state, recovery_target) = (self.last, self.hard_state, self.recovery_target);
+        let block = self.queued.back_mut().expect("a block was just queued");
         block.last = last;
         block.hard_state = hard_state;
-        block.promised = promised;
+        block.recovery_target = recovery_target;
         block
     }
 
-    fn pushed(&mut self, bytes: usize) {
-        self.waiting_bytes += bytes;
+    fn record_push(&mut self, bytes: usize) {
+        self.queued_bytes += bytes;
         self.sealed = false;
         self.idle_since = None;
     }
 
     /// Ends a push by assigning `position` to the last block, so that the position becomes durable only with
     /// that block.
-    fn complete(&mut self, position: u64) {
+    fn finish_push(&mut self, position: u64) {
         assert!(position >= self.position, "WAL position decreased from {} to {position}", self.position);
         if position > self.position {
-            (self.before, self.position) = (self.position, position);
+            (self.previous_position, self.position) = (self.position, position);
         }
         if self.failure.is_some() {
-            self.waiting.clear();
-            self.waiting_bytes = 0;
+            self.queued.clear();
+            self.queued_bytes = 0;
             return;
         }
-        let earlier = self.waiting.iter_mut().rev().skip(1);
+        let earlier = self.queued.iter_mut().rev().skip(1);
         // An earlier push with the same position may have ended in one of these blocks. They no longer
         // complete that position.
-        earlier.take_while(|block| block.position == position).for_each(|block| block.position = self.before);
-        match self.waiting.back_mut() {
+        earlier
+            .take_while(|block| block.position == position)
+            .for_each(|block| block.position = self.previous_position);
+        match self.queued.back_mut() {
             Some(block) => block.position = position,
             // The push was empty, so its position is durable as soon as all earlier data is.
-            None => match self.flights.back_mut() {
-                Some(flight) => flight.position = position,
+            None => match self.inflight_blocks.back_mut() {
+                Some(inflight) => inflight.position = position,
                 None => self.durable_position = position,
             },
         }
@@ -458,23 +460,23 @@ impl Writer {
 
     /// Starts a new block, so that the next frame is not added to the current one.
     fn close_open_block(&mut self) {
-        let buffer = self.buffer(0);
-        let last = self.waiting.back().map_or(self.tail.last, |block| block.last);
-        self.waiting.push_back(Block::new(buffer, last, self.hard_state, self.position));
+        let buffer = self.take_buffer(0);
+        let last = self.queued.back().map_or(self.tail.last, |block| block.last);
+        self.queued.push_back(Block::new(buffer, last, self.hard_state, self.position));
     }
 
     /// Returns whether the batching rules allow the oldest queued block to be submitted now.
-    fn may_submit(&self, now_quiet: bool) -> bool {
-        let Some(first) = self.waiting.front() else {
+    fn may_submit(&self, no_new_proposals: bool) -> bool {
+        let Some(first) = self.queued.front() else {
             return false;
         };
         // Completed blocks that are waiting for an earlier block count too, because recovery could not yet
         // tell corruption in them from a torn write.
-        let in_flight = self.flights.iter().filter(|flight| !flight.light).count();
+        let in_flight = self.inflight_blocks.iter().filter(|inflight| !inflight.auxiliary).count();
         match in_flight {
-            _ if first.light => true,
+            _ if first.auxiliary => true,
             0 => true,
-            n if n < self.config.depth() => now_quiet || self.waiting_bytes >= self.config.batch_bytes,
+            n if n < self.config.depth() => no_new_proposals || self.queued_bytes >= self.config.batch_bytes,
             _ => false,
         }
     }
@@ -483,20 +485,20 @@ impl Writer {
     /// the next segment's head block. Returns `None` if the next segment is not ready, for example because
     /// the disk is full.
     fn submit(&mut self) -> Option<(Token, Op)> {
-        let block = self.waiting.front().expect("may_submit found a queued block");
-        let Some((file, offset)) = self.space.place(block.padded_len(), block.last.index) else {
+        let block = self.queued.front().expect("may_submit found a queued block");
+        let Some((file, offset)) = self.allocator.allocate(block.padded_len(), block.last.index) else {
             return self.submit_head();
         };
-        let block = self.waiting.pop_front().expect("may_submit found a queued block");
-        self.waiting_bytes -= block.body_len();
+        let block = self.queued.pop_front().expect("may_submit found a queued block");
+        self.queued_bytes -= block.body_len();
         Some(self.write(block, file, offset))
     }
 
     /// Switches to the next segment and returns the write of its head block, which repeats the state that
     /// must outlive older segments.
     fn submit_head(&mut self) -> Option<(Token, Op)> {
-        let (file, copy_at) = self.space.advance()?;
-        let buffer = self.buffer(0);
+        let (file, copy_at) = self.allocator.advance()?;
+        let buffer = self.take_buffer(0);
         let block = self.tail.head_block(buffer, self.tail.number + 1);
         let (token, op) = self.write(block, file, 0);
         let Op::Write { data, durability, .. } = &op else { unreachable!("a block is submitted as a write") };
@@ -507,17 +509,17 @@ impl Writer {
     }
 
     fn write(&mut self, block: Block, file: FileName, offset: u64) -> (Token, Op) {
-        let light = block.light;
-        let durable_upto = (!self.config.is_unsafe()).then_some(self.durable_number);
-        let data = self.tail.seal(block, durable_upto);
+        let auxiliary = block.auxiliary;
+        let durable_upto = (!self.config.is_no_fsync()).then_some(self.durable_number);
+        let data = self.tail.finish_block(block, durable_upto);
         let token = self.new_token();
-        self.flights.push_back(Flight {
+        self.inflight_blocks.push_back(InflightBlock {
             number: self.tail.number,
             position: self.tail.position,
             file,
             token: token.id,
-            stage: Stage::Writing,
-            light,
+            stage: BlockStage::Writing,
+            auxiliary,
             data: data.clone(),
         });
         let durability = match self.config.mode {
@@ -529,48 +531,52 @@ impl Writer {
 
     /// In fdatasync mode, returns the sync for a block whose write has completed.
     fn poll_sync(&mut self) -> Option<(Token, Op)> {
-        let at = self.flights.iter().position(|flight| flight.stage == Stage::Written)?;
+        let at = self.inflight_blocks.iter().position(|inflight| inflight.stage == BlockStage::Written)?;
         let token = self.new_token();
-        let flight = &mut self.flights[at];
-        flight.stage = Stage::Syncing;
-        flight.token = token.id;
-        Some((token, Op::Sync { file: flight.file }))
+        let inflight = &mut self.inflight_blocks[at];
+        inflight.stage = BlockStage::Syncing;
+        inflight.token = token.id;
+        Some((token, Op::Sync { file: inflight.file }))
     }
 
     /// Handles a successful write or sync, and advances the durable position over all leading blocks that are
     /// complete.
     fn on_written(&mut self, token: u64) {
-        if let Some(at) = self.copies.iter().position(|&copy| copy == token) {
-            self.copies.swap_remove(at);
+        if let Some(at) = self.head_copy_tokens.iter().position(|&copy| copy == token) {
+            self.head_copy_tokens.swap_remove(at);
             return;
         }
-        let synced_apart = self.config.mode == Mode::Fdatasync;
-        let flight = self
-            .flights
+        let needs_separate_sync = self.config.mode == Mode::Fdatasync;
+        let inflight = self
+            .inflight_blocks
             .iter_mut()
-            .find(|flight| flight.token == token && matches!(flight.stage, Stage::Writing | Stage::Syncing))
+            .find(|inflight| {
+                inflight.token == token && matches!(inflight.stage, BlockStage::Writing | BlockStage::Syncing)
+            })
             .unwrap_or_else(|| panic!("completion of unknown operation {token}"));
-        flight.stage = match flight.stage {
-            Stage::Writing if synced_apart && !seeded::is(Bug::AckBeforeSync) => Stage::Written,
-            _ => Stage::Done,
+        inflight.stage = match inflight.stage {
+            BlockStage::Writing if needs_separate_sync && !seeded::is(Bug::AckBeforeSync) => {
+                BlockStage::Written
+            }
+            _ => BlockStage::Done,
         };
-        if flight.stage == Stage::Done && seeded::is(Bug::AckOutOfOrder) {
-            self.durable_position = self.durable_position.max(flight.position);
+        if inflight.stage == BlockStage::Done && seeded::is(Bug::AckOutOfOrder) {
+            self.durable_position = self.durable_position.max(inflight.position);
         }
-        while self.flights.front().is_some_and(|flight| flight.stage == Stage::Done) {
-            let flight = self.flights.pop_front().expect("the front block was just checked");
-            self.durable_number = flight.number;
-            self.durable_position = self.durable_position.max(flight.position);
-            self.reuse(flight.data);
+        while self.inflight_blocks.front().is_some_and(|inflight| inflight.stage == BlockStage::Done) {
+            let inflight = self.inflight_blocks.pop_front().expect("the front block was just checked");
+            self.durable_number = inflight.number;
+            self.durable_position = self.durable_position.max(inflight.position);
+            self.recycle_buffer(inflight.data);
         }
     }
 
     fn new_token(&mut self) -> Token {
         self.next_token += 1;
-        Token { owner: Owner::Log, id: self.next_token }
+        Token { owner: Owner::Wal, id: self.next_token }
     }
 
-    fn buffer(&mut self, len: usize) -> BytesMut {
+    fn take_buffer(&mut self, len: usize) -> BytesMut {
         if len > self.config.block_bytes_max {
             return aligned_buffer(padded(len));
         }
@@ -579,7 +585,7 @@ impl Writer {
 
     /// Keeps the buffer of a completed block for reuse, if it has the standard size and the I/O backend has
     /// released it.
-    fn reuse(&mut self, data: Bytes) {
+    fn recycle_buffer(&mut self, data: Bytes) {
         let spare_buffers_max = self.config.depth() + 2;
         if data.len() > self.config.block_bytes_max || self.buffers.len() >= spare_buffers_max {
             return;

@@ -309,7 +309,7 @@ fn writer_stops_permanently_after_a_failure() {
     assert_eq!(writer.on_completed(first, Ok(Output::Done)), Err(failure.clone()));
     push(&mut writer, 300);
     assert_eq!((writer.poll(true), writer.durable(), writer.failure()), (None, 0, Some(&failure)));
-    assert_eq!(writer.waiting_bytes(), 0);
+    assert_eq!(writer.queued_bytes(), 0);
 }
 
 #[test]

@@ -1,19 +1,20 @@
 //! Tests of individual watch scenarios, each with its own small history.
 
 use super::*;
-use crate::mvcc::reclaim::Spend;
+use crate::mvcc::reclaim::ReclaimBudget;
 
 /// Compacts at `watermark` and runs reclaim until it has nothing left to do.
-fn compact(world: &mut World, floor: Revision) {
-    world.run(&Write::Compact(Compact { revision: floor.0, physical: false })).unwrap();
+fn compact(world: &mut World, watermark: Revision) {
+    world.run(&Write::Compact(Compact { revision: watermark.0, physical: false })).unwrap();
     world.publish();
-    let mut reclaim = || match world.store.reclaim(floor, &mut Spend { steps: 100, bytes: 1 << 20 }) {
-        Ok(more) => more,
-        Err(cold) => {
-            world.warm(cold);
-            true
-        }
-    };
+    let mut reclaim =
+        || match world.store.reclaim(watermark, &mut ReclaimBudget { steps: 100, bytes: 1 << 20 }) {
+            Ok(more) => more,
+            Err(miss) => {
+                world.load(miss);
+                true
+            }
+        };
     while reclaim() {}
     world.publish();
 }
@@ -29,7 +30,7 @@ fn watching(world: &World, keys: KeyRange<'_>, start: i64, options: Options) -> 
     let now = origin();
     let id = watchers.open(now, 0);
     watchers.on_published(now, &world.store.view(), &mut Budget(u32::MAX)).unwrap();
-    watchers.create(id, &Create { keys, start, id: 0, options }, &world.store.view());
+    watchers.create(id, &CreateRequest { keys, start, id: 0, options }, &world.store.view());
     (watchers, id)
 }
 
@@ -45,30 +46,30 @@ fn next_batch(watchers: &mut Watchers, id: StreamId, world: &World) -> Batch {
 }
 
 /// Polls a stream until it is idle, and returns all responses.
-fn told(watchers: &mut Watchers, id: StreamId, world: &World) -> Vec<Message> {
-    let mut told = Vec::new();
+fn drain_messages(watchers: &mut Watchers, id: StreamId, world: &World) -> Vec<Message> {
+    let mut received = Vec::new();
     loop {
         match watchers.poll(id, &world.store.view(), &mut Budget(u32::MAX)).unwrap() {
-            Poll::Message(message) => told.push(message),
+            Poll::Message(message) => received.push(message),
             Poll::More => {}
-            Poll::Idle => return told,
+            Poll::Idle => return received,
         }
     }
 }
 
 /// Returns the responses of one event-loop iteration with a catch-up budget of `records`.
-fn turn(watchers: &mut Watchers, id: StreamId, world: &World, records: u32) -> Vec<Message> {
-    let (mut told, mut budget) = (Vec::new(), Budget(records));
+fn poll_iteration(watchers: &mut Watchers, id: StreamId, world: &World, records: u32) -> Vec<Message> {
+    let (mut received, mut budget) = (Vec::new(), Budget(records));
     while let Poll::Message(message) = watchers.poll(id, &world.store.view(), &mut budget).unwrap() {
-        told.push(message);
+        received.push(message);
     }
-    told
+    received
 }
 
 /// Returns the revision of each event that a new watcher of `key` receives from revision `start` on.
-fn told_of_key(world: &World, key: &[u8], start: i64) -> Vec<i64> {
+fn event_revisions(world: &World, key: &[u8], start: i64) -> Vec<i64> {
     let (mut watchers, id) = watching(world, KeyRange::new(key, b""), start, Options::default());
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     loop {
         match watchers.poll(id, &world.store.view(), &mut Budget(u32::MAX)).unwrap() {
             Poll::Message(Message::Events(batch)) => {
@@ -76,10 +77,10 @@ fn told_of_key(world: &World, key: &[u8], start: i64) -> Vec<i64> {
                 while let Next::Event(event) =
                     events.next(&world.store.view(), &mut Budget(u32::MAX)).unwrap()
                 {
-                    told.push(event.record.main().0);
+                    received.push(event.record.main().0);
                 }
             }
-            Poll::Idle => break told,
+            Poll::Idle => break received,
             _ => {}
         }
     }
@@ -90,14 +91,14 @@ fn told_of_key(world: &World, key: &[u8], start: i64) -> Vec<i64> {
 ///
 /// The key is put `before` times first. Then one transaction runs `leading_ops`, puts the key and deletes it.
 /// Then the key is put 20 more times.
-fn compacted_at_a_deletion(before: i64, begins: &[Op<'static>]) -> World {
+fn compacted_at_a_deletion(before: i64, leading_ops: &[Op<'static>]) -> World {
     let put = |value: &'static [u8]| Put { key: b"k", value, ..Put::default() };
     let mut world = World::with_chunks(1, 20, usize::MAX, 1 << 20, 4096);
     for _ in 0..before {
         world.run(&Write::Put(put(b"before"))).unwrap();
     }
     let delete = DeleteRange { keys: KeyRange::new(b"k", b""), prev_kv: false };
-    let success = [begins, &[Op::Put(put(&[b'd'; 3500])), Op::DeleteRange(delete)]].concat();
+    let success = [leading_ops, &[Op::Put(put(&[b'd'; 3500])), Op::DeleteRange(delete)]].concat();
     world.run(&Write::Txn(Txn { compare: Vec::new(), success, failure: Vec::new() })).unwrap();
     for _ in 0..20 {
         world.run(&Write::Put(put(&[b'v'; 300]))).unwrap();
@@ -113,12 +114,12 @@ fn jump_pointer_to_a_reclaimed_record_skips_no_events() {
     // 206.
     let mut reclaimed = 0;
     for before in 0..12 {
-        let (world, floor) = (compacted_at_a_deletion(before, &[]), 2 + before);
-        let right: Vec<i64> = (floor..=floor + 20).collect();
-        let mut told = told_of_key(&world, b"k", floor);
-        reclaimed += usize::from(told.len() == right.len());
-        told.dedup();
-        assert_eq!(told, right, "{before} puts before");
+        let (world, watermark) = (compacted_at_a_deletion(before, &[]), 2 + before);
+        let expected: Vec<i64> = (watermark..=watermark + 20).collect();
+        let mut received = event_revisions(&world, b"k", watermark);
+        reclaimed += usize::from(received.len() == expected.len());
+        received.dedup();
+        assert_eq!(received, expected, "{before} puts before");
     }
     assert!(reclaimed > 0, "the put at the compaction revision was not reclaimed in any run");
 }
@@ -129,19 +130,19 @@ fn jump_pointer_to_a_reclaimed_record_skips_no_events() {
 fn record_replaced_within_the_compaction_revision_is_not_a_gap() {
     for before in 0..12 {
         let first = Op::Put(Put { key: b"a", ..Put::default() });
-        let (world, floor) = (compacted_at_a_deletion(before, &[first]), 2 + before);
-        let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), floor, Options::default());
-        let (mut events, mut told) = (next_batch(&mut watchers, id, &world).events, Vec::new());
+        let (world, watermark) = (compacted_at_a_deletion(before, &[first]), 2 + before);
+        let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), watermark, Options::default());
+        let (mut events, mut received) = (next_batch(&mut watchers, id, &world).events, Vec::new());
         loop {
             match events.next(&world.store.view(), &mut Budget(u32::MAX)).unwrap() {
-                Next::Event(event) => told.push(event.record.main().0),
+                Next::Event(event) => received.push(event.record.main().0),
                 Next::More => {}
                 Next::End => break,
-                Next::Lost => panic!("{before} puts before: events were lost after {told:?}"),
+                Next::Lost => panic!("{before} puts before: events were lost after {received:?}"),
             }
         }
-        told.dedup();
-        assert_eq!(told, (floor..=floor + 20).collect::<Vec<i64>>());
+        received.dedup();
+        assert_eq!(received, (watermark..=watermark + 20).collect::<Vec<i64>>());
     }
 }
 
@@ -157,23 +158,23 @@ fn batch_with_reclaimed_records_reports_loss_instead_of_skipping_events() {
         }
         let (mut watchers, id) = watching(&world, keys, 2, Options::default());
         let batch = next_batch(&mut watchers, id, &world);
-        let told = |world: &World| {
-            let (mut events, mut told) = (batch.events.clone(), 0);
+        let received = |world: &World| {
+            let (mut events, mut received) = (batch.events.clone(), 0);
             loop {
                 match events.next(&world.store.view(), &mut Budget(u32::MAX)).unwrap() {
                     Next::Event(event) => {
-                        told += 1;
-                        assert_eq!(event.record.main(), Revision(1 + told), "revisions are consecutive");
+                        received += 1;
+                        assert_eq!(event.record.main(), Revision(1 + received), "revisions are consecutive");
                     }
                     Next::More => {}
-                    Next::End => break Ok(told),
-                    Next::Lost => break Err(told),
+                    Next::End => break Ok(received),
+                    Next::Lost => break Err(received),
                 }
             }
         };
-        assert_eq!(told(&world), Ok(100));
+        assert_eq!(received(&world), Ok(100));
         compact(&mut world, Revision(101));
-        assert!(told(&world).is_err(), "the batch's records were reclaimed");
+        assert!(received(&world).is_err(), "the batch's records were reclaimed");
     }
 }
 
@@ -192,8 +193,8 @@ fn event_with_reclaimed_previous_value_reports_loss_instead_of_omitting_it() {
     let options = Options { prev_kv: true, ..Options::default() };
     let (mut watchers, id) = watching(&world, KeyRange::new(b"k", b""), 62, options);
     let Batch { events, .. } = next_batch(&mut watchers, id, &world);
-    let told = events.clone().next(&world.store.view(), &mut Budget(u32::MAX)).unwrap();
-    assert!(matches!(told, Next::Event(Event { prev: Some(_), .. })), "{told:?}");
+    let received = events.clone().next(&world.store.view(), &mut Budget(u32::MAX)).unwrap();
+    assert!(matches!(received, Next::Event(Event { prev: Some(_), .. })), "{received:?}");
     compact(&mut world, Revision(62));
     assert_eq!(events.clone().next(&world.store.view(), &mut Budget(u32::MAX)), Ok(Next::Lost));
 }
@@ -205,12 +206,12 @@ fn frontend_thread_loads_the_history_of_a_range_by_whole_chunks() {
     for _ in 0..400 {
         world.run(&Write::Put(Put { key: b"k", value: &value, ..Put::default() })).unwrap();
     }
-    let mut elsewhere = world.store.history().records().copy();
+    let mut frontend = world.store.history().records().copy();
     let options = Options { prev_kv: true, ..Options::default() };
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), 2, options);
-    let (mut batch, mut told, mut asked) = (None, 0, 0);
-    while told < 400 {
-        let (view, mut budget) = (View { history: &elsewhere, ..world.store.view() }, Budget(u32::MAX));
+    let (mut batch, mut received, mut misses) = (None, 0, 0);
+    while received < 400 {
+        let (view, mut budget) = (View { history: &frontend, ..world.store.view() }, Budget(u32::MAX));
         let read = match &mut batch {
             None => watchers.poll(id, &view, &mut budget).map(|poll| match poll {
                 Poll::Message(Message::Events(found)) => batch = Some(found.events),
@@ -218,70 +219,74 @@ fn frontend_thread_loads_the_history_of_a_range_by_whole_chunks() {
                 _ => {}
             }),
             Some(events) => events.next(&view, &mut budget).map(|next| {
-                assert!(matches!(next, Next::Event(_)), "{next:?} after {told} events");
-                told += 1;
+                assert!(matches!(next, Next::Event(_)), "{next:?} after {received} events");
+                received += 1;
             }),
         };
-        if let Err(cold) = read {
-            world.warm(cold.clone());
-            elsewhere.keep_lent(world.store.history().records().lend(&cold));
-            asked += 1;
+        if let Err(miss) = read {
+            world.load(miss.clone());
+            frontend.install_loaded(world.store.history().records().share_loaded(&miss));
+            misses += 1;
         }
     }
     // The history is 2 MB, which is eight chunks of 256 KiB.
-    assert!((1..=8).contains(&asked), "{asked} cache misses");
+    assert!((1..=8).contains(&misses), "{misses} cache misses");
 }
 
 #[test]
 fn progress_response_waits_for_unmatched_events() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), 0, Options::default());
     world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
     for _ in 0..2 {
         watchers.request_progress(id, world.store.view().revision);
     }
-    let early = told(&mut watchers, id, &world);
+    let early = drain_messages(&mut watchers, id, &world);
     assert!(matches!(early[..], [Message::Created { .. }]), "{early:?}");
     watchers.on_published(origin(), &world.store.view(), &mut Budget(u32::MAX)).unwrap();
-    let late = told(&mut watchers, id, &world);
-    let progress = Message::Progress { id: PROGRESS_OF_ALL, revision: Revision(2) };
+    let late = drain_messages(&mut watchers, id, &world);
+    let progress = Message::Progress { id: ALL_WATCHERS_ID, revision: Revision(2) };
     assert!(matches!(late[0], Message::Events(_)) && late[1..] == [progress], "{late:?}");
 }
 
 #[test]
 fn repeated_progress_request_reports_the_newer_revision() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), 0, Options::default());
     for key in [b"k", b"q"] {
         world.run(&Write::Put(Put { key, ..Put::default() })).unwrap();
         watchers.request_progress(id, world.store.view().revision);
     }
     watchers.on_published(origin(), &world.store.view(), &mut Budget(u32::MAX)).unwrap();
-    let last = told(&mut watchers, id, &world).pop();
-    assert_eq!(last, Some(Message::Progress { id: PROGRESS_OF_ALL, revision: Revision(3) }));
+    let last = drain_messages(&mut watchers, id, &world).pop();
+    assert_eq!(last, Some(Message::Progress { id: ALL_WATCHERS_ID, revision: Revision(3) }));
 }
 
 #[test]
 fn periodic_progress_notifications_do_not_pile_up_for_a_stalled_client() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
     let options = Options { progress_notify: true, ..Options::default() };
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b""), 0, options);
-    let second = Create { keys: KeyRange::new(b"b", b""), start: 0, id: 0, options };
+    let second = CreateRequest { keys: KeyRange::new(b"b", b""), start: 0, id: 0, options };
     watchers.create(id, &second, &world.store.view());
-    assert_eq!(told(&mut watchers, id, &world).len(), 2);
+    assert_eq!(drain_messages(&mut watchers, id, &world).len(), 2);
     let start = origin();
     for n in 1..100 {
         watchers.handle_timeout(start + Duration::from_secs(4 * n));
     }
-    assert_eq!(told(&mut watchers, id, &world).len(), 2, "one for each watcher");
+    assert_eq!(drain_messages(&mut watchers, id, &world).len(), 2, "one for each watcher");
     watchers.handle_timeout(start + Duration::from_secs(400));
-    assert_eq!(told(&mut watchers, id, &world).len(), 2, "notifications resume once the client reads");
+    assert_eq!(
+        drain_messages(&mut watchers, id, &world).len(),
+        2,
+        "notifications resume once the client reads"
+    );
 }
 
 #[test]
 fn lagging_watcher_does_not_delay_other_watchers_on_its_stream() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let put = |world: &mut World, key: &[u8], count: u32| {
         for _ in 0..count {
             world.run(&Write::Put(Put { key, ..Put::default() })).unwrap();
@@ -292,27 +297,28 @@ fn lagging_watcher_does_not_delay_other_watchers_on_its_stream() {
     // This watcher must examine a hundred records, none of which it covers.
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"b"), 2, Options::default());
     for start in [2, 0] {
-        let create = Create { keys: KeyRange::new(b"k", b""), start, id: 0, options: Options::default() };
+        let create =
+            CreateRequest { keys: KeyRange::new(b"k", b""), start, id: 0, options: Options::default() };
         watchers.create(id, &create, &world.store.view());
     }
-    let created = turn(&mut watchers, id, &world, 10);
-    assert!(created.iter().all(|told| matches!(told, Message::Created { .. })), "{created:?}");
-    let past = turn(&mut watchers, id, &world, 10);
+    let created = poll_iteration(&mut watchers, id, &world, 10);
+    assert!(created.iter().all(|received| matches!(received, Message::Created { .. })), "{created:?}");
+    let past = poll_iteration(&mut watchers, id, &world, 10);
     assert!(matches!(past[..], [Message::Events(_)]), "{past:?}");
     put(&mut world, b"k", 6);
     watchers.on_published(origin(), &world.store.view(), &mut Budget(u32::MAX)).unwrap();
-    let live = turn(&mut watchers, id, &world, 10);
-    assert_eq!(live.len(), 12, "two watchers, six changes: {live:?}");
-    assert_eq!(watchers.counts().behind, 1, "the lagging watcher is still unsynced");
+    let synced = poll_iteration(&mut watchers, id, &world, 10);
+    assert_eq!(synced.len(), 12, "two watchers, six changes: {synced:?}");
+    assert_eq!(watchers.counts().unsynced, 1, "the lagging watcher is still unsynced");
 }
 
 #[test]
 fn matching_a_record_with_many_watchers_uses_more_budget() {
-    let mut world = World::calm();
+    let mut world = World::in_memory();
     let keys = KeyRange::new(b"a", b"z");
     let (mut watchers, id) = watching(&world, keys, 0, Options::default());
-    for _ in 1..10 * WATCHERS_A_STEP {
-        let create = Create { keys, start: 0, id: 0, options: Options::default() };
+    for _ in 1..10 * WATCHERS_PER_BUDGET_UNIT {
+        let create = CreateRequest { keys, start: 0, id: 0, options: Options::default() };
         watchers.create(id, &create, &world.store.view());
     }
     for _ in 0..5 {
@@ -326,11 +332,12 @@ fn matching_a_record_with_many_watchers_uses_more_budget() {
 /// The byte limit must apply even when there is no synced watcher to match records against.
 #[test]
 fn lag_byte_limit_applies_when_the_only_watcher_is_unsynced() {
-    let mut world = World::calm();
-    let lag = Limits { time_max: Duration::from_secs(3600), bytes_max: 10_000 };
+    let mut world = World::in_memory();
+    let lag = LagLimits { time_max: Duration::from_secs(3600), bytes_max: 10_000 };
     let (mut watchers, now) = (Watchers::new(Config { lag, ..config(1, 10) }), origin());
     let id = watchers.open(now, 0);
-    let create = Create { keys: KeyRange::new(b"k", b""), start: 0, id: 0, options: Options::default() };
+    let create =
+        CreateRequest { keys: KeyRange::new(b"k", b""), start: 0, id: 0, options: Options::default() };
     watchers.create(id, &create, &world.store.view());
     for _ in 0..1000 {
         world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
@@ -349,16 +356,18 @@ fn identical_unsynced_watchers_share_one_search() {
     world.publish();
     let (keys, options) = (KeyRange::new(b"k", b"l"), Options::default());
     let (mut watchers, id) = watching(&world, keys, 2, options);
-    let mut create =
-        |keys, options| watchers.create(id, &Create { keys, start: 2, id: 0, options }, &world.store.view());
+    let mut create = |keys, options| {
+        watchers.create(id, &CreateRequest { keys, start: 2, id: 0, options }, &world.store.view())
+    };
     (1..50).for_each(|_| create(keys, options));
     // These two differ in filter or keys, so they must run their own searches, which find nothing.
     create(keys, Options { filter: Filter { no_put: true, no_delete: false }, ..options });
     create(KeyRange::new(b"l", b"m"), options);
-    let batches = turn(&mut watchers, id, &world, 600).into_iter().filter_map(|message| match message {
-        Message::Events(batch) => Some((batch.events.at, batch.events.last)),
-        _ => None,
-    });
+    let batches =
+        poll_iteration(&mut watchers, id, &world, 600).into_iter().filter_map(|message| match message {
+            Message::Events(batch) => Some((batch.events.at, batch.events.last)),
+            _ => None,
+        });
     assert_eq!(batches.collect::<Vec<_>>(), [(Seq(1), Seq(100)); 50]);
-    assert_eq!(watchers.counts().behind, 0);
+    assert_eq!(watchers.counts().unsynced, 0);
 }

@@ -27,14 +27,14 @@ struct Change {
 
 /// A watcher as its client sees it.
 #[derive(Debug)]
-struct Seen {
+struct ClientWatcher {
     keys: (Vec<u8>, Vec<u8>),
     start: i64,
     options: Options,
     /// The position in the model's log after the last event received.
     at: usize,
     /// Whether the start revision was already compacted, so that the watcher will be canceled.
-    doomed: bool,
+    starts_compacted: bool,
 }
 
 /// The client of one stream.
@@ -42,8 +42,8 @@ struct Client {
     id: StreamId,
     reads: bool,
     /// Watchers whose create response has not been received yet, in request order.
-    asked: VecDeque<Seen>,
-    watchers: BTreeMap<i64, Seen>,
+    pending_creates: VecDeque<ClientWatcher>,
+    watchers: BTreeMap<i64, ClientWatcher>,
     cancelled: Vec<i64>,
 }
 
@@ -56,7 +56,7 @@ struct Model {
     compacted: i64,
     clients: Vec<Client>,
     now: Instant,
-    told: usize,
+    events_received: usize,
 }
 
 impl Model {
@@ -71,14 +71,14 @@ impl Model {
             .map(|n| Client {
                 id: watchers.open(now, n),
                 reads: true,
-                asked: VecDeque::new(),
+                pending_creates: VecDeque::new(),
                 watchers: BTreeMap::new(),
                 cancelled: Vec::new(),
             })
             .collect();
         let world = World::new(seed, 20, 5, 300_000);
         let (log, alive) = (Vec::new(), BTreeMap::new());
-        Model { world, watchers, log, alive, revision: 1, compacted: -1, clients, now, told: 0 }
+        Model { world, watchers, log, alive, revision: 1, compacted: -1, clients, now, events_received: 0 }
     }
 
     fn below(&mut self, n: usize) -> usize {
@@ -131,24 +131,24 @@ impl Model {
     }
 
     /// Retries `work`, loading the data that it misses, until it succeeds.
-    fn warmly<T>(
+    fn retry_with_loads<T>(
         &mut self,
         mut work: impl FnMut(
             &mut Watchers,
             &View<'_, crate::mvcc::index::tests::pages::TestPages>,
-        ) -> Result<T, Cold>,
+        ) -> Result<T, CacheMiss>,
     ) -> T {
         loop {
             match work(&mut self.watchers, &self.world.store.view()) {
                 Ok(done) => return done,
-                Err(cold) => self.world.warm(cold),
+                Err(miss) => self.world.load(miss),
             }
         }
     }
 
     fn publish(&mut self) {
         let (now, mut budget) = (self.now, self.world.budget());
-        self.warmly(|watchers, view| watchers.on_published(now, view, &mut budget));
+        self.retry_with_loads(|watchers, view| watchers.on_published(now, view, &mut budget));
     }
 
     fn create(&mut self, client: usize) {
@@ -170,13 +170,13 @@ impl Model {
             fragment: false,
             progress_notify: self.below(2) == 0,
         };
-        let create = Create { keys: KeyRange::new(&key, &end), start, id: 0, options };
+        let create = CreateRequest { keys: KeyRange::new(&key, &end), start, id: 0, options };
         let id = self.clients[client].id;
         self.watchers.create(id, &create, &self.world.store.view());
         let start = if start == 0 { self.revision + 1 } else { start };
-        let doomed = start < self.compacted;
-        let seen = Seen { keys: (key, end), start, options, at: 0, doomed };
-        self.clients[client].asked.push_back(seen);
+        let starts_compacted = start < self.compacted;
+        let watcher = ClientWatcher { keys: (key, end), start, options, at: 0, starts_compacted };
+        self.clients[client].pending_creates.push_back(watcher);
     }
 
     fn cancel(&mut self, client: usize) {
@@ -195,7 +195,7 @@ impl Model {
         let id = self.clients[client].id;
         for n in 0..max {
             let mut budget = self.world.budget();
-            match self.warmly(|watchers, view| watchers.poll(id, view, &mut budget)) {
+            match self.retry_with_loads(|watchers, view| watchers.poll(id, view, &mut budget)) {
                 Poll::Idle => return n > 0,
                 Poll::More => {}
                 Poll::Message(message) => self.check(client, message),
@@ -207,9 +207,10 @@ impl Model {
     fn check(&mut self, client: usize, message: Message) {
         match message {
             Message::Created { id, revision } => {
-                let seen = self.clients[client].asked.pop_front().expect("a create request is pending");
+                let watcher =
+                    self.clients[client].pending_creates.pop_front().expect("a create request is pending");
                 assert!(revision.0 >= 1);
-                self.clients[client].watchers.insert(id, seen);
+                self.clients[client].watchers.insert(id, watcher);
             }
             Message::Canceled { id, .. } => {
                 // The watcher may be gone already, if a compaction canceled it before the client's request
@@ -218,38 +219,39 @@ impl Model {
                 assert!(self.clients[client].cancelled.contains(&id));
             }
             Message::Compacted { id, compacted } => {
-                let seen = self.clients[client].watchers.remove(&id).expect("the compacted watcher exists");
-                let told = self.log[..seen.at].last().map_or(0, |change| change.main);
-                let next = seen.start.max(told + 1);
-                assert!(seen.doomed || next < compacted.0, "{seen:?} at {compacted}");
+                let watcher =
+                    self.clients[client].watchers.remove(&id).expect("the compacted watcher exists");
+                let received = self.log[..watcher.at].last().map_or(0, |change| change.main);
+                let next = watcher.start.max(received + 1);
+                assert!(watcher.starts_compacted || next < compacted.0, "{watcher:?} at {compacted}");
             }
             Message::Progress { id, revision } => {
                 let ids: Vec<i64> = match id {
-                    PROGRESS_OF_ALL => self.clients[client].watchers.keys().copied().collect(),
+                    ALL_WATCHERS_ID => self.clients[client].watchers.keys().copied().collect(),
                     id => vec![id],
                 };
                 for id in ids.iter().filter(|id| !self.clients[client].cancelled.contains(id)) {
-                    let seen = &self.clients[client].watchers[id];
-                    let missing = self.log[seen.at..].iter().find(|change| wants(seen, change));
+                    let watcher = &self.clients[client].watchers[id];
+                    let missing = self.log[watcher.at..].iter().find(|change| wants(watcher, change));
                     assert!(
                         missing.is_none_or(|change| change.main > revision.0),
                         "{missing:?} at {revision}"
                     );
                 }
             }
-            Message::Refused { why, .. } => panic!("{why:?}"),
+            Message::Rejected { reason, .. } => panic!("{reason:?}"),
             Message::Events(batch) => self.check_events(client, batch),
         }
     }
 
     fn check_events(&mut self, client: usize, mut batch: Batch) {
-        let mut seen =
+        let mut watcher =
             self.clients[client].watchers.remove(&batch.id).expect("the create response precedes events");
         let compacted = batch.events.compacted.0;
         let mut last = 0;
         loop {
             let (mut budget, mut events) = (self.world.budget(), batch.events.clone());
-            let told = self.warmly(|_, view| {
+            let received = self.retry_with_loads(|_, view| {
                 let mut copy = batch.events.clone();
                 let next = copy.next(view, &mut budget)?;
                 events = copy;
@@ -266,23 +268,23 @@ impl Model {
                 })
             });
             batch.events = events;
-            let Some(told) = told else { break };
-            let Some((main, key, value, prev)) = told else { continue };
-            while !wants(&seen, &self.log[seen.at]) {
-                seen.at += 1;
+            let Some(received) = received else { break };
+            let Some((main, key, value, prev)) = received else { continue };
+            while !wants(&watcher, &self.log[watcher.at]) {
+                watcher.at += 1;
             }
-            let change = &self.log[seen.at];
-            seen.at += 1;
-            assert_eq!((main, &key, &value), (change.main, &change.key, &change.value), "{seen:?}");
-            let prev_known = seen.options.prev_kv && main > compacted;
+            let change = &self.log[watcher.at];
+            watcher.at += 1;
+            assert_eq!((main, &key, &value), (change.main, &change.key, &change.value), "{watcher:?}");
+            let prev_known = watcher.options.prev_kv && main > compacted;
             assert_eq!(prev, change.before.clone().filter(|_| prev_known), "{change:?}");
             last = main;
-            self.told += 1;
+            self.events_received += 1;
         }
         assert!(batch.revision.0 >= last && last > 0);
-        let rest = self.log[seen.at..].iter().take_while(|change| change.main == last);
-        assert_eq!(rest.filter(|change| wants(&seen, change)).count(), 0, "revision {last} was split");
-        self.clients[client].watchers.insert(batch.id, seen);
+        let rest = self.log[watcher.at..].iter().take_while(|change| change.main == last);
+        assert_eq!(rest.filter(|change| wants(&watcher, change)).count(), 0, "revision {last} was split");
+        self.clients[client].watchers.insert(batch.id, watcher);
     }
 
     fn step(&mut self) {
@@ -314,15 +316,17 @@ impl Model {
     /// Checks that `Watchers::oldest` protects every event that a watcher within the lag limits still needs.
     fn check_pin(&mut self) {
         let needed = self.clients.iter().flat_map(|client| {
-            let lives =
-                client.watchers.iter().filter(|(id, seen)| !seen.doomed && !client.cancelled.contains(id));
-            lives.filter_map(|(_, seen)| {
-                let next = self.log[seen.at..].iter().find(|change| wants(seen, change))?;
+            let active = client
+                .watchers
+                .iter()
+                .filter(|(id, watcher)| !watcher.starts_compacted && !client.cancelled.contains(id));
+            active.filter_map(|(_, watcher)| {
+                let next = self.log[watcher.at..].iter().find(|change| wants(watcher, change))?;
                 Some(next.main)
             })
         });
-        let bound = self.watchers.lag.bound().revision.0;
-        if let Some(needed) = needed.filter(|&main| main > bound).min() {
+        let cutoff = self.watchers.lag.cutoff().revision.0;
+        if let Some(needed) = needed.filter(|&main| main > cutoff).min() {
             let pin = self.watchers.oldest(self.now).expect("a watcher has pending events");
             assert!(pin.0 < needed, "revision {needed} is needed, but reclaim may advance to {pin}");
         }
@@ -334,30 +338,31 @@ impl Model {
         }
         for client in 0..self.clients.len() {
             while self.read(client, 1) {}
-            let Client { watchers, asked, .. } = &self.clients[client];
-            assert!(asked.is_empty());
-            for seen in watchers.values() {
-                let missing = self.log[seen.at..].iter().find(|change| wants(seen, change));
-                assert_eq!(missing, None, "{seen:?}");
+            let Client { watchers, pending_creates, .. } = &self.clients[client];
+            assert!(pending_creates.is_empty());
+            for watcher in watchers.values() {
+                let missing = self.log[watcher.at..].iter().find(|change| wants(watcher, change));
+                assert_eq!(missing, None, "{watcher:?}");
             }
         }
         let total: usize = self.clients.iter().map(|client| client.watchers.len()).sum();
         let counts = self.watchers.counts();
-        assert_eq!((counts.watchers, counts.behind, counts.queued), (total, 0, 0));
+        assert_eq!((counts.watchers, counts.unsynced, counts.queued), (total, 0, 0));
         assert_eq!(self.watchers.table.len(), total);
         for client in &self.clients {
             self.watchers.close(client.id);
         }
-        assert_eq!((self.watchers.counts(), self.watchers.table.len()), (Counts::default(), 0));
+        assert_eq!((self.watchers.counts(), self.watchers.table.len()), (WatchCounts::default(), 0));
     }
 }
 
-fn wants(seen: &Seen, change: &Change) -> bool {
+fn wants(watcher: &ClientWatcher, change: &Change) -> bool {
     let kept = match change.value {
-        Some(_) => !seen.options.filter.no_put,
-        None => !seen.options.filter.no_delete,
+        Some(_) => !watcher.options.filter.no_put,
+        None => !watcher.options.filter.no_delete,
     };
-    kept && change.main >= seen.start && KeyRange::new(&seen.keys.0, &seen.keys.1).contains(&change.key)
+    kept && change.main >= watcher.start
+        && KeyRange::new(&watcher.keys.0, &watcher.keys.1).contains(&change.key)
 }
 
 fn run(seed: u64, steps: usize, config: Config) -> usize {
@@ -366,11 +371,11 @@ fn run(seed: u64, steps: usize, config: Config) -> usize {
         model.step();
     }
     model.finish();
-    model.told
+    model.events_received
 }
 
 fn config(queue_max: usize, batch_revisions_max: u32) -> Config {
-    let lag = Limits { time_max: Duration::from_secs(20), bytes_max: 100_000 };
+    let lag = LagLimits { time_max: Duration::from_secs(20), bytes_max: 100_000 };
     Config { progress_interval: Duration::from_secs(3), queue_max, batch_revisions_max, lag }
 }
 

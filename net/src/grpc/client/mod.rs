@@ -38,15 +38,15 @@ const VALUES_LEN_MAX: usize = PAYLOAD_LEN_MAX - (2 << 10);
 const TOO_LONG: &[u8] = b"too long";
 
 /// Capacity that the output buffer retains, and the minimum number of sent bytes at which it is compacted.
-const OUTPUT_KEPT_BYTES_MAX: usize = 256 << 10;
+const OUTPUT_RETAINED_BYTES_MAX: usize = 256 << 10;
 
 /// The stream ID from which new calls should use another connection. About a million IDs remain for calls
 /// that start before that connection is ready.
-const FULL_FROM: u32 = if cfg!(test) { 21 } else { WINDOW_MAX - (1 << 21) };
+const STREAM_ID_ROLLOVER: u32 = if cfg!(test) { 21 } else { WINDOW_MAX - (1 << 21) };
 
 /// Identifies a call on one [`Client`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(u32);
+pub struct ClientCallId(u32);
 
 /// An event received from the server.
 #[derive(Debug, PartialEq, Eq)]
@@ -54,21 +54,21 @@ pub enum Event<'a> {
     /// A response message starts. Its contents follow in [`Event::Bytes`] events.
     Message {
         /// The call that the message belongs to.
-        call: Ticket,
+        call: ClientCallId,
         /// The length of the message, in bytes.
         len: u64,
     },
     /// A chunk of the current response message arrived.
     Bytes {
         /// The call that the chunk belongs to.
-        call: Ticket,
+        call: ClientCallId,
         /// The chunk, borrowed from the input.
         bytes: &'a [u8],
     },
     /// The call has ended.
     End {
         /// The call that ended.
-        call: Ticket,
+        call: ClientCallId,
         /// The final status of the call.
         status: Status,
     },
@@ -78,7 +78,7 @@ pub enum Event<'a> {
 #[derive(Debug)]
 pub struct Client {
     calls: HashMap<u32, Call>,
-    next: u32,
+    next_stream_id: u32,
     encoder: Encoder,
     decoder: Decoder,
     fields: FieldList,
@@ -91,9 +91,9 @@ pub struct Client {
     /// The stream IDs of calls whose queued data is blocked by flow control.
     blocked: BTreeSet<u32>,
     /// Bytes received since the last WINDOW_UPDATE for the connection.
-    owed: u32,
+    consumed: u32,
     /// The DATA frame that is currently being read.
-    body: Option<Body>,
+    body: Option<DataFrame>,
 }
 
 #[derive(Debug)]
@@ -101,18 +101,18 @@ struct Call {
     window: SendWindow,
     /// Request bytes that are blocked by flow control.
     queue: Vec<u8>,
-    request: Request,
+    request: RequestState,
     /// The prefix of the next response message, of which `prefix_len` bytes have arrived.
     prefix: [u8; PREFIX_LEN],
     prefix_len: usize,
     message_left: u64,
     /// Bytes received since the last WINDOW_UPDATE for this call.
-    owed: u32,
+    consumed: u32,
 }
 
 /// The state of the sending side of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Request {
+enum RequestState {
     Open,
     /// END_STREAM will be sent with the last of the queued data.
     Ending,
@@ -121,7 +121,7 @@ enum Request {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Body {
+struct DataFrame {
     stream: u32,
     left: usize,
 }
@@ -144,7 +144,7 @@ impl Client {
         frame::put_window_update(&mut out, 0, WINDOW_MAX - WINDOW_DEFAULT);
         Client {
             calls: HashMap::new(),
-            next: 1,
+            next_stream_id: 1,
             encoder: Encoder::new(),
             decoder: Decoder::new(),
             fields: FieldList::new(FIELDS_BYTES_MAX),
@@ -154,15 +154,15 @@ impl Client {
             settings: PeerSettings::default(),
             window: SendWindow::new(WINDOW_DEFAULT),
             blocked: BTreeSet::new(),
-            owed: 0,
+            consumed: 0,
             body: None,
         }
     }
 
     /// Returns whether new calls should use this connection. It returns `false` when stream IDs are about to
     /// run out.
-    pub fn takes_calls(&self) -> bool {
-        self.next < FULL_FROM
+    pub fn accepts_calls(&self) -> bool {
+        self.next_stream_id < STREAM_ID_ROLLOVER
     }
 
     /// Starts a call to the method at `path`, with `fields` as additional headers.
@@ -173,9 +173,9 @@ impl Client {
     /// # Panics
     ///
     /// Panics if `path` and the header names are so long that the headers do not fit in one frame.
-    pub fn begin(&mut self, path: &str, fields: &[Field<'_>]) -> Ticket {
-        let stream = self.next;
-        self.next += 2;
+    pub fn begin(&mut self, path: &str, fields: &[Field<'_>]) -> ClientCallId {
+        let stream = self.next_stream_id;
+        self.next_stream_id += 2;
         let mut all: Vec<Field<'_>> = vec![
             (":method", b"POST"),
             (":scheme", b"http"),
@@ -184,10 +184,10 @@ impl Client {
             ("content-type", b"application/grpc"),
             ("te", b"trailers"),
         ];
-        let mut room = VALUES_LEN_MAX;
+        let mut capacity = VALUES_LEN_MAX;
         all.extend(fields.iter().map(|&(name, value)| {
-            let value = if value.len() <= VALUE_LEN_MAX.min(room) { value } else { TOO_LONG };
-            room = room.saturating_sub(value.len());
+            let value = if value.len() <= VALUE_LEN_MAX.min(capacity) { value } else { TOO_LONG };
+            capacity = capacity.saturating_sub(value.len());
             (name, value)
         }));
         self.block.clear();
@@ -204,37 +204,37 @@ impl Client {
             Call {
                 window: SendWindow::new(self.settings.initial_window_size),
                 queue: Vec::new(),
-                request: Request::Open,
+                request: RequestState::Open,
                 prefix: [0; PREFIX_LEN],
                 prefix_len: 0,
                 message_left: 0,
-                owed: 0,
+                consumed: 0,
             },
         );
-        Ticket(stream)
+        ClientCallId(stream)
     }
 
     /// Sends a request message, queueing what flow control does not allow yet. `is_last` also ends the
     /// request. Does nothing if the call has ended.
-    pub fn send(&mut self, Ticket(stream): Ticket, message: &[u8], is_last: bool) {
+    pub fn send(&mut self, ClientCallId(stream): ClientCallId, message: &[u8], is_last: bool) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         call.queue.extend_from_slice(&prefix(false, message.len() as u64));
         call.queue.extend_from_slice(message);
         if is_last {
-            call.request = Request::Ending;
+            call.request = RequestState::Ending;
         }
-        self.pump(stream);
+        self.send_queued(stream);
     }
 
     /// Ends the request after any queued messages. The response may continue.
-    pub fn end(&mut self, Ticket(stream): Ticket) {
+    pub fn end(&mut self, ClientCallId(stream): ClientCallId) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
-        call.request = Request::Ending;
-        self.pump(stream);
+        call.request = RequestState::Ending;
+        self.send_queued(stream);
     }
 
     /// Cancels a call. No further events are reported for it.
-    pub fn cancel(&mut self, Ticket(stream): Ticket) {
+    pub fn cancel(&mut self, ClientCallId(stream): ClientCallId) {
         if self.calls.remove(&stream).is_some() {
             self.blocked.remove(&stream);
             frame::put_reset(&mut self.out, stream, Reason::Cancel);
@@ -243,21 +243,21 @@ impl Client {
 
     /// Signals that the caller can accept more data for this call. Reopens the call's receive window if at
     /// least half of it has been used.
-    pub fn release(&mut self, Ticket(stream): Ticket) {
-        if self.owes(Ticket(stream))
+    pub fn release(&mut self, ClientCallId(stream): ClientCallId) {
+        if self.needs_window_update(ClientCallId(stream))
             && let Some(call) = self.calls.get_mut(&stream)
         {
-            frame::put_window_update(&mut self.out, stream, std::mem::take(&mut call.owed));
+            frame::put_window_update(&mut self.out, stream, std::mem::take(&mut call.consumed));
         }
     }
 
     /// Returns whether [`Client::release`] would send a WINDOW_UPDATE for this call.
-    pub fn owes(&self, Ticket(stream): Ticket) -> bool {
-        self.calls.get(&stream).is_some_and(|call| call.owed >= WINDOW / 2)
+    pub fn needs_window_update(&self, ClientCallId(stream): ClientCallId) -> bool {
+        self.calls.get(&stream).is_some_and(|call| call.consumed >= WINDOW / 2)
     }
 
     /// Returns the number of request bytes of this call that are blocked by flow control.
-    pub fn queued(&self, Ticket(stream): Ticket) -> usize {
+    pub fn queued(&self, ClientCallId(stream): ClientCallId) -> usize {
         self.calls.get(&stream).map_or(0, |call| call.queue.len())
     }
 
@@ -282,9 +282,9 @@ impl Client {
         self.sent += bytes;
         if self.sent == self.out.len() {
             self.out.clear();
-            self.out.shrink_to(OUTPUT_KEPT_BYTES_MAX);
+            self.out.shrink_to(OUTPUT_RETAINED_BYTES_MAX);
             self.sent = 0;
-        } else if self.sent >= OUTPUT_KEPT_BYTES_MAX.max(self.out.len() / 2) {
+        } else if self.sent >= OUTPUT_RETAINED_BYTES_MAX.max(self.out.len() / 2) {
             // Under sustained load the buffer may never become empty, so discard the part that has been sent.
             self.out.drain(..self.sent);
             self.sent = 0;
@@ -312,10 +312,10 @@ impl Client {
             {
                 let left = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
                 let stream =
-                    frame::number(&head[5..]).expect("a frame header ends with a four-byte stream ID");
+                    frame::read_u31(&head[5..]).expect("a frame header ends with a four-byte stream ID");
                 *input = &input[HEAD_LEN..];
-                self.body = Some(Body { stream, left });
-                self.note_received(stream, left as u32);
+                self.body = Some(DataFrame { stream, left });
+                self.on_data_received(stream, left as u32);
                 continue;
             }
             let Some(frame) = Frame::take(input)? else { return Ok(None) };
@@ -327,9 +327,9 @@ impl Client {
 
     /// Consumes the next part of the current DATA frame. Returns `None` if that produces no event, for
     /// example because the frame or the input is exhausted.
-    fn take_body<'i>(&mut self, body: Body, input: &mut &'i [u8]) -> Option<Event<'i>> {
-        let here = body.left.min(input.len());
-        if here == 0 {
+    fn take_body<'i>(&mut self, body: DataFrame, input: &mut &'i [u8]) -> Option<Event<'i>> {
+        let available = body.left.min(input.len());
+        if available == 0 {
             if body.left == 0 {
                 self.body = None;
             }
@@ -338,20 +338,20 @@ impl Client {
         let mut take = |len: usize| {
             let (taken, rest) = input.split_at(len);
             *input = rest;
-            self.body = Some(Body { left: body.left - len, ..body });
+            self.body = Some(DataFrame { left: body.left - len, ..body });
             taken
         };
         // Discard data for a call that has been cancelled.
         let Some(call) = self.calls.get_mut(&body.stream) else {
-            take(here);
+            take(available);
             return None;
         };
         if call.message_left > 0 {
-            let bytes = take(here.min(usize::try_from(call.message_left).unwrap_or(usize::MAX)));
+            let bytes = take(available.min(usize::try_from(call.message_left).unwrap_or(usize::MAX)));
             call.message_left -= bytes.len() as u64;
-            return Some(Event::Bytes { call: Ticket(body.stream), bytes });
+            return Some(Event::Bytes { call: ClientCallId(body.stream), bytes });
         }
-        let part = take(here.min(PREFIX_LEN - call.prefix_len));
+        let part = take(available.min(PREFIX_LEN - call.prefix_len));
         call.prefix[call.prefix_len..call.prefix_len + part.len()].copy_from_slice(part);
         call.prefix_len += part.len();
         if call.prefix_len < PREFIX_LEN {
@@ -360,16 +360,16 @@ impl Client {
         call.prefix_len = 0;
         let [_, len @ ..] = call.prefix;
         call.message_left = u64::from(u32::from_be_bytes(len));
-        Some(Event::Message { call: Ticket(body.stream), len: call.message_left })
+        Some(Event::Message { call: ClientCallId(body.stream), len: call.message_left })
     }
 
-    fn note_received(&mut self, stream: u32, bytes: u32) {
-        self.owed += bytes;
-        if self.owed >= WINDOW_MAX / 2 {
-            frame::put_window_update(&mut self.out, 0, std::mem::take(&mut self.owed));
+    fn on_data_received(&mut self, stream: u32, bytes: u32) {
+        self.consumed += bytes;
+        if self.consumed >= WINDOW_MAX / 2 {
+            frame::put_window_update(&mut self.out, 0, std::mem::take(&mut self.consumed));
         }
         if let Some(call) = self.calls.get_mut(&stream) {
-            call.owed += bytes;
+            call.consumed += bytes;
         }
     }
 
@@ -381,9 +381,9 @@ impl Client {
                     return self.on_fields(frame.stream);
                 }
             }
-            kind::RST_STREAM if self.forget(frame.stream) => {
+            kind::RST_STREAM if self.remove_call(frame.stream) => {
                 let status = Status::new(Code::Unavailable, "the server reset the call");
-                return Ok(Some(Event::End { call: Ticket(frame.stream), status }));
+                return Ok(Some(Event::End { call: ClientCallId(frame.stream), status }));
             }
             kind::SETTINGS if !frame.has(flag::ACK) => {
                 let before = self.settings.initial_window_size;
@@ -391,30 +391,30 @@ impl Client {
                 self.encoder.set_table_size(self.settings.header_table_size);
                 frame::put(&mut self.out, kind::SETTINGS, flag::ACK, 0, &[]);
                 let change = i64::from(self.settings.initial_window_size) - i64::from(before);
-                if self.calls.values_mut().any(|call| !call.window.widen(change)) {
+                if self.calls.values_mut().any(|call| !call.window.adjust(change)) {
                     return Err(overflow());
                 }
-                self.pump_all();
+                self.send_all_queued();
             }
             kind::PING if !frame.has(flag::ACK) => {
                 frame::put(&mut self.out, kind::PING, flag::ACK, 0, frame.payload);
             }
             kind::WINDOW_UPDATE => {
-                let more = i64::from(frame::number(frame.payload).unwrap_or(0));
+                let more = i64::from(frame::read_u31(frame.payload).unwrap_or(0));
                 let window = match frame.stream {
                     0 => Some(&mut self.window),
                     stream => self.calls.get_mut(&stream).map(|call| &mut call.window),
                 };
-                if window.is_some_and(|window| !window.widen(more)) {
+                if window.is_some_and(|window| !window.adjust(more)) {
                     return Err(overflow());
                 }
                 match frame.stream {
-                    0 => self.pump_all(),
-                    stream => self.pump(stream),
+                    0 => self.send_all_queued(),
+                    stream => self.send_queued(stream),
                 }
             }
             kind::GOAWAY => {
-                let reason = frame.payload.get(4..).and_then(frame::number).unwrap_or(0);
+                let reason = frame.payload.get(4..).and_then(frame::read_u31).unwrap_or(0);
                 if reason != Reason::NoError as u32 {
                     return Err(ConnectionError {
                         reason: Reason::NoError,
@@ -438,44 +438,45 @@ impl Client {
                 text: "malformed response headers",
             });
         }
-        let value =
-            |wanted: &[u8]| self.fields.iter_text().find(|(name, _)| *name == wanted).map(|(_, value)| value);
+        let value = |header_name: &[u8]| {
+            self.fields.iter_text().find(|(name, _)| *name == header_name).map(|(_, value)| value)
+        };
         let Some(code) = value(b"grpc-status") else { return Ok(None) };
         let status = Status::new(code_of(code), percent_decoded(value(b"grpc-message").unwrap_or_default()));
-        Ok(self.forget(stream).then_some(Event::End { call: Ticket(stream), status }))
+        Ok(self.remove_call(stream).then_some(Event::End { call: ClientCallId(stream), status }))
     }
 
-    fn forget(&mut self, stream: u32) -> bool {
+    fn remove_call(&mut self, stream: u32) -> bool {
         self.blocked.remove(&stream);
         self.calls.remove(&stream).is_some()
     }
 
-    fn pump_all(&mut self) {
+    fn send_all_queued(&mut self) {
         for stream in self.blocked.clone() {
-            self.pump(stream);
+            self.send_queued(stream);
         }
     }
 
     /// Writes as much of a call's queued data as flow control allows.
-    fn pump(&mut self, stream: u32) {
+    fn send_queued(&mut self, stream: u32) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
-        let room = call.queue.len().min(call.window.room()).min(self.window.room());
-        let is_all = room == call.queue.len();
-        let ends = is_all && call.request == Request::Ending;
-        let mut parts = call.queue[..room].chunks(PAYLOAD_LEN_MAX).peekable();
+        let capacity = call.queue.len().min(call.window.available()).min(self.window.available());
+        let is_all = capacity == call.queue.len();
+        let ends = is_all && call.request == RequestState::Ending;
+        let mut parts = call.queue[..capacity].chunks(PAYLOAD_LEN_MAX).peekable();
         while let Some(part) = parts.next() {
             let is_last = ends && parts.peek().is_none();
             frame::put(&mut self.out, kind::DATA, if is_last { flag::END_STREAM } else { 0 }, stream, part);
         }
         if ends {
-            if room == 0 {
+            if capacity == 0 {
                 frame::put(&mut self.out, kind::DATA, flag::END_STREAM, stream, &[]);
             }
-            call.request = Request::Ended;
+            call.request = RequestState::Ended;
         }
-        call.window.take(room);
-        self.window.take(room);
-        call.queue.drain(..room);
+        call.window.take(capacity);
+        self.window.take(capacity);
+        call.queue.drain(..capacity);
         match is_all {
             true => self.blocked.remove(&stream),
             false => self.blocked.insert(stream),

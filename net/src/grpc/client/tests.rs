@@ -19,56 +19,56 @@ struct Pair {
     client: Client,
     server: Server,
     /// Maximum number of bytes delivered at a time.
-    piece: usize,
+    chunk_len: usize,
     to_server: Vec<u8>,
     to_client: Vec<u8>,
-    heard: Vec<String>,
-    answers: HashMap<Ticket, Vec<u8>>,
+    events: Vec<String>,
+    responses: HashMap<ClientCallId, Vec<u8>>,
 }
 
 impl Pair {
-    fn new(piece: usize) -> Pair {
+    fn new(chunk_len: usize) -> Pair {
         let config = grpc::Config { http: Default::default(), message_len_max: 8 << 20, route };
         Pair {
             client: Client::new(),
             server: Server::new(config, Instant::now()),
-            piece,
+            chunk_len,
             to_server: Vec::new(),
             to_client: Vec::new(),
-            heard: Vec::new(),
-            answers: HashMap::new(),
+            events: Vec::new(),
+            responses: HashMap::new(),
         }
     }
 
     /// Exchanges bytes until neither side has output.
     fn run(&mut self) {
-        while self.serve() | self.hear() {}
+        while self.serve() | self.receive() {}
     }
 
     fn serve(&mut self) -> bool {
         let now = Instant::now();
         let output = self.client.output();
-        let moved = output.len().min(self.piece);
+        let moved = output.len().min(self.chunk_len);
         self.to_server.extend_from_slice(&output[..moved]);
         self.client.consume_output(moved);
         let taken = std::mem::take(&mut self.to_server);
         let mut input = &taken[..];
-        let (mut answers, mut ends) = (Vec::new(), Vec::new());
+        let (mut responses, mut ends) = (Vec::new(), Vec::new());
         while let Some(event) = self.server.poll_event(now, &mut input).unwrap() {
             match event {
                 grpc::Event::Request { call, message, .. } => {
-                    answers.push((call, message.repeat(2)));
+                    responses.push((call, message.repeat(2)));
                     ends.push(call);
                 }
-                grpc::Event::Message { call, message, .. } => answers.push((call, message.repeat(2))),
+                grpc::Event::Message { call, message, .. } => responses.push((call, message.repeat(2))),
                 grpc::Event::HalfClosed { call } => ends.push(call),
                 grpc::Event::Call { .. } => {}
-                grpc::Event::Cancelled { .. } => self.heard.push("cancelled".to_owned()),
+                grpc::Event::Cancelled { .. } => self.events.push("cancelled".to_owned()),
             }
         }
         self.to_server = input.to_vec();
-        answers.into_iter().for_each(|(call, answer)| {
-            self.server.send_message(call, |out| out.extend_from_slice(&answer));
+        responses.into_iter().for_each(|(call, response)| {
+            self.server.send_message(call, |out| out.extend_from_slice(&response));
         });
         for call in ends {
             self.server.finish(call, &Status::OK);
@@ -76,21 +76,23 @@ impl Pair {
         moved > 0
     }
 
-    fn hear(&mut self) -> bool {
+    fn receive(&mut self) -> bool {
         let output = self.server.output();
-        let moved = output.len().min(self.piece);
+        let moved = output.len().min(self.chunk_len);
         self.to_client.extend_from_slice(&output[..moved]);
         self.server.consume_output(Instant::now(), moved);
         let taken = std::mem::take(&mut self.to_client);
         let mut input = &taken[..];
         while let Some(event) = self.client.poll_event(&mut input).unwrap() {
             match event {
-                Event::Message { len, .. } => self.heard.push(format!("message of {len}")),
+                Event::Message { len, .. } => self.events.push(format!("message of {len}")),
                 Event::Bytes { call, bytes } => {
-                    self.answers.entry(call).or_default().extend_from_slice(bytes);
+                    self.responses.entry(call).or_default().extend_from_slice(bytes);
                     self.client.release(call);
                 }
-                Event::End { status, .. } => self.heard.push(format!("{:?} {}", status.code, status.message)),
+                Event::End { status, .. } => {
+                    self.events.push(format!("{:?} {}", status.code, status.message))
+                }
             }
         }
         self.to_client = input.to_vec();
@@ -100,26 +102,26 @@ impl Pair {
 
 #[test]
 fn calls_complete_with_any_chunk_size() {
-    for piece in [1, 7, 100_000] {
-        let mut pair = Pair::new(piece);
+    for chunk_len in [1, 7, 100_000] {
+        let mut pair = Pair::new(chunk_len);
         let one = pair.client.begin("/t.T/One", &[]);
         pair.client.send(one, b"hi", true);
         pair.run();
-        assert_eq!(pair.heard, ["message of 4", "Ok "], "{piece}");
-        assert_eq!(pair.answers[&one], b"hihi");
-        pair.heard.clear();
+        assert_eq!(pair.events, ["message of 4", "Ok "], "{chunk_len}");
+        assert_eq!(pair.responses[&one], b"hihi");
+        pair.events.clear();
         let many = pair.client.begin("/t.T/Many", &[("hasleader", b"true")]);
         pair.client.send(many, b"a", false);
         pair.client.send(many, b"", false);
         pair.run();
-        assert_eq!((pair.heard.join(", "), pair.client.len()), ("message of 2, message of 0".to_owned(), 1));
+        assert_eq!((pair.events.join(", "), pair.client.len()), ("message of 2, message of 0".to_owned(), 1));
         pair.client.end(many);
         pair.run();
-        assert_eq!((pair.heard.last().map(|end| &end[..]), pair.client.len()), (Some("Ok "), 0));
+        assert_eq!((pair.events.last().map(|end| &end[..]), pair.client.len()), (Some("Ok "), 0));
         let none = pair.client.begin("/t.T/None", &[]);
         pair.client.send(none, b"", true);
         pair.run();
-        assert_eq!(pair.heard.last().unwrap(), "Unimplemented unknown method None for service t.T");
+        assert_eq!(pair.events.last().unwrap(), "Unimplemented unknown method None for service t.T");
         assert!(pair.client.is_empty());
     }
 }
@@ -129,11 +131,11 @@ fn calls_complete_with_any_chunk_size() {
 fn long_messages_wait_for_windows() {
     let mut pair = Pair::new(64 << 10);
     let message: Vec<u8> = (0..3_000_000u32).map(|n| (n >> 3) as u8).collect();
-    let calls: Vec<Ticket> = (0..3).map(|_| pair.client.begin("/t.T/One", &[])).collect();
+    let calls: Vec<ClientCallId> = (0..3).map(|_| pair.client.begin("/t.T/One", &[])).collect();
     calls.iter().for_each(|call| pair.client.send(*call, &message, true));
     pair.run();
-    assert_eq!(pair.heard.len(), 6, "{:?}", pair.heard);
-    assert!(calls.iter().all(|call| pair.answers[call] == message.repeat(2)));
+    assert_eq!(pair.events.len(), 6, "{:?}", pair.events);
+    assert!(calls.iter().all(|call| pair.responses[call] == message.repeat(2)));
 }
 
 #[test]
@@ -144,8 +146,8 @@ fn cancelled_call_produces_no_further_events() {
     pair.client.send(many, b"a", false);
     pair.client.cancel(many);
     pair.run();
-    assert!(pair.client.is_empty() && pair.answers.is_empty());
-    assert_eq!(pair.heard, ["cancelled"]);
+    assert!(pair.client.is_empty() && pair.responses.is_empty());
+    assert_eq!(pair.events, ["cancelled"]);
 }
 
 /// The headers must fit in one frame, whether one value is too long or only their total is.
@@ -159,7 +161,7 @@ fn oversized_header_values_do_not_panic() {
         let one = pair.client.begin("/t.T/One", &fields);
         pair.client.send(one, b"hi", true);
         pair.run();
-        assert_eq!(pair.heard, ["message of 4", "Ok "]);
+        assert_eq!(pair.events, ["message of 4", "Ok "]);
     }
 }
 
@@ -172,7 +174,7 @@ fn output_that_is_never_all_sent_does_not_grow() {
         client.consume_output(client.output().len() - 1);
     }
     assert!(
-        client.out.capacity() <= 4 * OUTPUT_KEPT_BYTES_MAX,
+        client.out.capacity() <= 4 * OUTPUT_RETAINED_BYTES_MAX,
         "the output buffer grew to {} bytes",
         client.out.capacity()
     );

@@ -3,13 +3,13 @@
 
 mod receive;
 
-use super::call::{Call, CallId, KEPT_BYTES_MAX, Stage, live};
+use super::call::{Call, CallId, CallPhase, RETAINED_BYTES_MAX, live_call_mut};
 use super::deadline::Deadlines;
 use super::frame::{self, PREFIX_LEN};
 use super::gzip;
-use super::http::{Page, Pages};
+use super::http::{HttpRequest, HttpRequests};
 use super::metadata::{Metadata, MethodId, Route};
-use super::stats::{Stages, Tally};
+use super::stats::{CallStats, CallTimings};
 use super::status::{Code, Status, percent_encoded};
 use crate::h2::{self, Connection, ConnectionError, Reason};
 use crate::hpack::encode::Field;
@@ -79,50 +79,50 @@ pub struct Server {
     http: Connection,
     /// The calls, indexed by the slot of their HTTP/2 stream.
     calls: Vec<Call>,
-    tally: Rc<Tally>,
+    stats: Rc<CallStats>,
     /// The deadlines that clients set with `grpc-timeout`.
     deadlines: Deadlines,
     /// The deadlines for completing partially received messages.
-    unfinished: Deadlines,
+    message_deadlines: Deadlines,
     /// Calls seen in the current input with an incomplete message. They get a message deadline if it is still
     /// incomplete when the input is exhausted.
-    begun: Vec<CallId>,
+    incomplete_calls: Vec<CallId>,
     /// Aborted calls for which [`Event::Cancelled`] has not been returned yet.
     cancelled: VecDeque<CallId>,
     /// Requests on this connection that are not gRPC calls.
-    pages: Pages,
+    http_requests: HttpRequests,
     /// The call whose inbox may contain another complete message.
     draining: Option<CallId>,
     /// The call whose message the last event borrowed from a buffer. The next poll frees that message.
-    lent: Option<CallId>,
+    borrowed: Option<CallId>,
     /// Buffer for a request message after decompression.
     inflated: Vec<u8>,
     /// Buffer for a response message before compression.
-    plain: Vec<u8>,
+    uncompressed: Vec<u8>,
 }
 
 impl Server {
     /// Creates the server for a newly accepted connection, with statistics of its own.
     pub fn new(config: Config, now: Instant) -> Server {
-        Server::counting(config, now, Rc::default())
+        Server::with_stats(config, now, Rc::default())
     }
 
     /// Creates the server for a newly accepted connection, counting its calls in the shared `stats`.
-    pub fn counting(config: Config, now: Instant, tally: Rc<Tally>) -> Server {
+    pub fn with_stats(config: Config, now: Instant, stats: Rc<CallStats>) -> Server {
         Server {
             config,
             http: Connection::new(config.http, now),
             calls: Vec::new(),
-            tally,
+            stats,
             deadlines: Deadlines::default(),
-            unfinished: Deadlines::default(),
-            begun: Vec::new(),
+            message_deadlines: Deadlines::default(),
+            incomplete_calls: Vec::new(),
             cancelled: VecDeque::new(),
-            pages: Pages::default(),
+            http_requests: HttpRequests::default(),
             draining: None,
-            lent: None,
+            borrowed: None,
             inflated: Vec::new(),
-            plain: Vec::new(),
+            uncompressed: Vec::new(),
         }
     }
 
@@ -139,8 +139,8 @@ impl Server {
         now: Instant,
         input: &mut &'i [u8],
     ) -> Result<Option<Event<'s>>, ConnectionError> {
-        let Some(ready) = self.step(now, input)? else { return Ok(None) };
-        Ok(Some(self.borrow(ready)))
+        let Some(ready) = self.next_event(now, input)? else { return Ok(None) };
+        Ok(Some(self.borrow_event(ready)))
     }
 
     /// Returns whether the connection accepts more input. It does not while too much output is pending, or
@@ -171,7 +171,7 @@ impl Server {
     ///
     /// Panics if a message started with [`Self::begin_message`] is incomplete.
     pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let Some(call) = self.open_answer(id) else { return false };
+        let Some(call) = self.start_response(id) else { return false };
         assert!(call.message_left == 0, "the previous message still needs {} bytes", call.message_left);
         let (method, gzip) = (call.method, call.metadata.gzip);
         if !gzip {
@@ -181,19 +181,19 @@ impl Server {
                 frame::put(out, false, encode);
                 len = out.len() - start;
             });
-            self.tally.on_sent(method, len as u64);
+            self.stats.on_sent(method, len as u64);
             return true;
         }
-        self.plain.clear();
-        encode(&mut self.plain);
-        self.tally.on_sent(method, self.plain.len() as u64);
-        let plain = &self.plain;
+        self.uncompressed.clear();
+        encode(&mut self.uncompressed);
+        self.stats.on_sent(method, self.uncompressed.len() as u64);
+        let uncompressed = &self.uncompressed;
         // Like grpc-go, do not compress an empty message.
-        self.http.send_data(id.0, |out| match plain.is_empty() {
+        self.http.send_data(id.0, |out| match uncompressed.is_empty() {
             true => frame::put(out, false, |_| {}),
-            false => frame::put(out, true, |out| gzip::deflate(plain, out)),
+            false => frame::put(out, true, |out| gzip::deflate(uncompressed, out)),
         });
-        self.plain.shrink_to(KEPT_BYTES_MAX);
+        self.uncompressed.shrink_to(RETAINED_BYTES_MAX);
         true
     }
 
@@ -216,12 +216,12 @@ impl Server {
             self.finish(id, &Status::new(Code::ResourceExhausted, text));
             return false;
         }
-        let Some(call) = self.open_answer(id) else { return false };
+        let Some(call) = self.start_response(id) else { return false };
         assert!(call.message_left == 0, "the previous message still needs {} bytes", call.message_left);
         call.message_left = len;
         call.prefix = Some(frame::prefix(false, len));
         let method = call.method;
-        self.tally.on_sent(method, len);
+        self.stats.on_sent(method, len);
         if len == 0 {
             return self.push_chunk(id, |_| {});
         }
@@ -239,7 +239,7 @@ impl Server {
     ///
     /// Panics if the message becomes longer than announced.
     pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let Some(call) = live(&mut self.calls, id) else { return false };
+        let Some(call) = live_call_mut(&mut self.calls, id) else { return false };
         let prefix = call.prefix.take();
         let left = &mut call.message_left;
         self.http.send_data(id.0, |out| {
@@ -261,8 +261,8 @@ impl Server {
     /// If no message has been sent, the response is a single HEADERS frame, as in grpc-go. If a message is
     /// incomplete, the stream is reset instead.
     pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
-        let Some(call) = live(&mut self.calls, id) else { return false };
-        call.end(status.code, &self.tally);
+        let Some(call) = live_call_mut(&mut self.calls, id) else { return false };
+        call.end(status.code, &self.stats);
         if call.message_left > 0 {
             // Trailers would truncate the message, which a client could mistake for success or report as a
             // confusing error.
@@ -270,7 +270,7 @@ impl Server {
         } else if call.headers_sent {
             self.http.finish(id.0, &trailers(status, &percent_encoded(&status.message)));
         } else {
-            finish_early(&mut self.http, id, b"200", call.metadata.content_type(), status);
+            finish_trailers_only(&mut self.http, id, b"200", call.metadata.content_type(), status);
         }
         call.release(&mut self.http);
         true
@@ -280,12 +280,12 @@ impl Server {
     /// and [`Self::end_http_response`].
     ///
     /// Such requests occur only if [`h2::Config::serves_http`] is set.
-    pub fn poll_page(&mut self) -> Option<Page> {
-        self.pages.poll()
+    pub fn poll_http_request(&mut self) -> Option<HttpRequest> {
+        self.http_requests.poll()
     }
 
     /// Sends the response headers for a plain HTTP request. The first of `fields` must be `:status`.
-    pub fn begin_page(&mut self, id: CallId, fields: &[Field<'_>]) {
+    pub fn begin_http_response(&mut self, id: CallId, fields: &[Field<'_>]) {
         if self.http.is_writable(id.0) {
             self.http.send_headers(id.0, fields);
         }
@@ -293,25 +293,25 @@ impl Server {
 
     /// Sends part of the body of a plain HTTP response, queueing what flow control does not allow yet (see
     /// [`Self::queued`]). Returns `false` if the stream was reset or the response has ended.
-    pub fn push_page(&mut self, id: CallId, body: &[u8]) -> bool {
-        let is_wanted = self.http.is_writable(id.0);
-        if is_wanted && !body.is_empty() {
+    pub fn push_http_body(&mut self, id: CallId, body: &[u8]) -> bool {
+        let is_writable = self.http.is_writable(id.0);
+        if is_writable && !body.is_empty() {
             self.http.send_data(id.0, |out| out.extend_from_slice(body));
         }
-        is_wanted
+        is_writable
     }
 
     /// Ends a plain HTTP response and releases the memory accounted for its request.
-    pub fn end_page(&mut self, id: CallId) {
+    pub fn end_http_response(&mut self, id: CallId) {
         if self.http.is_writable(id.0) {
             self.http.finish(id.0, &[]);
         }
-        self.pages.end(id, &mut self.http);
+        self.http_requests.end(id, &mut self.http);
     }
 
     /// Asks [`Self::poll_writable`] to report the call once it has nothing queued and can send more.
     pub fn want_writable(&mut self, id: CallId) {
-        if live(&mut self.calls, id).is_some() {
+        if live_call_mut(&mut self.calls, id).is_some() {
             self.http.want_writable(id.0);
         }
     }
@@ -331,7 +331,7 @@ impl Server {
 
     /// Returns whether the call is still in flight.
     pub fn is_live(&self, id: CallId) -> bool {
-        self.calls.get(id.0.slot()).is_some_and(|call| call.id == id && call.stage != Stage::Done)
+        self.calls.get(id.0.slot()).is_some_and(|call| call.id == id && call.phase != CallPhase::Done)
     }
 
     /// Returns the bytes that are waiting to be written to the socket.
@@ -350,7 +350,12 @@ impl Server {
 
     /// Returns the time at which [`Self::handle_timeout`] must be called next.
     pub fn next_timeout(&self) -> Option<Instant> {
-        self.http.next_timeout().into_iter().chain(self.deadlines.next()).chain(self.unfinished.next()).min()
+        self.http
+            .next_timeout()
+            .into_iter()
+            .chain(self.deadlines.next())
+            .chain(self.message_deadlines.next())
+            .min()
     }
 
     /// Runs the timers that have expired, and returns whether any call timed out.
@@ -370,7 +375,7 @@ impl Server {
                 ended = true;
             }
         }
-        Ok(self.end_unfinished(now) || ended)
+        Ok(self.expire_incomplete_messages(now) || ended)
     }
 
     /// Starts a graceful shutdown. Calls in flight continue, and the client is told not to start new ones.
@@ -386,8 +391,8 @@ impl Server {
 
     /// Records that the socket has closed, and counts all calls in flight as cancelled.
     pub fn on_closed(&mut self) {
-        for call in self.calls.iter_mut().filter(|call| call.stage != Stage::Done) {
-            call.end(Code::Canceled, &self.tally);
+        for call in self.calls.iter_mut().filter(|call| call.phase != CallPhase::Done) {
+            call.end(Code::Canceled, &self.stats);
         }
     }
 
@@ -408,38 +413,38 @@ impl Server {
     }
 
     /// Returns [`Self::memory_bytes`] without the fixed cost per stream.
-    pub fn waiting_bytes(&self) -> usize {
-        self.http.waiting_bytes()
+    pub fn buffered_bytes(&self) -> usize {
+        self.http.buffered_bytes()
     }
 
     /// Returns whether a response of `len` bytes can be sent without queueing, or is small enough for
     /// queueing not to matter. Other responses should be sent in chunks, because queued data occupies memory.
-    pub fn has_room(&mut self, id: CallId, len: usize) -> bool {
-        len <= QUEUED_ANSWER_BYTES_MAX || self.http.room(id.0) >= PREFIX_LEN + len
+    pub fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
+        len <= SMALL_RESPONSE_BYTES_MAX || self.http.send_capacity(id.0) >= PREFIX_LEN + len
     }
 
     /// Returns whether this is an internal connection. See [`h2::Config::is_internal`].
-    pub fn is_own(&self) -> bool {
-        self.http.is_own()
+    pub fn is_internal(&self) -> bool {
+        self.http.is_internal()
     }
 
     /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It counts
     /// towards the connection's limit until it is set again or the call ends.
     pub fn charge(&mut self, id: CallId, bytes: usize) {
-        if let Some(call) = live(&mut self.calls, id).filter(|call| call.charged_bytes != bytes) {
+        if let Some(call) = live_call_mut(&mut self.calls, id).filter(|call| call.charged_bytes != bytes) {
             call.charged_bytes = bytes;
-            call.note(&mut self.http);
+            call.account_memory(&mut self.http);
         }
     }
 
     /// Returns the request headers of a call, or `None` if the call has ended.
     pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
-        live(&mut self.calls, id).map(|call| &call.metadata)
+        live_call_mut(&mut self.calls, id).map(|call| &call.metadata)
     }
 
     /// Returns the timings of a call for the caller to update, or `None` if the call has ended.
-    pub fn stages(&mut self, id: CallId) -> Option<&mut Stages> {
-        live(&mut self.calls, id).map(|call| &mut call.stages)
+    pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+        live_call_mut(&mut self.calls, id).map(|call| &mut call.timings)
     }
 
     /// Returns the name of the last limit that caused a rejection since the previous call. The names are
@@ -450,8 +455,8 @@ impl Server {
 
     /// Sends the response headers if they have not been sent yet, and returns the call. Returns `None` if the
     /// call has ended.
-    fn open_answer(&mut self, id: CallId) -> Option<&mut Call> {
-        let call = live(&mut self.calls, id)?;
+    fn start_response(&mut self, id: CallId) -> Option<&mut Call> {
+        let call = live_call_mut(&mut self.calls, id)?;
         if !call.headers_sent {
             call.headers_sent = true;
             let content_type = call.metadata.content_type();
@@ -469,15 +474,21 @@ impl Server {
     ///
     /// May panic if `id` did not come from this server.
     pub fn abort(&mut self, id: CallId, status: &Status) {
-        let announced = self.calls[id.0.slot()].stage == Stage::Announced;
-        if self.finish(id, status) && announced {
+        let reported = self.calls[id.0.slot()].phase == CallPhase::Reported;
+        if self.finish(id, status) && reported {
             self.cancelled.push_back(id);
         }
     }
 }
 
 /// Sends a Trailers-Only response: a single HEADERS frame that includes the status.
-fn finish_early(http: &mut Connection, id: CallId, http_status: &[u8], content_type: &[u8], status: &Status) {
+fn finish_trailers_only(
+    http: &mut Connection,
+    id: CallId,
+    http_status: &[u8],
+    content_type: &[u8],
+    status: &Status,
+) {
     let message = percent_encoded(&status.message);
     let [code, message] = trailers(status, &message);
     http.finish(id.0, &[(":status", http_status), ("content-type", content_type), code, message]);
@@ -485,7 +496,7 @@ fn finish_early(http: &mut Connection, id: CallId, http_status: &[u8], content_t
 
 /// Responds with a text body for a person using a browser or `curl`. A gRPC client still finds the status in
 /// the trailers.
-fn finish_explained(http: &mut Connection, id: CallId, http_status: &[u8], status: &Status) {
+fn finish_with_explanation(http: &mut Connection, id: CallId, http_status: &[u8], status: &Status) {
     http.send_headers(id.0, &[(":status", http_status), ("content-type", b"text/plain; charset=utf-8")]);
     http.send_data(id.0, |out| out.extend_from_slice(EXPLANATION));
     http.finish(id.0, &trailers(status, &percent_encoded(&status.message)));
@@ -500,6 +511,6 @@ const EXPLANATION: &[u8] = b"This port serves only gRPC over HTTP/2. \
       Use HTTP/1.1 (curl --http1.1) for /health, /version and /metrics.\n";
 
 /// Size up to which a response is always sent in one piece, even if it has to be queued.
-const QUEUED_ANSWER_BYTES_MAX: usize = 512;
+const SMALL_RESPONSE_BYTES_MAX: usize = 512;
 
 const DEADLINE_TEXT: &str = "context deadline exceeded";

@@ -4,29 +4,29 @@
 //! split across frames, follow another message in the same frame, or are compressed go through a per-call
 //! buffer, the *inbox*.
 
-use super::super::call::{Call, CallId, KEPT_BYTES_MAX, Stage, live, live_in};
+use super::super::call::{Call, CallId, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
 use super::super::frame::{self, PREFIX_LEN, Parsed};
 use super::super::gzip;
-use super::super::metadata::{self, MethodKind, Refusal};
+use super::super::metadata::{self, MethodKind, RpcError};
 use super::super::status::{Code, Status};
-use super::{DEADLINE_TEXT, Event, Server, finish_early, finish_explained};
-use crate::grpc::http::Page;
-use crate::h2::abuse::{MEMORY_FULL, MESSAGE_LATE, MESSAGE_TIME_MAX};
+use super::{DEADLINE_TEXT, Event, Server, finish_trailers_only, finish_with_explanation};
+use crate::grpc::http::HttpRequest;
+use crate::h2::abuse::{MEMORY_FULL, MESSAGE_TIME_MAX, MESSAGE_TIMEOUT};
 use crate::h2::{self, ConnectionError};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// An [`Event`] that does not yet borrow from the server.
-pub(super) enum Ready<'i> {
-    Request(CallId, Place<'i>),
+pub(super) enum ReadyEvent<'i> {
+    Request(CallId, MessageLocation<'i>),
     Call(CallId),
-    Message(CallId, Place<'i>),
+    Message(CallId, MessageLocation<'i>),
     HalfClosed(CallId),
     Cancelled(CallId),
 }
 
 /// The buffer that holds a received message.
-pub(super) enum Place<'i> {
+pub(super) enum MessageLocation<'i> {
     Input(&'i [u8]),
     Inbox(Range<usize>),
     Inflated,
@@ -37,12 +37,12 @@ impl Server {
     ///
     /// The loop needs mutable access to the server, so it cannot return references into it.
     /// [`Self::borrow_event`] creates them afterwards.
-    pub(super) fn step<'i>(
+    pub(super) fn next_event<'i>(
         &mut self,
         now: Instant,
         input: &mut &'i [u8],
-    ) -> Result<Option<Ready<'i>>, ConnectionError> {
-        self.take_back();
+    ) -> Result<Option<ReadyEvent<'i>>, ConnectionError> {
+        self.release_borrowed();
         loop {
             if let Some(id) = self.draining {
                 if let Some(ready) = self.next_message(id) {
@@ -51,11 +51,11 @@ impl Server {
                 self.draining = None;
             }
             if let Some(id) = self.cancelled.pop_front() {
-                return Ok(Some(Ready::Cancelled(id)));
+                return Ok(Some(ReadyEvent::Cancelled(id)));
             }
             let ready = match self.http.poll_event(now, input)? {
                 None => {
-                    self.time_unfinished(now);
+                    self.set_message_deadlines(now);
                     return Ok(None);
                 }
                 Some(h2::Event::Headers { stream, end_stream }) => {
@@ -72,29 +72,33 @@ impl Server {
         }
     }
 
-    fn on_headers<'i>(&mut self, now: Instant, id: CallId, end_stream: bool) -> Option<Ready<'i>> {
+    fn on_headers<'i>(&mut self, now: Instant, id: CallId, end_stream: bool) -> Option<ReadyEvent<'i>> {
         let slot = id.0.slot();
         if slot == self.calls.len() {
             self.calls.push(Call::vacant());
         }
         let call = &mut self.calls[slot];
         call.restart(id, end_stream);
-        if self.config.http.is_web
-            && let Some(page) = Page::read(id, self.http.fields())
+        if self.config.http.serves_http
+            && let Some(request) = HttpRequest::from_headers(id, self.http.fields())
         {
-            call.stage = Stage::Done;
-            self.pages.begin(page, end_stream, &mut self.http);
+            call.phase = CallPhase::Done;
+            self.http_requests.begin(request, end_stream, &mut self.http);
             return None;
         }
         match metadata::read(self.http.fields(), self.config.route, &mut call.metadata) {
             Ok((method, kind)) => (call.method, call.kind) = (method, kind),
-            Err(Refusal { http_status, status, explain }) => {
-                call.stage = Stage::Done;
+            Err(RpcError { http_status, status, explain }) => {
+                call.phase = CallPhase::Done;
                 match explain {
-                    true => finish_explained(&mut self.http, id, http_status, &status),
-                    false => {
-                        finish_early(&mut self.http, id, http_status, call.metadata.content_type(), &status)
-                    }
+                    true => finish_with_explanation(&mut self.http, id, http_status, &status),
+                    false => finish_trailers_only(
+                        &mut self.http,
+                        id,
+                        http_status,
+                        call.metadata.content_type(),
+                        &status,
+                    ),
                 }
                 call.release(&mut self.http);
                 if http_status != b"200" {
@@ -103,20 +107,20 @@ impl Server {
                 return None;
             }
         }
-        call.note(&mut self.http);
+        call.account_memory(&mut self.http);
         if let Some(timeout) = call.metadata.timeout {
             self.set_deadline(now, id, timeout);
         }
-        let call = live(&mut self.calls, id)?;
+        let call = live_call_mut(&mut self.calls, id)?;
         if call.kind == MethodKind::Streaming {
-            call.announce(&self.tally);
+            call.mark_reported(&self.stats);
             self.draining = end_stream.then_some(id);
-            return Some(Ready::Call(id));
+            return Some(ReadyEvent::Call(id));
         }
         if end_stream {
             self.draining = Some(id);
         } else {
-            self.begun.push(id);
+            self.incomplete_calls.push(id);
         }
         None
     }
@@ -125,50 +129,51 @@ impl Server {
     ///
     /// A typical call arrives together with its message, so it never needs a heap entry. A streaming call has
     /// at most one entry, no matter how many of its messages arrive in parts.
-    fn time_unfinished(&mut self, now: Instant) {
-        let mut begun = std::mem::take(&mut self.begun);
+    fn set_message_deadlines(&mut self, now: Instant) {
+        let mut incomplete_calls = std::mem::take(&mut self.incomplete_calls);
         let due = now + MESSAGE_TIME_MAX;
-        for id in begun.drain(..) {
-            let Some(call) = live(&mut self.calls, id) else { continue };
-            if call.needs_time() {
-                call.message_due = Some(due);
-                if !std::mem::replace(&mut call.timed, true) {
-                    self.time_message(due, id);
+        for id in incomplete_calls.drain(..) {
+            let Some(call) = live_call_mut(&mut self.calls, id) else { continue };
+            if call.needs_message_deadline() {
+                call.message_deadline = Some(due);
+                if !std::mem::replace(&mut call.has_timer, true) {
+                    self.add_message_deadline(due, id);
                 }
-            } else if call.stage == Stage::Receiving {
-                self.time_message(due, id);
+            } else if call.phase == CallPhase::Receiving {
+                self.add_message_deadline(due, id);
             }
         }
-        begun.shrink_to(BEGUN_KEPT_MAX);
-        self.begun = begun;
+        incomplete_calls.shrink_to(INCOMPLETE_CALLS_RETAINED_MAX);
+        self.incomplete_calls = incomplete_calls;
     }
 
     /// Adds a heap entry for the deadline of the call's incomplete message.
-    fn time_message(&mut self, due: Instant, id: CallId) {
+    fn add_message_deadline(&mut self, due: Instant, id: CallId) {
         let calls = &self.calls;
-        let waits =
-            |id: CallId| live_in(calls, id).is_some_and(|call| call.timed || call.stage == Stage::Receiving);
-        self.unfinished.add(due, id, self.http.stream_count(), waits);
+        let is_waiting = |id: CallId| {
+            live_call(calls, id).is_some_and(|call| call.has_timer || call.phase == CallPhase::Receiving)
+        };
+        self.message_deadlines.add(due, id, self.http.stream_count(), is_waiting);
     }
 
     /// Aborts calls whose incomplete message has passed its deadline. Returns whether there were any.
-    pub(super) fn end_unfinished(&mut self, now: Instant) -> bool {
+    pub(super) fn expire_incomplete_messages(&mut self, now: Instant) -> bool {
         let mut ended = false;
-        while let Some(id) = self.unfinished.poll_due(now) {
-            let Some(call) = live(&mut self.calls, id) else { continue };
-            let due = match call.stage {
-                Stage::Receiving => Some(now),
-                _ => call.message_due,
+        while let Some(id) = self.message_deadlines.poll_due(now) {
+            let Some(call) = live_call_mut(&mut self.calls, id) else { continue };
+            let due = match call.phase {
+                CallPhase::Receiving => Some(now),
+                _ => call.message_deadline,
             };
-            call.timed = due.is_some_and(|due| due > now);
+            call.has_timer = due.is_some_and(|due| due > now);
             match due {
                 Some(due) if due <= now => {
-                    self.http.note_limit(MESSAGE_LATE);
-                    self.abort(id, &Status::new(Code::DeadlineExceeded, MESSAGE_LATE));
+                    self.http.record_limit(MESSAGE_TIMEOUT);
+                    self.abort(id, &Status::new(Code::DeadlineExceeded, MESSAGE_TIMEOUT));
                     ended = true;
                 }
                 // The entry was for a message that has since arrived. Set a new one for the current message.
-                Some(due) => self.time_message(due, id),
+                Some(due) => self.add_message_deadline(due, id),
                 None => {}
             }
         }
@@ -181,20 +186,20 @@ impl Server {
             return self.abort(id, &Status::new(Code::DeadlineExceeded, DEADLINE_TEXT));
         }
         let calls = &self.calls;
-        let is_live = |id: CallId| live_in(calls, id).is_some();
+        let is_live = |id: CallId| live_call(calls, id).is_some();
         self.deadlines.add(at, id, self.http.stream_count(), is_live);
     }
 
-    fn on_data<'i>(&mut self, id: CallId, payload: &'i [u8], end_stream: bool) -> Option<Ready<'i>> {
-        let Some(call) = live(&mut self.calls, id) else {
+    fn on_data<'i>(&mut self, id: CallId, payload: &'i [u8], end_stream: bool) -> Option<ReadyEvent<'i>> {
+        let Some(call) = live_call_mut(&mut self.calls, id) else {
             // This is the body of a plain HTTP request. Base64 makes JSON a third longer than the protobuf
             // message, and field names add more.
             let len_max = 2 * self.config.message_len_max;
-            self.pages.on_data(id, payload, end_stream, len_max, &mut self.http);
+            self.http_requests.on_data(id, payload, end_stream, len_max, &mut self.http);
             return None;
         };
         call.half_closed |= end_stream;
-        if call.kind == MethodKind::OneMessage && call.stage == Stage::Announced {
+        if call.kind == MethodKind::OneMessage && call.phase == CallPhase::Reported {
             // Like grpc-go, use the first request message and ignore any others.
             return None;
         }
@@ -202,41 +207,41 @@ impl Server {
             && let Ok(Parsed::Message { compressed: false, message, rest }) =
                 frame::parse(payload, self.config.message_len_max)
         {
-            call.note_message(message.len(), &self.tally);
+            call.on_message(message.len(), &self.stats);
             if call.kind == MethodKind::OneMessage {
-                return Some(Ready::Request(id, Place::Input(message)));
+                return Some(ReadyEvent::Request(id, MessageLocation::Input(message)));
             }
             call.inbox.extend_from_slice(rest);
-            call.note(&mut self.http);
+            call.account_memory(&mut self.http);
             self.draining = Some(id);
-            return Some(Ready::Message(id, Place::Input(message)));
+            return Some(ReadyEvent::Message(id, MessageLocation::Input(message)));
         }
         if self.http.is_full() {
-            self.http.note_limit(MEMORY_FULL);
+            self.http.record_limit(MEMORY_FULL);
             self.abort(id, &Status::new(Code::ResourceExhausted, FULL_TEXT));
             return None;
         }
         call.inbox.extend_from_slice(payload);
-        call.note(&mut self.http);
+        call.account_memory(&mut self.http);
         self.draining = Some(id);
         None
     }
 
-    fn on_reset<'i>(&mut self, id: CallId) -> Option<Ready<'i>> {
-        let Some(call) = live(&mut self.calls, id) else {
-            self.pages.on_reset(id, &mut self.http);
+    fn on_reset<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
+        let Some(call) = live_call_mut(&mut self.calls, id) else {
+            self.http_requests.on_reset(id, &mut self.http);
             return None;
         };
-        let announced = call.stage == Stage::Announced;
-        call.end(Code::Canceled, &self.tally);
+        let reported = call.phase == CallPhase::Reported;
+        call.end(Code::Canceled, &self.stats);
         call.release(&mut self.http);
-        announced.then_some(Ready::Cancelled(id))
+        reported.then_some(ReadyEvent::Cancelled(id))
     }
 
     /// Returns the next event from a call's inbox: a complete message, or the end of the request stream.
-    fn next_message<'i>(&mut self, id: CallId) -> Option<Ready<'i>> {
-        let call = live(&mut self.calls, id)?;
-        if call.kind == MethodKind::OneMessage && call.stage == Stage::Announced {
+    fn next_message<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
+        let call = live_call_mut(&mut self.calls, id)?;
+        if call.kind == MethodKind::OneMessage && call.phase == CallPhase::Reported {
             return None;
         }
         let unread = &call.inbox[call.inbox_read..];
@@ -250,35 +255,35 @@ impl Server {
         };
         let start = call.inbox_read + PREFIX_LEN;
         call.inbox_read = start + len;
-        let place = if compressed {
+        let location = if compressed {
             if let Err(status) = self.inflate(id, start..start + len) {
                 self.abort(id, &status);
                 return None;
             }
-            Place::Inflated
+            MessageLocation::Inflated
         } else {
-            Place::Inbox(start..start + len)
+            MessageLocation::Inbox(start..start + len)
         };
-        self.lent = Some(id);
+        self.borrowed = Some(id);
         let len = if compressed { self.inflated.len() } else { len };
-        let call = live(&mut self.calls, id)?;
-        call.note_message(len, &self.tally);
+        let call = live_call_mut(&mut self.calls, id)?;
+        call.on_message(len, &self.stats);
         Some(match call.kind {
-            MethodKind::OneMessage => Ready::Request(id, place),
-            MethodKind::Streaming => Ready::Message(id, place),
+            MethodKind::OneMessage => ReadyEvent::Request(id, location),
+            MethodKind::Streaming => ReadyEvent::Message(id, location),
         })
     }
 
     /// Handles an inbox without a complete message. Waits for more data if the request is still open, and
     /// otherwise reports the end of the stream or fails the call.
-    fn on_incomplete<'i>(&mut self, id: CallId, missing: usize) -> Option<Ready<'i>> {
-        let call = live(&mut self.calls, id)?;
+    fn on_incomplete<'i>(&mut self, id: CallId, missing: usize) -> Option<ReadyEvent<'i>> {
+        let call = live_call_mut(&mut self.calls, id)?;
         // grpc-go reads the prefix and the message separately, and treats EOF within the prefix as a normal
         // end of the stream.
         let empty = call.inbox.len() - call.inbox_read < PREFIX_LEN;
         if !call.half_closed {
-            if call.needs_time() {
-                self.begun.push(id);
+            if call.needs_message_deadline() {
+                self.incomplete_calls.push(id);
             }
             self.http.expect_data(id.0, missing);
             return None;
@@ -286,7 +291,7 @@ impl Server {
         match (call.kind, empty) {
             (MethodKind::Streaming, true) => {
                 self.draining = None;
-                return Some(Ready::HalfClosed(id));
+                return Some(ReadyEvent::HalfClosed(id));
             }
             (MethodKind::Streaming, false) => self.abort(id, &Status::new(Code::Internal, "unexpected EOF")),
             (MethodKind::OneMessage, true) => self.abort(id, &Status::new(Code::Unknown, "EOF")),
@@ -305,38 +310,38 @@ impl Server {
     }
 
     /// Frees the buffered message that the previous event borrowed.
-    fn take_back(&mut self) {
-        let Some(id) = self.lent.take() else { return };
+    fn release_borrowed(&mut self) {
+        let Some(id) = self.borrowed.take() else { return };
         self.inflated.clear();
-        self.inflated.shrink_to(KEPT_BYTES_MAX);
-        if let Some(call) = live(&mut self.calls, id) {
-            call.forget_read();
-            call.note(&mut self.http);
+        self.inflated.shrink_to(RETAINED_BYTES_MAX);
+        if let Some(call) = live_call_mut(&mut self.calls, id) {
+            call.discard_delivered();
+            call.account_memory(&mut self.http);
         }
     }
 
     /// Converts `ready` into an [`Event`] that borrows from the server.
-    pub(super) fn borrow<'s, 'i: 's>(&'s self, ready: Ready<'i>) -> Event<'s> {
+    pub(super) fn borrow_event<'s, 'i: 's>(&'s self, ready: ReadyEvent<'i>) -> Event<'s> {
         let call_of = |id: CallId| &self.calls[id.0.slot()];
-        let bytes = |id: CallId, place: Place<'i>| match place {
-            Place::Input(message) => message,
-            Place::Inbox(range) => &call_of(id).inbox[range],
-            Place::Inflated => &self.inflated[..],
+        let bytes = |id: CallId, location: MessageLocation<'i>| match location {
+            MessageLocation::Input(message) => message,
+            MessageLocation::Inbox(range) => &call_of(id).inbox[range],
+            MessageLocation::Inflated => &self.inflated[..],
         };
         match ready {
-            Ready::Request(call, place) => {
+            ReadyEvent::Request(call, location) => {
                 let Call { method, ref metadata, .. } = *call_of(call);
-                Event::Request { call, method, metadata, message: bytes(call, place) }
+                Event::Request { call, method, metadata, message: bytes(call, location) }
             }
-            Ready::Call(call) => {
+            ReadyEvent::Call(call) => {
                 let Call { method, ref metadata, .. } = *call_of(call);
                 Event::Call { call, method, metadata }
             }
-            Ready::Message(call, place) => {
-                Event::Message { call, method: call_of(call).method, message: bytes(call, place) }
+            ReadyEvent::Message(call, location) => {
+                Event::Message { call, method: call_of(call).method, message: bytes(call, location) }
             }
-            Ready::HalfClosed(call) => Event::HalfClosed { call },
-            Ready::Cancelled(call) => Event::Cancelled { call },
+            ReadyEvent::HalfClosed(call) => Event::HalfClosed { call },
+            ReadyEvent::Cancelled(call) => Event::Cancelled { call },
         }
     }
 }
@@ -345,5 +350,5 @@ impl Server {
 /// built. etcd does the same for a timeout of one nanosecond.
 const TIMEOUT_MIN: Duration = Duration::from_micros(10);
 /// Capacity that `incomplete_calls` retains between inputs.
-const BEGUN_KEPT_MAX: usize = 256;
+const INCOMPLETE_CALLS_RETAINED_MAX: usize = 256;
 const FULL_TEXT: &str = "grpc: connection holds too much memory";

@@ -3,10 +3,10 @@
 
 mod receive;
 
-use super::abuse::{self, Meter, PingRule};
-use super::error::{ConnectionError, Fault, Reason};
+use super::abuse::{self, AbuseCounters, PingPolicy};
+use super::error::{ConnectionError, FrameError, Reason};
 use super::flow::{CONNECTION_WINDOW_MAX, RecvWindow};
-use super::frame::{self, Cutter, Frame, PREFACE, kind};
+use super::frame::{self, Frame, FrameReader, PREFACE, kind};
 use super::send::Sender;
 use super::settings;
 use super::stream::{State, StreamKey, Streams};
@@ -30,13 +30,13 @@ pub struct Config {
     ///
     /// etcd handles such connections with Go's `net/http` instead of grpc-go, so they use the SETTINGS of
     /// `net/http` and do not apply grpc-go's PING policy.
-    pub is_web: bool,
+    pub serves_http: bool,
     /// Whether this is an internal connection, on which a frontend thread of this process forwards the calls
     /// of many clients.
     ///
     /// An internal connection is trusted. It has a higher memory limit, and the frame counters and peer
     /// timeouts do not apply to it.
-    pub is_own: bool,
+    pub is_internal: bool,
 }
 
 impl Default for Config {
@@ -46,8 +46,8 @@ impl Default for Config {
             ping_interval_min: Duration::from_secs(5),
             keepalive_interval: Duration::from_secs(2 * 60 * 60),
             keepalive_timeout: Duration::from_secs(20),
-            is_web: false,
-            is_own: false,
+            serves_http: false,
+            is_internal: false,
         }
     }
 }
@@ -87,15 +87,15 @@ pub struct Connection {
     decoder: Decoder,
     fields: FieldList,
     /// Set while a header block is waiting for CONTINUATION frames. Its bytes are in `header_block`.
-    assembly: Option<Assembly>,
+    partial_headers: Option<PartialHeaders>,
     header_block: Vec<u8>,
     streams: Streams,
     sender: Sender,
     recv_window: RecvWindow,
     /// Used only if [`Config::serves_http`] is set.
-    cutter: Cutter,
-    meter: Meter,
-    ping_rule: PingRule,
+    frame_reader: FrameReader,
+    counters: AbuseCounters,
+    ping_policy: PingPolicy,
     /// Acknowledgements and resets added to the output since it was last empty.
     control_replies: usize,
     shutdown: Shutdown,
@@ -104,7 +104,7 @@ pub struct Connection {
     read_at: Instant,
     /// The time since which pending output has made no progress, or `None` if no pending output has been
     /// observed.
-    unwritten_since: Option<Instant>,
+    stalled_since: Option<Instant>,
     /// The time at which the outstanding keep-alive PING was sent.
     ping_sent_at: Option<Instant>,
     /// Memory that the caller holds for open streams. It counts towards the connection's limit.
@@ -122,13 +122,13 @@ enum Phase {
     Settings,
     Open,
     /// The connection failed or was closed, and accepts no more input.
-    Dead,
+    Closed,
 }
 
 /// The progress of a graceful shutdown (§6.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shutdown {
-    No,
+    NotStarted,
     /// The first GOAWAY and a PING have been sent. The final GOAWAY follows when the PING is acknowledged or
     /// this deadline passes.
     Announced(Instant),
@@ -137,7 +137,7 @@ enum Shutdown {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Assembly {
+struct PartialHeaders {
     stream: u32,
     end_stream: bool,
     since: Instant,
@@ -148,27 +148,27 @@ impl Connection {
     /// Creates the state for a newly accepted connection. The output already contains the server's SETTINGS.
     pub fn new(config: Config, now: Instant) -> Connection {
         let mut sender = Sender::new();
-        let put_settings = if config.is_web { settings::put_web } else { settings::put_own };
+        let put_settings = if config.serves_http { settings::put_net_http } else { settings::put_grpc_go };
         put_settings(&mut sender.out.buf, config.max_concurrent_streams);
-        let window = if config.is_web { settings::WEB_WINDOW } else { settings::WINDOW_DEFAULT };
+        let window = if config.serves_http { settings::NET_HTTP_WINDOW } else { settings::WINDOW_DEFAULT };
         Connection {
             config,
             phase: Phase::Preface,
             decoder: Decoder::new(),
             fields: FieldList::new(abuse::HEADER_LIST_BYTES_MAX),
-            assembly: None,
+            partial_headers: None,
             header_block: Vec::new(),
             streams: Streams::new(now, window),
             sender,
             recv_window: RecvWindow::new(window, CONNECTION_WINDOW_MAX),
-            cutter: Cutter::default(),
-            meter: Meter::new(now, config.is_own),
-            ping_rule: PingRule::new(config.ping_interval_min),
+            frame_reader: FrameReader::default(),
+            counters: AbuseCounters::new(now, config.is_internal),
+            ping_policy: PingPolicy::new(config.ping_interval_min),
             control_replies: 0,
-            shutdown: Shutdown::No,
+            shutdown: Shutdown::NotStarted,
             opened_at: now,
             read_at: now,
-            unwritten_since: None,
+            stalled_since: None,
             ping_sent_at: None,
             held_bytes: 0,
             limit: None,
@@ -208,12 +208,12 @@ impl Connection {
     pub fn wants_input(&self) -> bool {
         self.sender.out.len() < abuse::OUTPUT_BYTES_MAX
             && (self.control_replies <= abuse::CONTROL_REPLY_COUNT_MAX || self.sender.out.len() == 0)
-            && self.phase != Phase::Dead
+            && self.phase != Phase::Closed
     }
 
     /// Returns whether the stream is open and its response has not been finished.
     pub fn is_writable(&mut self, key: StreamKey) -> bool {
-        let stream = self.streams.live(key);
+        let stream = self.streams.get_mut(key);
         stream.is_some_and(|stream| stream.state != State::HalfClosedLocal && stream.trailers.is_none())
     }
 
@@ -245,7 +245,7 @@ impl Connection {
 
     /// Aborts a stream with RST_STREAM and discards its queued data. Does nothing if the stream has closed.
     pub fn reset(&mut self, key: StreamKey, reason: Reason) {
-        if self.streams.live(key).is_some() {
+        if self.streams.get_mut(key).is_some() {
             self.sender.discard(&mut self.streams, key);
             self.streams.reset(key, reason, &mut self.sender.out.buf);
         }
@@ -254,33 +254,33 @@ impl Connection {
     /// Makes a stream whose response ended early be reset with NO_ERROR, even if its request ends while it
     /// lingers. grpc-go does the same for requests that it rejects because of their headers.
     pub fn reset_after_request(&mut self, key: StreamKey) {
-        if let Some(stream) = self.streams.live(key) {
+        if let Some(stream) = self.streams.get_mut(key) {
             stream.reset_at_end = true;
         }
     }
 
     /// Returns the number of bytes queued on the stream, or 0 if it has closed.
     pub fn queued(&mut self, key: StreamKey) -> usize {
-        self.streams.live(key).map_or(0, |stream| stream.queued())
+        self.streams.get_mut(key).map_or(0, |stream| stream.queued())
     }
 
     /// Asks [`Self::poll_writable`] to report the stream once its queue is empty and both the windows and the
     /// output can take more data.
     pub fn want_writable(&mut self, key: StreamKey) {
         if self.is_writable(key) {
-            self.sender.want(&mut self.streams, key);
+            self.sender.want_writable(&mut self.streams, key);
         }
     }
 
     /// Returns the next writable stream in round-robin order, and the number of bytes that it should send. A
     /// stream is reported once for each call to [`Self::want_writable`].
     pub fn poll_writable(&mut self) -> Option<(StreamKey, usize)> {
-        self.sender.poll_offer(&mut self.streams)
+        self.sender.poll_writable(&mut self.streams)
     }
 
     /// Opens the stream's receive window far enough for the peer to send `bytes` more bytes without waiting.
     pub fn expect_data(&mut self, key: StreamKey, bytes: usize) {
-        let Some(stream) = self.streams.live(key) else { return };
+        let Some(stream) = self.streams.get_mut(key) else { return };
         if stream.state != State::Open {
             return;
         }
@@ -290,20 +290,21 @@ impl Connection {
     }
 
     /// Changes the memory accounted to the caller for this connection by `added - released` bytes.
-    pub fn note_held(&mut self, grown: usize, shrunk: usize) {
-        self.held_bytes += grown;
+    pub fn account_memory(&mut self, added: usize, released: usize) {
+        self.held_bytes += added;
         debug_assert!(
-            self.held_bytes >= shrunk,
-            "cannot release {shrunk} bytes: only {} bytes are held",
+            self.held_bytes >= released,
+            "cannot release {released} bytes: only {} bytes are held",
             self.held_bytes
         );
-        self.held_bytes -= shrunk;
+        self.held_bytes -= released;
     }
 
     /// Returns whether the connection has reached its memory limit. If so, nothing more should be buffered
     /// for it.
     pub fn is_full(&self) -> bool {
-        let max = if self.config.is_own { abuse::OWN_MEMORY_BYTES_MAX } else { abuse::MEMORY_BYTES_MAX };
+        let max =
+            if self.config.is_internal { abuse::INTERNAL_MEMORY_BYTES_MAX } else { abuse::MEMORY_BYTES_MAX };
         self.memory_bytes() >= max
     }
 
@@ -318,17 +319,17 @@ impl Connection {
 
     /// Returns [`Self::memory_bytes`] without the fixed cost per stream. This is the part that grows when the
     /// peer sends partial requests or does not read responses.
-    pub fn waiting_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.memory_bytes() - self.streams.count() * abuse::STREAM_COST_BYTES
     }
 
     /// Returns how many bytes the stream can send without queueing.
-    pub fn room(&mut self, key: StreamKey) -> usize {
-        self.sender.room(&mut self.streams, key)
+    pub fn send_capacity(&mut self, key: StreamKey) -> usize {
+        self.sender.capacity(&mut self.streams, key)
     }
 
     /// Records that the limit with this name caused a rejection. See [`Self::take_limit`].
-    pub fn note_limit(&mut self, limit: &'static str) {
+    pub fn record_limit(&mut self, limit: &'static str) {
         self.limit = Some(limit);
     }
 
@@ -339,8 +340,8 @@ impl Connection {
     }
 
     /// Returns whether this is an internal connection. See [`Config::is_internal`].
-    pub fn is_own(&self) -> bool {
-        self.config.is_own
+    pub fn is_internal(&self) -> bool {
+        self.config.is_internal
     }
 
     /// Returns the bytes that are waiting to be written to the socket.
@@ -356,11 +357,11 @@ impl Connection {
     /// Panics if `bytes` exceeds the length of [`Self::output`].
     pub fn consume_output(&mut self, now: Instant, bytes: usize) {
         self.sender.out.consume(bytes);
-        self.unwritten_since = (self.sender.out.len() > 0).then_some(now);
+        self.stalled_since = (self.sender.out.len() > 0).then_some(now);
         if self.sender.out.len() == 0 {
             self.control_replies = 0;
         }
-        self.sender.pump(&mut self.streams);
+        self.sender.send_queued(&mut self.streams);
     }
 
     /// Returns the number of open and half-closed streams.
@@ -373,7 +374,7 @@ impl Connection {
     /// A first GOAWAY tells the peer to stop opening streams. A second one, sent a round trip later, names
     /// the last stream that will be served, so no request in flight is lost.
     pub fn shutdown(&mut self, now: Instant) {
-        if self.shutdown != Shutdown::No || self.phase == Phase::Dead {
+        if self.shutdown != Shutdown::NotStarted || self.phase == Phase::Closed {
             return;
         }
         self.shutdown = Shutdown::Announced(now + SHUTDOWN_PING_TIME_MAX);
@@ -385,8 +386,8 @@ impl Connection {
     /// Closes the connection immediately with a GOAWAY frame. The caller then sends the output and closes the
     /// socket.
     pub fn close(&mut self, reason: Reason, debug_data: &[u8]) {
-        if self.phase != Phase::Dead {
-            self.phase = Phase::Dead;
+        if self.phase != Phase::Closed {
+            self.phase = Phase::Closed;
             frame::put_goaway(&mut self.sender.out.buf, self.streams.last_id, reason, debug_data);
         }
     }
@@ -400,24 +401,24 @@ impl Connection {
     /// Returns the time at which [`Self::handle_timeout`] must be called next.
     pub fn next_timeout(&self) -> Option<Instant> {
         let opening = self.phase < Phase::Open;
-        let of_peer = [
+        let peer_timeouts = [
             opening.then(|| self.opened_at + abuse::HANDSHAKE_TIME_MAX),
-            self.assembly.map(|assembly| assembly.since + abuse::HEADER_TIME_MAX),
-            (self.sender.out.len() > 0).then(|| match self.unwritten_since {
+            self.partial_headers.map(|partial_headers| partial_headers.since + abuse::HEADER_TIME_MAX),
+            (self.sender.out.len() > 0).then(|| match self.stalled_since {
                 Some(since) => since + abuse::WRITE_STALL_TIME_MAX,
-                None => self.streams.now + abuse::WRITE_LOOK_TIME,
+                None => self.streams.now + abuse::WRITE_STALL_CHECK_DELAY,
             }),
             Some(self.keepalive_due()),
         ];
-        let own = [
+        let local_timeouts = [
             self.streams.next_timeout(),
             match self.shutdown {
                 Shutdown::Announced(deadline) => Some(deadline),
                 _ => None,
             },
         ];
-        let of_peer = of_peer.into_iter().filter(|_| !self.config.is_own);
-        of_peer.chain(own).flatten().min()
+        let peer_timeouts = peer_timeouts.into_iter().filter(|_| !self.config.is_internal);
+        peer_timeouts.chain(local_timeouts).flatten().min()
     }
 
     /// Runs the timers that have expired: lingering streams, graceful shutdown and keep-alive.
@@ -438,28 +439,31 @@ impl Connection {
         }
         // Both ends of an internal connection are in this process. If the process was suspended, the
         // connection must not time out when it resumes.
-        if self.config.is_own { Ok(()) } else { self.check_peer(now) }
+        if self.config.is_internal { Ok(()) } else { self.check_peer_timeouts(now) }
     }
 
-    fn check_peer(&mut self, now: Instant) -> Result<(), ConnectionError> {
-        let over = |since: Instant, max: Duration| now >= since + max;
-        let late = |reason, text| Err(ConnectionError { reason, text });
-        if self.phase < Phase::Open && over(self.opened_at, abuse::HANDSHAKE_TIME_MAX) {
-            return late(Reason::SettingsTimeout, "handshake timeout");
+    fn check_peer_timeouts(&mut self, now: Instant) -> Result<(), ConnectionError> {
+        let expired = |since: Instant, max: Duration| now >= since + max;
+        let timed_out = |reason, text| Err(ConnectionError { reason, text });
+        if self.phase < Phase::Open && expired(self.opened_at, abuse::HANDSHAKE_TIME_MAX) {
+            return timed_out(Reason::SettingsTimeout, "handshake timeout");
         }
-        if self.assembly.is_some_and(|assembly| over(assembly.since, abuse::HEADER_TIME_MAX)) {
-            return late(Reason::EnhanceYourCalm, "header timeout");
+        if self
+            .partial_headers
+            .is_some_and(|partial_headers| expired(partial_headers.since, abuse::HEADER_TIME_MAX))
+        {
+            return timed_out(Reason::EnhanceYourCalm, "header timeout");
         }
         if self.sender.out.len() > 0
-            && over(*self.unwritten_since.get_or_insert(now), abuse::WRITE_STALL_TIME_MAX)
+            && expired(*self.stalled_since.get_or_insert(now), abuse::WRITE_STALL_TIME_MAX)
         {
-            return late(Reason::EnhanceYourCalm, "write stalled");
+            return timed_out(Reason::EnhanceYourCalm, "write stalled");
         }
         if now < self.keepalive_due() {
             return Ok(());
         }
         if self.ping_sent_at.is_some() {
-            return late(Reason::NoError, "keepalive timeout");
+            return timed_out(Reason::NoError, "keepalive timeout");
         }
         self.ping_sent_at = Some(now);
         frame::put(&mut self.sender.out.buf, kind::PING, 0, 0, &[0; 8]);
@@ -477,9 +481,9 @@ impl Connection {
 
     fn advance(&mut self, now: Instant) {
         self.streams.now = now;
-        self.meter.advance(now);
+        self.counters.advance(now);
         if self.sender.out.len() == 0 {
-            self.unwritten_since = None;
+            self.stalled_since = None;
         }
     }
 
@@ -493,14 +497,15 @@ impl Connection {
             return Ok(None);
         }
         while self.wants_input() {
-            let taken = if self.config.is_web { self.cutter.take(input)? } else { Frame::take(input)? };
+            let taken =
+                if self.config.serves_http { self.frame_reader.take(input)? } else { Frame::take(input)? };
             let Some(frame) = taken else { return Ok(None) };
             self.ping_sent_at = None;
             match self.on_frame(frame) {
                 Ok(None) => {}
                 Ok(event) => return Ok(event),
-                Err(Fault::Connection(error)) => return Err(error),
-                Err(Fault::Stream(id, reason)) => {
+                Err(FrameError::Connection(error)) => return Err(error),
+                Err(FrameError::Stream(id, reason)) => {
                     if let Some(event) = self.on_stream_error(id, reason)? {
                         return Ok(Some(event));
                     }

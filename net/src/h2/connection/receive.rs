@@ -2,21 +2,21 @@
 //! length before it acts on the contents.
 
 use super::super::abuse;
-use super::super::error::{ConnectionError, Fault, Reason, refuse};
+use super::super::error::{ConnectionError, FrameError, Reason, connection_error};
 use super::super::frame::{self, Frame, flag, kind};
 use super::super::request;
 use super::super::stream::{State, Stream, StreamKey, Streams};
-use super::{Assembly, Connection, Event, Phase, SHUTDOWN_PING, Shutdown};
+use super::{Connection, Event, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown};
 
 impl Connection {
-    pub(super) fn on_frame<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
+    pub(super) fn on_frame<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
         if self.phase == Phase::Settings && (frame.kind != kind::SETTINGS || frame.has(flag::ACK)) {
-            return refuse(Reason::ProtocolError, "first frame is not SETTINGS");
+            return connection_error(Reason::ProtocolError, "first frame is not SETTINGS");
         }
-        if let Some(assembly) = self.assembly
-            && (frame.kind != kind::CONTINUATION || frame.stream != assembly.stream)
+        if let Some(partial_headers) = self.partial_headers
+            && (frame.kind != kind::CONTINUATION || frame.stream != partial_headers.stream)
         {
-            return refuse(Reason::ProtocolError, "header block interrupted");
+            return connection_error(Reason::ProtocolError, "header block interrupted");
         }
         match frame.kind {
             kind::DATA => return self.on_data(frame),
@@ -28,8 +28,8 @@ impl Connection {
             kind::PING => self.on_ping(frame)?,
             kind::GOAWAY => self.on_goaway(frame)?,
             kind::PRIORITY => self.on_priority(frame)?,
-            kind::PUSH_PROMISE => return refuse(Reason::ProtocolError, "push from a client"),
-            _ => self.meter.on_idle_frame()?,
+            kind::PUSH_PROMISE => return connection_error(Reason::ProtocolError, "push from a client"),
+            _ => self.counters.on_idle_frame()?,
         }
         Ok(None)
     }
@@ -45,44 +45,46 @@ impl Connection {
         // Refused streams have a separate, higher limit, because a client cannot know the stream limit until
         // it has read the server's SETTINGS.
         if reason == Reason::RefusedStream {
-            self.meter.on_refused()?;
+            self.counters.on_refused()?;
         } else {
-            self.settle_meter();
-            self.meter.on_reset()?;
+            self.update_counters();
+            self.counters.on_reset()?;
         }
         let Some(stream) = self.streams.find(id) else {
             frame::put_reset(&mut self.sender.out.buf, id, reason);
             self.streams.remember_reset(id);
             return Ok(None);
         };
-        let known = self.streams.at(stream).state != State::HalfClosedLocal;
+        let notify_caller = self.streams.expect_mut(stream).state != State::HalfClosedLocal;
         self.reset(stream, reason);
-        Ok(known.then_some(Event::Reset { stream }))
+        Ok(notify_caller.then_some(Event::Reset { stream }))
     }
 
     // ---- Request bodies ----
 
-    fn on_data<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
+    fn on_data<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
         if self.is_idle(frame.stream) {
-            return refuse(Reason::ProtocolError, "DATA on an idle stream");
+            return connection_error(Reason::ProtocolError, "DATA on an idle stream");
         }
-        let Some(payload) = frame.unpadded() else { return refuse(Reason::ProtocolError, "DATA padding") };
+        let Some(payload) = frame.unpadded() else {
+            return connection_error(Reason::ProtocolError, "DATA padding");
+        };
         let flow_len = frame.payload.len() + frame.padding;
         if !self.recv_window.take(flow_len) {
-            return refuse(Reason::FlowControlError, "connection window overrun");
+            return connection_error(Reason::FlowControlError, "connection window overrun");
         }
         if let Some(increment) = self.recv_window.refill() {
             frame::put_window_update(&mut self.sender.out.buf, 0, increment);
         }
         let end_stream = frame.has(flag::END_STREAM);
         let Some(key) = self.streams.find(frame.stream) else {
-            self.meter.on_idle_frame()?;
+            self.counters.on_idle_frame()?;
             return self.on_closed_stream(frame.stream).map(|()| None);
         };
         if payload.is_empty() && !end_stream {
-            self.meter.on_idle_frame()?;
+            self.counters.on_idle_frame()?;
         } else {
-            self.meter.on_work(1);
+            self.counters.on_work(1);
         }
         self.on_body(key, flow_len, payload, end_stream)
     }
@@ -94,89 +96,90 @@ impl Connection {
         flow_len: usize,
         payload: &'i [u8],
         end_stream: bool,
-    ) -> Result<Option<Event<'i>>, Fault> {
-        let stream = self.streams.at(key);
+    ) -> Result<Option<Event<'i>>, FrameError> {
+        let stream = self.streams.expect_mut(key);
         if stream.state == State::HalfClosedRemote {
-            return Err(Fault::Stream(key.id, Reason::StreamClosed));
+            return Err(FrameError::Stream(key.id, Reason::StreamClosed));
         }
         if !stream.recv_window.take(flow_len) {
-            return Err(Fault::Stream(key.id, Reason::FlowControlError));
+            return Err(FrameError::Stream(key.id, Reason::FlowControlError));
         }
         if let Some(left) = &mut stream.body_left {
             match left.checked_sub(payload.len() as u64) {
                 Some(0) => *left = 0,
                 Some(rest) if !end_stream => *left = rest,
-                _ => return Err(Fault::Stream(key.id, Reason::ProtocolError)),
+                _ => return Err(FrameError::Stream(key.id, Reason::ProtocolError)),
             }
         }
-        let unheard = stream.state == State::HalfClosedLocal;
+        let response_finished = stream.state == State::HalfClosedLocal;
         if end_stream {
             self.streams.end_remote(key, &mut self.sender.out.buf);
         } else if let Some(increment) = stream.recv_window.refill() {
             frame::put_window_update(&mut self.sender.out.buf, key.id, increment);
         }
-        Ok((!unheard).then_some(Event::Data { stream: key, payload, end_stream }))
+        Ok((!response_finished).then_some(Event::Data { stream: key, payload, end_stream }))
     }
 
     /// Handles a DATA frame for a closed stream. This is a stream error, unless the server reset or ignored
     /// the stream and the peer may not know that yet.
-    fn on_closed_stream(&mut self, id: u32) -> Result<(), Fault> {
+    fn on_closed_stream(&mut self, id: u32) -> Result<(), FrameError> {
         if self.streams.was_reset(id) || self.is_beyond_shutdown(id) {
             return Ok(());
         }
-        Err(Fault::Stream(id, Reason::StreamClosed))
+        Err(FrameError::Stream(id, Reason::StreamClosed))
     }
 
     // ---- Headers and trailers ----
 
-    fn on_headers<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
+    fn on_headers<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
         if frame.stream.is_multiple_of(2) {
-            return refuse(Reason::ProtocolError, "HEADERS on an even stream");
+            return connection_error(Reason::ProtocolError, "HEADERS on an even stream");
         }
         let Some(mut block) = frame.unpadded() else {
-            return refuse(Reason::ProtocolError, "HEADERS padding");
+            return connection_error(Reason::ProtocolError, "HEADERS padding");
         };
         let mut depends_on_itself = false;
         if frame.has(flag::PRIORITY) {
             let Some((priority, rest)) = block.split_at_checked(PRIORITY_LEN) else {
-                return refuse(Reason::ProtocolError, "HEADERS priority");
+                return connection_error(Reason::ProtocolError, "HEADERS priority");
             };
-            depends_on_itself = frame::number(priority) == Some(frame.stream);
+            depends_on_itself = frame::read_u31(priority) == Some(frame.stream);
             block = rest;
         }
-        self.meter.on_work(1);
+        self.counters.on_work(1);
         let end_stream = frame.has(flag::END_STREAM);
         if !frame.has(flag::END_HEADERS) {
             self.header_block.extend_from_slice(block);
             let since = self.streams.now;
-            self.assembly = Some(Assembly { stream: frame.stream, end_stream, since, continuations: 0 });
+            self.partial_headers =
+                Some(PartialHeaders { stream: frame.stream, end_stream, since, continuations: 0 });
             return Ok(None);
         }
         self.decode(block)?;
         if depends_on_itself {
             self.streams.last_id = self.streams.last_id.max(frame.stream);
-            return Err(Fault::Stream(frame.stream, Reason::ProtocolError));
+            return Err(FrameError::Stream(frame.stream, Reason::ProtocolError));
         }
         self.on_fields(frame.stream, end_stream)
     }
 
-    fn on_continuation<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
-        let Some(assembly) = &mut self.assembly else {
-            return refuse(Reason::ProtocolError, "CONTINUATION without HEADERS");
+    fn on_continuation<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
+        let Some(partial_headers) = &mut self.partial_headers else {
+            return connection_error(Reason::ProtocolError, "CONTINUATION without HEADERS");
         };
-        assembly.continuations += 1;
-        if assembly.continuations > abuse::CONTINUATION_COUNT_MAX {
-            return refuse(Reason::EnhanceYourCalm, "too_many_continuations");
+        partial_headers.continuations += 1;
+        if partial_headers.continuations > abuse::CONTINUATION_COUNT_MAX {
+            return connection_error(Reason::EnhanceYourCalm, "too_many_continuations");
         }
         if self.header_block.len() + frame.payload.len() > abuse::HEADER_BLOCK_BYTES_MAX {
-            return refuse(Reason::EnhanceYourCalm, "header block too large");
+            return connection_error(Reason::EnhanceYourCalm, "header block too large");
         }
-        let Assembly { stream, end_stream, .. } = *assembly;
+        let PartialHeaders { stream, end_stream, .. } = *partial_headers;
         self.header_block.extend_from_slice(frame.payload);
         if !frame.has(flag::END_HEADERS) {
             return Ok(None);
         }
-        self.assembly = None;
+        self.partial_headers = None;
         let block = std::mem::take(&mut self.header_block);
         self.decode(&block)?;
         self.on_fields(stream, end_stream)
@@ -184,14 +187,14 @@ impl Connection {
 
     /// Decodes a complete header block into `self.fields`. Blocks of rejected streams must be decoded too, to
     /// keep the HPACK table synchronized with the peer's.
-    fn decode(&mut self, block: &[u8]) -> Result<(), Fault> {
+    fn decode(&mut self, block: &[u8]) -> Result<(), FrameError> {
         match self.decoder.decode(block, &mut self.fields) {
             Ok(()) => Ok(()),
-            Err(_) => refuse(Reason::CompressionError, "broken header block"),
+            Err(_) => connection_error(Reason::CompressionError, "broken header block"),
         }
     }
 
-    fn on_fields<'i>(&mut self, id: u32, end_stream: bool) -> Result<Option<Event<'i>>, Fault> {
+    fn on_fields<'i>(&mut self, id: u32, end_stream: bool) -> Result<Option<Event<'i>>, FrameError> {
         if id > self.streams.last_id {
             return self.on_request(id, end_stream);
         }
@@ -200,42 +203,44 @@ impl Connection {
                 true => Ok(None),
                 // Stream IDs must increase. A lower ID that is not open was skipped or closed earlier
                 // (§5.1.1).
-                false if id < self.streams.last_id => refuse(Reason::ProtocolError, "stream id not rising"),
-                false => refuse(Reason::StreamClosed, "HEADERS on a closed stream"),
+                false if id < self.streams.last_id => {
+                    connection_error(Reason::ProtocolError, "stream id not rising")
+                }
+                false => connection_error(Reason::StreamClosed, "HEADERS on a closed stream"),
             };
         };
-        if self.streams.at(key).state == State::HalfClosedRemote {
-            return Err(Fault::Stream(id, Reason::StreamClosed));
+        if self.streams.expect_mut(key).state == State::HalfClosedRemote {
+            return Err(FrameError::Stream(id, Reason::StreamClosed));
         }
         if !end_stream || self.fields.overflowed() || request::check_trailers(&self.fields).is_none() {
-            return Err(Fault::Stream(id, Reason::ProtocolError));
+            return Err(FrameError::Stream(id, Reason::ProtocolError));
         }
         self.on_body(key, 0, &[], true)
     }
 
-    fn on_request<'i>(&mut self, id: u32, end_stream: bool) -> Result<Option<Event<'i>>, Fault> {
+    fn on_request<'i>(&mut self, id: u32, end_stream: bool) -> Result<Option<Event<'i>>, FrameError> {
         if self.is_beyond_shutdown(id) {
             return Ok(None);
         }
-        let refused = |streams: &mut Streams, reason| {
+        let reject = |streams: &mut Streams, reason| {
             streams.last_id = id;
-            Err(Fault::Stream(id, reason))
+            Err(FrameError::Stream(id, reason))
         };
         if self.fields.overflowed() {
             self.limit = Some(abuse::HEADERS_TOO_LARGE);
-            return refused(&mut self.streams, Reason::FrameSizeError);
+            return reject(&mut self.streams, Reason::FrameSizeError);
         }
-        let Some(body) = request::check_head(&self.fields) else {
-            return refused(&mut self.streams, Reason::ProtocolError);
+        let Some(body) = request::check_headers(&self.fields) else {
+            return reject(&mut self.streams, Reason::ProtocolError);
         };
         if end_stream && body.is_some_and(|length| length > 0) {
-            return refused(&mut self.streams, Reason::ProtocolError);
+            return reject(&mut self.streams, Reason::ProtocolError);
         }
         let cap = self.config.max_concurrent_streams.map_or(usize::MAX, |max| max as usize);
         let is_full = self.is_full();
         if is_full || self.streams.count() >= cap {
             self.limit = Some(if is_full { abuse::MEMORY_FULL } else { abuse::TOO_MANY_STREAMS });
-            return refused(&mut self.streams, Reason::RefusedStream);
+            return reject(&mut self.streams, Reason::RefusedStream);
         }
         let stream = self.streams.open(id, self.sender.peer.initial_window_size, end_stream, body);
         Ok(Some(Event::Headers { stream, end_stream }))
@@ -243,72 +248,76 @@ impl Connection {
 
     // ---- Control frames ----
 
-    fn on_reset<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, Fault> {
+    fn on_reset<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
         if frame.payload.len() != 4 {
-            return refuse(Reason::FrameSizeError, "RST_STREAM payload");
+            return connection_error(Reason::FrameSizeError, "RST_STREAM payload");
         }
         if self.is_idle(frame.stream) {
-            return refuse(Reason::ProtocolError, "RST_STREAM on an idle stream");
+            return connection_error(Reason::ProtocolError, "RST_STREAM on an idle stream");
         }
         let Some(stream) = self.streams.find(frame.stream) else {
             // This reset may have crossed one from the server. That can happen for many streams at once, so
             // it counts only as an idle frame.
-            self.settle_meter();
-            self.meter.on_idle_frame()?;
+            self.update_counters();
+            self.counters.on_idle_frame()?;
             return Ok(None);
         };
         let now = self.streams.now;
-        let Stream { state, opened_at, .. } = *self.streams.at(stream);
+        let Stream { state, opened_at, .. } = *self.streams.expect_mut(stream);
         if now < opened_at + abuse::RESET_AGE_MAX {
-            self.settle_meter();
-            self.meter.on_reset()?;
+            self.update_counters();
+            self.counters.on_reset()?;
         }
-        let known = state != State::HalfClosedLocal;
+        let notify_caller = state != State::HalfClosedLocal;
         self.sender.discard(&mut self.streams, stream);
         self.streams.close(stream);
-        Ok(known.then_some(Event::Reset { stream }))
+        Ok(notify_caller.then_some(Event::Reset { stream }))
     }
 
-    fn on_window_update(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+    fn on_window_update(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         if frame.payload.len() != 4 {
-            return refuse(Reason::FrameSizeError, "WINDOW_UPDATE payload");
+            return connection_error(Reason::FrameSizeError, "WINDOW_UPDATE payload");
         }
-        self.settle_meter();
-        self.meter.on_window_update()?;
-        let increment = frame::number(frame.payload).map_or(0, i64::from);
+        self.update_counters();
+        self.counters.on_window_update()?;
+        let increment = frame::read_u31(frame.payload).map_or(0, i64::from);
         if frame.stream == 0 {
             if increment == 0 {
-                return refuse(Reason::ProtocolError, "WINDOW_UPDATE of nothing");
+                return connection_error(Reason::ProtocolError, "WINDOW_UPDATE of nothing");
             }
-            if !self.sender.window.widen(increment) {
-                return refuse(Reason::FlowControlError, "connection window overflow");
+            if !self.sender.window.adjust(increment) {
+                return connection_error(Reason::FlowControlError, "connection window overflow");
             }
-            self.sender.pump(&mut self.streams);
+            self.sender.send_queued(&mut self.streams);
             return Ok(());
         }
         if self.is_idle(frame.stream) {
-            return refuse(Reason::ProtocolError, "WINDOW_UPDATE on an idle stream");
+            return connection_error(Reason::ProtocolError, "WINDOW_UPDATE on an idle stream");
         }
         let Some(key) = self.streams.find(frame.stream) else { return Ok(()) };
         if increment == 0 {
-            return Err(Fault::Stream(key.id, Reason::ProtocolError));
+            return Err(FrameError::Stream(key.id, Reason::ProtocolError));
         }
-        if !self.streams.at(key).send_window.widen(increment) {
-            return Err(Fault::Stream(key.id, Reason::FlowControlError));
+        if !self.streams.expect_mut(key).send_window.adjust(increment) {
+            return Err(FrameError::Stream(key.id, Reason::FlowControlError));
         }
         self.sender.on_window(&mut self.streams, key);
-        self.sender.pump(&mut self.streams);
+        self.sender.send_queued(&mut self.streams);
         Ok(())
     }
 
-    fn on_settings(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+    fn on_settings(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         if frame.stream != 0 {
-            return refuse(Reason::ProtocolError, "SETTINGS on a stream");
+            return connection_error(Reason::ProtocolError, "SETTINGS on a stream");
         }
-        self.meter.on_settings()?;
+        self.counters.on_settings()?;
         if frame.has(flag::ACK) {
             let empty = frame.payload.is_empty();
-            return if empty { Ok(()) } else { refuse(Reason::FrameSizeError, "SETTINGS ack payload") };
+            return if empty {
+                Ok(())
+            } else {
+                connection_error(Reason::FrameSizeError, "SETTINGS ack payload")
+            };
         }
         let old = self.sender.peer;
         self.sender.peer.apply(frame.payload)?;
@@ -322,36 +331,36 @@ impl Connection {
         self.control_replies += 1;
         let delta = i64::from(new.initial_window_size) - i64::from(old.initial_window_size);
         if delta != 0 {
-            self.widen_all(delta)?;
+            self.adjust_stream_windows(delta)?;
         }
         Ok(())
     }
 
     /// Adjusts the send window of every stream after a change of SETTINGS_INITIAL_WINDOW_SIZE (§6.9.2).
-    fn widen_all(&mut self, delta: i64) -> Result<(), Fault> {
+    fn adjust_stream_windows(&mut self, delta: i64) -> Result<(), FrameError> {
         let mut opened = Vec::new();
         for (key, stream) in self.streams.iter_mut() {
-            if !stream.send_window.widen(delta) {
-                return refuse(Reason::FlowControlError, "stream window overflow");
+            if !stream.send_window.adjust(delta) {
+                return connection_error(Reason::FlowControlError, "stream window overflow");
             }
             opened.push(key);
         }
         for key in opened {
             self.sender.on_window(&mut self.streams, key);
         }
-        self.sender.pump(&mut self.streams);
+        self.sender.send_queued(&mut self.streams);
         Ok(())
     }
 
-    fn on_ping(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+    fn on_ping(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         if frame.stream != 0 {
-            return refuse(Reason::ProtocolError, "PING on a stream");
+            return connection_error(Reason::ProtocolError, "PING on a stream");
         }
         if frame.payload.len() != 8 {
-            return refuse(Reason::FrameSizeError, "PING payload");
+            return connection_error(Reason::FrameSizeError, "PING payload");
         }
         if frame.has(flag::ACK) {
-            self.meter.on_idle_frame()?;
+            self.counters.on_idle_frame()?;
             if frame.payload == SHUTDOWN_PING && matches!(self.shutdown, Shutdown::Announced(_)) {
                 self.finish_shutdown();
             }
@@ -359,45 +368,45 @@ impl Connection {
         }
         frame::put(&mut self.sender.out.buf, kind::PING, flag::ACK, 0, frame.payload);
         self.control_replies += 1;
-        let answered = std::mem::take(&mut self.sender.answered);
-        if self.config.is_web {
+        let sent_response = std::mem::take(&mut self.sender.sent_response);
+        if self.config.serves_http {
             // grpc-go's PING policy does not apply to these connections. The idle-frame limit bounds their
             // PINGs instead.
-            self.settle_meter();
-            self.meter.on_idle_frame()?;
+            self.update_counters();
+            self.counters.on_idle_frame()?;
             return Ok(());
         }
-        self.ping_rule.on_ping(self.streams.now, answered, self.streams.count())?;
+        self.ping_policy.on_ping(self.streams.now, sent_response, self.streams.count())?;
         Ok(())
     }
 
     /// Validates a GOAWAY frame. No action is needed: the client opens no more streams, and open streams
     /// continue.
-    fn on_goaway(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+    fn on_goaway(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         if frame.stream != 0 {
-            return refuse(Reason::ProtocolError, "GOAWAY on a stream");
+            return connection_error(Reason::ProtocolError, "GOAWAY on a stream");
         }
         if frame.payload.len() < 8 {
-            return refuse(Reason::FrameSizeError, "GOAWAY payload");
+            return connection_error(Reason::FrameSizeError, "GOAWAY payload");
         }
-        self.meter.on_idle_frame()?;
+        self.counters.on_idle_frame()?;
         Ok(())
     }
 
-    fn on_priority(&mut self, frame: Frame<'_>) -> Result<(), Fault> {
+    fn on_priority(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         if frame.stream == 0 {
-            return refuse(Reason::ProtocolError, "PRIORITY on stream 0");
+            return connection_error(Reason::ProtocolError, "PRIORITY on stream 0");
         }
         if frame.payload.len() != PRIORITY_LEN {
             return match self.streams.find(frame.stream) {
-                Some(key) => Err(Fault::Stream(key.id, Reason::FrameSizeError)),
-                None => refuse(Reason::FrameSizeError, "PRIORITY payload"),
+                Some(key) => Err(FrameError::Stream(key.id, Reason::FrameSizeError)),
+                None => connection_error(Reason::FrameSizeError, "PRIORITY payload"),
             };
         }
-        if frame::number(frame.payload) == Some(frame.stream) {
-            return refuse(Reason::ProtocolError, "stream depends on itself");
+        if frame::read_u31(frame.payload) == Some(frame.stream) {
+            return connection_error(Reason::ProtocolError, "stream depends on itself");
         }
-        self.meter.on_idle_frame()?;
+        self.counters.on_idle_frame()?;
         Ok(())
     }
 
@@ -412,9 +421,9 @@ impl Connection {
     }
 
     /// Adds the responses and frames sent since the last call to the abuse counters.
-    fn settle_meter(&mut self) {
-        self.meter.on_finished(std::mem::take(&mut self.sender.finished));
-        self.meter.on_work(std::mem::take(&mut self.sender.frames));
+    fn update_counters(&mut self) {
+        self.counters.on_finished(std::mem::take(&mut self.sender.finished));
+        self.counters.on_work(std::mem::take(&mut self.sender.frames));
     }
 }
 

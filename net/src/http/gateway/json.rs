@@ -39,7 +39,7 @@ fn pool() -> &'static DescriptorPool {
 impl Method {
     /// Looks up the method for a path without the gateway's prefix, such as `kv/range`.
     pub fn find(path: &str) -> Option<Method> {
-        let (_, path) = PATHS.iter().find(|(own, _)| *own == path)?;
+        let (_, path) = PATHS.iter().find(|(gateway_path, _)| *gateway_path == path)?;
         let (service, method) = path[1..].split_once('/').expect("a gRPC path has a service and a method");
         let service = pool().get_service_by_name(service).expect("every service in PATHS exists");
         let descriptor = service.methods().find(|found| found.name() == method);
@@ -47,7 +47,7 @@ impl Method {
     }
 
     /// Returns whether the method responds with a stream of messages.
-    pub fn answers_by_lines(&self) -> bool {
+    pub fn is_server_streaming(&self) -> bool {
         self.descriptor.is_server_streaming()
     }
 
@@ -59,12 +59,12 @@ impl Method {
     /// # Errors
     ///
     /// Returns [`JsonError`] if the body is not valid JSON or does not match the request type.
-    pub fn messages_of(&self, text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
+    pub fn parse_request(&self, text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
         let count_max = if self.descriptor.is_client_streaming() { usize::MAX } else { 1 };
         let texts = serde_json::Deserializer::from_slice(text).into_iter::<Value>();
         let messages = texts
             .take(count_max)
-            .map(|value| self.message_of(value.map_err(|error| JsonError::Syntax(error.to_string()))?));
+            .map(|value| self.encode_message(value.map_err(|error| JsonError::Syntax(error.to_string()))?));
         let mut messages = messages.collect::<Result<Vec<_>, JsonError>>()?;
         if messages.is_empty() {
             messages.push(Vec::new());
@@ -72,7 +72,7 @@ impl Method {
         Ok(messages)
     }
 
-    fn message_of(&self, value: Value) -> Result<Vec<u8>, JsonError> {
+    fn encode_message(&self, value: Value) -> Result<Vec<u8>, JsonError> {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let read = DynamicMessage::deserialize_with_options(self.descriptor.input(), value, &options);
         Ok(read.map_err(|error| JsonError::Schema(error.to_string()))?.encode_to_vec())
@@ -83,12 +83,12 @@ impl Method {
     /// # Panics
     ///
     /// Panics if `message` is not a valid encoding of the method's response type.
-    pub fn text_of(&self, message: &[u8]) -> String {
-        text_of(self.descriptor.output(), message)
+    pub fn response_to_json(&self, message: &[u8]) -> String {
+        to_json(self.descriptor.output(), message)
     }
 }
 
-fn text_of(descriptor: MessageDescriptor, message: &[u8]) -> String {
+fn to_json(descriptor: MessageDescriptor, message: &[u8]) -> String {
     let options = SerializeOptions::new().use_proto_field_name(true);
     let message = DynamicMessage::decode(descriptor, message).expect("the server's responses are valid");
     let mut text = Vec::new();

@@ -19,7 +19,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use hyper::body::Body;
 
 use super::endpoints::Response;
-use crate::grpc::client_call::Asking;
+use crate::grpc::client_call::ClientCall;
 use crate::grpc::{Code, Status};
 use json::Method;
 
@@ -55,87 +55,90 @@ pub trait Host: Clone + 'static {
 
 /// Size in bytes above which a request or response is converted on a background thread. Conversion takes
 /// milliseconds per megabyte.
-const SHORT_LEN_MAX: usize = 64 << 10;
+const INLINE_LEN_MAX: usize = 64 << 10;
 
 /// The response to a gateway request.
-pub enum Answer<H: Host> {
+pub enum GatewayResponse<H: Host> {
     /// A response whose body is available in full.
-    Whole(Response),
+    Complete(Response),
     /// The status and headers of a streamed response, and the source of its body.
-    Lines(Response, Box<Lines<H>>),
+    Streamed(Response, Box<JsonStream<H>>),
 }
 
 /// Handles a gateway request by calling the corresponding gRPC method.
 ///
 /// `path` is the result of [`path_of`]. `header` looks up a request header by its lowercase name, and `body`
 /// resolves to the complete request body. Failures are returned as HTTP error responses.
-pub async fn answer<'a, H: Host>(
+pub async fn respond<'a, H: Host>(
     method: &str,
     path: &str,
     header: impl Fn(&'static str) -> Option<&'a [u8]>,
     body: impl Future<Output = Result<Vec<u8>, Status>>,
     host: &H,
-) -> Answer<H> {
-    let Some(asked) = Method::find(path) else {
-        return Answer::Whole(failure(404, &Status::new(Code::NotFound, "Not Found")));
+) -> GatewayResponse<H> {
+    let Some(grpc_method) = Method::find(path) else {
+        return GatewayResponse::Complete(error_response(404, &Status::new(Code::NotFound, "Not Found")));
     };
     if method != "POST" {
-        return Answer::Whole(failure(501, &Status::new(Code::Unimplemented, "Method Not Allowed")));
+        return GatewayResponse::Complete(error_response(
+            501,
+            &Status::new(Code::Unimplemented, "Method Not Allowed"),
+        ));
     }
-    let mut call = match begin(&asked, header, body, host).await {
+    let mut call = match start_call(&grpc_method, header, body, host).await {
         Ok(call) => call,
-        Err(status) => return Answer::Whole(refusal(&status)),
+        Err(status) => return GatewayResponse::Complete(call_error_response(&status)),
     };
-    if asked.answers_by_lines() {
+    if grpc_method.is_server_streaming() {
         // Wait for the first message, so that a call that fails immediately gets an HTTP error status, as in
         // etcd.
         let first = match poll_fn(|context| call.poll_message(context)).await {
-            Some(Err(status)) => return Answer::Whole(broken_off(&status)),
+            Some(Err(status)) => return GatewayResponse::Complete(stream_error_response(&status)),
             first => first.and_then(Result::ok),
         };
-        let lines = Lines { call, method: asked, first, host: host.clone(), writing: None };
-        return Answer::Lines(success(String::new()), Box::new(lines));
+        let lines = JsonStream { call, method: grpc_method, first, host: host.clone(), converting: None };
+        return GatewayResponse::Streamed(success_response(String::new()), Box::new(lines));
     }
-    Answer::Whole(match poll_fn(|context| call.poll_whole(context)).await {
-        Ok(message) if message.len() > SHORT_LEN_MAX => {
-            success(host.in_background(move || asked.text_of(&message)).await)
+    GatewayResponse::Complete(match poll_fn(|context| call.poll_unary(context)).await {
+        Ok(message) if message.len() > INLINE_LEN_MAX => {
+            success_response(host.in_background(move || grpc_method.response_to_json(&message)).await)
         }
-        Ok(message) => success(asked.text_of(&message)),
-        Err(status) => refusal(&status),
+        Ok(message) => success_response(grpc_method.response_to_json(&message)),
+        Err(status) => call_error_response(&status),
     })
 }
 
-async fn begin<'a, H: Host>(
+async fn start_call<'a, H: Host>(
     method: &Method,
     header: impl Fn(&'static str) -> Option<&'a [u8]>,
     body: impl Future<Output = Result<Vec<u8>, Status>>,
     host: &H,
-) -> Result<Asking<H::Connection>, Status> {
+) -> Result<ClientCall<H::Connection>, Status> {
     let text = body.await?;
-    let messages = match text.len() > SHORT_LEN_MAX {
+    let messages = match text.len() > INLINE_LEN_MAX {
         true => {
             let method = method.clone();
-            host.in_background(move || method.messages_of(&text)).await
+            host.in_background(move || method.parse_request(&text)).await
         }
-        false => method.messages_of(&text),
+        false => method.parse_request(&text),
     };
-    let messages = messages.map_err(|why| Status::new(Code::InvalidArgument, why.to_string()))?;
+    let messages = messages.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
     // This header marks the call as coming from the gateway, so that no client certificate is used to
     // identify the user.
     let mut fields: Vec<(&'static str, &[u8])> = vec![("grpcgateway-accept", b"*/*")];
-    let passed_on = [
+    let forwarded = [
         ("authorization", "authorization"),
         ("grpc-metadata-token", "token"),
         ("grpc-metadata-hasleader", "hasleader"),
         ("grpc-timeout", "grpc-timeout"),
     ];
-    fields.extend(passed_on.iter().filter_map(|(name, field)| Some((*field, header(name)?))));
+    fields.extend(forwarded.iter().filter_map(|(name, field)| Some((*field, header(name)?))));
     let connection = host.connect().map_err(|error| Status::new(Code::Unavailable, error.to_string()))?;
-    Ok(Asking::begin(connection, method.path, &fields, &messages))
+    Ok(ClientCall::begin(connection, method.path, &fields, &messages))
 }
 
 /// Reads a request body in full. Fails if it exceeds `len_max` bytes or the connection breaks.
-pub(super) async fn read<B: Body<Data = Bytes> + Unpin>(
+pub(super) async fn read_body<B: Body<Data = Bytes> + Unpin>(
     mut body: B,
     len_max: usize,
 ) -> Result<Vec<u8>, Status> {
@@ -143,13 +146,13 @@ pub(super) async fn read<B: Body<Data = Bytes> + Unpin>(
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame = frame.map_err(|_| Status::new(Code::Canceled, "failed to read the request body"))?;
         text.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
-        text = checked(text, len_max)?;
+        text = check_body_len(text, len_max)?;
     }
     Ok(text)
 }
 
 /// Returns `text` unchanged, or etcd's "request is too large" error if it exceeds `len_max` bytes.
-pub(super) fn checked(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, Status> {
+pub(super) fn check_body_len(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, Status> {
     match text.len() <= len_max {
         true => Ok(text),
         false => Err(Status::new(Code::ResourceExhausted, "etcdserver: request is too large")),
@@ -157,24 +160,24 @@ pub(super) fn checked(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, Status> 
 }
 
 /// The body of a streamed response, with one line of JSON for each message of a server-streaming call.
-pub struct Lines<H: Host> {
-    call: Asking<H::Connection>,
+pub struct JsonStream<H: Host> {
+    call: ClientCall<H::Connection>,
     method: Method,
     /// The first message, which was received before the headers were sent and has not been returned yet.
     first: Option<Vec<u8>>,
     host: H,
     /// The background conversion of the next line, if one is in progress.
-    writing: Option<Pin<Box<dyn Future<Output = String>>>>,
+    converting: Option<Pin<Box<dyn Future<Output = String>>>>,
 }
 
-impl<H: Host> Lines<H> {
+impl<H: Host> JsonStream<H> {
     /// Polls for the next line, including its newline. If the call fails, the last line describes the error.
     /// Returns `None` after the call has ended.
     pub fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<String>> {
         loop {
-            if let Some(writing) = &mut self.writing {
-                let line = ready!(writing.as_mut().poll(context));
-                self.writing = None;
+            if let Some(converting) = &mut self.converting {
+                let line = ready!(converting.as_mut().poll(context));
+                self.converting = None;
                 return Poll::Ready(Some(line));
             }
             let next = match self.first.take() {
@@ -185,46 +188,46 @@ impl<H: Host> Lines<H> {
                 Some(Ok(message)) => message,
                 end => return Poll::Ready(end.and_then(Result::err).map(|status| error_line(&status))),
             };
-            let (method, is_short) = (self.method.clone(), message.len() <= SHORT_LEN_MAX);
-            let write = move || format!("{{\"result\":{}}}\n", method.text_of(&message));
+            let (method, is_short) = (self.method.clone(), message.len() <= INLINE_LEN_MAX);
+            let convert = move || format!("{{\"result\":{}}}\n", method.response_to_json(&message));
             if is_short {
-                return Poll::Ready(Some(write()));
+                return Poll::Ready(Some(convert()));
             }
             let host = self.host.clone();
-            self.writing = Some(Box::pin(async move { host.in_background(write).await }));
+            self.converting = Some(Box::pin(async move { host.in_background(convert).await }));
         }
     }
 }
 
 /// Formats the last line of a stream that failed.
 fn error_line(status: &Status) -> String {
-    format!("{{\"error\":{}}}\n", text_of(status))
+    format!("{{\"error\":{}}}\n", status_json(status))
 }
 
 /// Builds the response for a streaming call that failed before its first message.
-fn broken_off(status: &Status) -> Response {
+fn stream_error_response(status: &Status) -> Response {
     Response::new(http_status_of(status.code), error_line(status)).with("content-type", "application/json")
 }
 
-fn text_of(status: &Status) -> String {
+fn status_json(status: &Status) -> String {
     format!(r#"{{"code":{},"message":{}}}"#, status.code as u8, serde_json::json!(status.message))
 }
 
-fn success(text: String) -> Response {
+fn success_response(text: String) -> Response {
     Response::new(200, text)
         .with("content-type", "application/json")
         .with("grpc-metadata-content-type", "application/grpc")
 }
 
-fn failure(http_status: u16, status: &Status) -> Response {
-    Response::new(http_status, text_of(status)).with("content-type", "application/json")
+fn error_response(http_status: u16, status: &Status) -> Response {
+    Response::new(http_status, status_json(status)).with("content-type", "application/json")
 }
 
-fn refusal(status: &Status) -> Response {
-    let refusal = failure(http_status_of(status.code), status);
+fn call_error_response(status: &Status) -> Response {
+    let response = error_response(http_status_of(status.code), status);
     match status.code {
-        Code::Unauthenticated => refusal.with("www-authenticate", status.message.clone()),
-        _ => refusal,
+        Code::Unauthenticated => response.with("www-authenticate", status.message.clone()),
+        _ => response,
     }
 }
 

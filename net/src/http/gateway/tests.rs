@@ -35,14 +35,14 @@ fn requests_accept_all_proto3_json_spellings() {
         r#"{"key":"Zm9v","range_end":"AA==","limit":"7","sort_order":"DESCEND"}"#,
         r#"{"key":"Zm9v","rangeEnd":"AA==","limit":7,"sortOrder":2,"unknown":[{}]} and more"#,
     ] {
-        assert_eq!(range.messages_of(text.as_bytes()), Ok(vec![expected.encode_to_vec()]), "{text}");
+        assert_eq!(range.parse_request(text.as_bytes()), Ok(vec![expected.encode_to_vec()]), "{text}");
     }
-    assert_eq!(range.messages_of(b""), Ok(vec![vec![]]));
-    assert!(range.messages_of(br#"{"key":"!!"}"#).unwrap_err().to_string().starts_with("proto: "));
-    assert!(range.messages_of(b"x").is_err());
+    assert_eq!(range.parse_request(b""), Ok(vec![vec![]]));
+    assert!(range.parse_request(br#"{"key":"!!"}"#).unwrap_err().to_string().starts_with("proto: "));
+    assert!(range.parse_request(b"x").is_err());
     let watch = Method::find("watch").unwrap();
     assert_eq!(
-        watch.messages_of(br#"{"create_request":{}} {"progress_request":{}}"#).map(|all| all.len()),
+        watch.parse_request(br#"{"create_request":{}} {"progress_request":{}}"#).map(|all| all.len()),
         Ok(2)
     );
 }
@@ -50,7 +50,7 @@ fn requests_accept_all_proto3_json_spellings() {
 #[test]
 fn responses_omit_default_values() {
     let kv = KeyValue { key: b"foo"[..].into(), create_revision: 2, version: 1, ..Default::default() };
-    let answer = pb::RangeResponse { kvs: vec![kv], count: 1, ..Default::default() };
-    let text = Method::find("kv/range").unwrap().text_of(&answer.encode_to_vec());
+    let response = pb::RangeResponse { kvs: vec![kv], count: 1, ..Default::default() };
+    let text = Method::find("kv/range").unwrap().response_to_json(&response.encode_to_vec());
     assert_eq!(text, r#"{"kvs":[{"key":"Zm9v","create_revision":"2","version":"1"}],"count":"1"}"#);
 }

@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use engine::auth::AuthAnswer;
+use engine::auth::AuthResponse;
 use engine::error::{ApiError, Code};
 use engine::replica::{CallId, Fatal, ReadStart, Replica};
 use engine::request::Write;
 
-use crate::api::Refusal;
-use crate::api::auth::{self, Asked};
+use crate::api::RpcError;
+use crate::api::auth::{self, OwnedAuthRequest};
 use crate::api::route::Method;
 use crate::jwt::Jwt;
-use crate::service::dispatch::Served;
-use crate::service::{Front, Place, Waiting};
+use crate::service::dispatch::HandlerResult;
+use crate::service::{CallKey, Dispatcher, PendingCall};
 use crate::slot_key::Key;
 
-const VERIFY_ONLY: &str = "auth: token signing attempted with verify-only key";
+const VERIFY_ONLY_MESSAGE: &str = "auth: token signing attempted with verify-only key";
 
 /// Maximum password length in bytes. bcrypt ignores any further bytes, and Go's implementation rejects longer
 /// passwords.
@@ -30,22 +30,22 @@ const PASSWORD_LEN_MAX: usize = 72;
 
 /// Maximum number of queued and running password jobs, which amounts to minutes of work for one CPU. Further
 /// requests fail with [`ApiError::TooManyRequests`].
-const PASSWORDS_WAITING_MAX: usize = 4096;
+const PASSWORD_JOBS_MAX: usize = 4096;
 
 /// A password that must be hashed or verified outside the event loop.
 #[derive(Debug)]
-pub struct PasswordWork {
+pub struct PasswordJob {
     id: Key,
     password: String,
     /// The hash to verify the password against, or `None` if the password is to be hashed.
     hash: Option<Vec<u8>>,
     /// The JWT to sign if the password is correct. `None` if simple tokens are used.
-    token: Option<Unsigned>,
+    token: Option<UnsignedJwt>,
 }
 
 /// The claims of a JWT that has not been signed yet, and the key to sign it with.
 #[derive(Debug)]
-struct Unsigned {
+struct UnsignedJwt {
     jwt: Arc<Jwt>,
     user: String,
     revision: u64,
@@ -54,22 +54,22 @@ struct Unsigned {
 
 /// The result of a [`PasswordJob`], to be passed to [`Dispatcher::on_password`].
 #[derive(Debug)]
-pub struct PasswordDone {
+pub struct PasswordResult {
     id: Key,
-    outcome: Outcome,
+    outcome: PasswordOutcome,
 }
 
 #[derive(Debug)]
-enum Outcome {
+enum PasswordOutcome {
     /// The hash of a new password or, if a password was verified, the random letters for a simple token.
-    Text(Vec<u8>),
+    HashOrToken(Vec<u8>),
     /// The password is correct. Holds the signed JWT, or `None` if only a verification key is configured.
-    Signed(Option<String>),
+    Jwt(Option<String>),
     /// The password does not match the hash.
-    Wrong,
+    Mismatch,
 }
 
-impl PasswordWork {
+impl PasswordJob {
     /// Hashes or verifies the password. This blocks for as long as bcrypt takes.
     ///
     /// `cost` is `--bcrypt-cost`. `random` must be unpredictable: it becomes the salt of a new hash or the
@@ -78,29 +78,29 @@ impl PasswordWork {
     /// # Panics
     ///
     /// Panics if a password is to be hashed and `cost` is outside bcrypt's range of 4 to 31.
-    pub fn run(self, cost: u32, random: [u8; 16]) -> PasswordDone {
-        let PasswordWork { id, password, hash, token } = self;
+    pub fn run(self, cost: u32, random: [u8; 16]) -> PasswordResult {
+        let PasswordJob { id, password, hash, token } = self;
         let outcome = match hash {
             None => {
                 let hash = bcrypt::hash_with_salt(password, cost, random)
                     .expect("the bcrypt cost is between 4 and 31");
-                Outcome::Text(hash.format_for_version(bcrypt::Version::TwoA).into_bytes())
+                PasswordOutcome::HashOrToken(hash.format_for_version(bcrypt::Version::TwoA).into_bytes())
             }
             Some(hash) => {
                 let hash = String::from_utf8(hash).unwrap_or_default();
                 match (bcrypt::verify(password, &hash).unwrap_or(false), token) {
-                    (false, _) => Outcome::Wrong,
-                    (true, None) => Outcome::Text(random.map(letter).to_vec()),
-                    (true, Some(Unsigned { jwt, user, revision, unix_seconds })) => {
+                    (false, _) => PasswordOutcome::Mismatch,
+                    (true, None) => PasswordOutcome::HashOrToken(random.map(letter).to_vec()),
+                    (true, Some(UnsignedJwt { jwt, user, revision, unix_seconds })) => {
                         let token = jwt.sign(&user, revision, unix_seconds);
-                        Outcome::Signed(
+                        PasswordOutcome::Jwt(
                             token.map(|token| token.expect("the signing key has signed a token before")),
                         )
                     }
                 }
             }
         };
-        PasswordDone { id, outcome }
+        PasswordResult { id, outcome }
     }
 }
 
@@ -108,41 +108,41 @@ fn letter(random: u8) -> u8 {
     b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"[usize::from(random) % 52]
 }
 
-impl Front {
+impl Dispatcher {
     /// Handles a request of the Auth service.
-    pub(in crate::service) fn serve_auth(
+    pub(in crate::service) fn dispatch_auth(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Served {
-        let asked = match auth::decode(method, message) {
-            Ok(asked) => asked,
-            Err(refusal) => return refusal.into(),
+    ) -> HandlerResult {
+        let request = match auth::decode(method, message) {
+            Ok(request) => request,
+            Err(error) => return error.into(),
         };
-        match &asked.password {
-            None => self.propose(now, place, &Write::Auth(asked.request()), message.len(), replica),
+        match &request.password {
+            None => self.propose(now, call_key, &Write::Auth(request.request()), message.len(), replica),
             Some(password) if password.len() > PASSWORD_LEN_MAX && method != Method::Authenticate => {
                 let text = "bcrypt: password length exceeds 72 bytes";
-                Served::Refused(Refusal { code: Code::Unknown, message: text.into() })
+                HandlerResult::Error(RpcError { code: Code::Unknown, message: text.into() })
             }
             // Wait for a read index, so that the password is checked against the latest hash.
             Some(_) if method == Method::Authenticate => {
-                match self.confirm(now, place, method, message, replica) {
-                    ReadStart::Ready => self.authenticate(now, place, message, replica),
-                    ReadStart::Waiting => Served::Later,
+                match self.begin_read_index(now, call_key, method, message, replica) {
+                    ReadStart::Ready => self.verify_password(now, call_key, message, replica),
+                    ReadStart::Waiting => HandlerResult::Pending,
                 }
             }
             Some(password) => {
                 // Hashing is expensive, so reject unauthorized callers now instead of when the request is
                 // applied.
-                if let Err(error) = replica.auth().check_admin(self.by()) {
+                if let Err(error) = replica.auth().check_admin(self.principal()) {
                     return error.into();
                 }
                 let password = password.clone();
-                self.work_on_password(place, asked, |id| PasswordWork {
+                self.queue_password_job(call_key, request, |id| PasswordJob {
                     id,
                     password,
                     hash: None,
@@ -154,61 +154,62 @@ impl Front {
 
     /// Queues the verification of the password in an `Authenticate` request whose read index has been
     /// reached.
-    pub(in crate::service) fn authenticate(
+    pub(in crate::service) fn verify_password(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         message: &[u8],
         replica: &Replica,
-    ) -> Served {
-        let asked = auth::decode(Method::Authenticate, message)
+    ) -> HandlerResult {
+        let request = auth::decode(Method::Authenticate, message)
             .expect("the request was decoded successfully when it arrived");
-        let hash = match replica.auth().password_of(&asked.name) {
+        let hash = match replica.auth().password_hash(&request.name) {
             Ok(hash) => hash.to_vec(),
             Err(error) => return error.into(),
         };
-        let password = asked.password.clone().expect("an Authenticate request always has a password");
-        let token = self.signed.as_ref().map(|signed| Unsigned {
-            jwt: Arc::clone(signed.jwt()),
-            user: asked.name.clone(),
+        let password = request.password.clone().expect("an Authenticate request always has a password");
+        let token = self.jwt_checker.as_ref().map(|checker| UnsignedJwt {
+            jwt: Arc::clone(checker.jwt()),
+            user: request.name.clone(),
             revision: replica.auth().revision,
             unix_seconds: self.config.clock.unix_seconds(now),
         });
-        let asked = asked.with_hash(&hash);
-        self.work_on_password(place, asked, |id| PasswordWork { id, password, hash: Some(hash), token })
+        let request = request.with_hash(&hash);
+        self.queue_password_job(call_key, request, |id| PasswordJob { id, password, hash: Some(hash), token })
     }
 
-    fn work_on_password(
+    fn queue_password_job(
         &mut self,
-        place: Place,
-        asked: Asked,
-        work: impl FnOnce(Key) -> PasswordWork,
-    ) -> Served {
-        if self.passwords_waiting >= PASSWORDS_WAITING_MAX {
+        call_key: CallKey,
+        request: OwnedAuthRequest,
+        job: impl FnOnce(Key) -> PasswordJob,
+    ) -> HandlerResult {
+        if self.password_jobs_pending >= PASSWORD_JOBS_MAX {
             return ApiError::TooManyRequests.into();
         }
-        self.passwords_waiting += 1;
-        let id = self.waiting.insert(Waiting::Password(place, Box::new(asked)));
-        self.passwords.push_back(work(id));
-        Served::Later
+        self.password_jobs_pending += 1;
+        let id = self.pending.insert(PendingCall::Password(call_key, Box::new(request)));
+        self.password_jobs.push_back(job(id));
+        HandlerResult::Pending
     }
 
     /// Returns whether the call that queued `job` is still open. If it is not, the job is forgotten, and the
     /// caller should drop it without running it.
-    pub fn wants_password(&mut self, work: &PasswordWork) -> bool {
-        let Some(Waiting::Password(place, _)) = self.waiting.get_mut(work.id) else { return false };
-        let place = *place;
-        let is_wanted = self.conns.get_mut(place.conn.0).is_some_and(|conn| conn.server.is_live(place.call));
-        if !is_wanted {
-            self.waiting.remove(work.id);
-            self.passwords_waiting -= 1;
+    pub fn is_password_job_needed(&mut self, job: &PasswordJob) -> bool {
+        let Some(PendingCall::Password(call_key, _)) = self.pending.get_mut(job.id) else { return false };
+        let call_key = *call_key;
+        let is_needed =
+            self.conns.get_mut(call_key.conn.0).is_some_and(|conn| conn.server.is_live(call_key.call));
+        if !is_needed {
+            self.pending.remove(job.id);
+            self.password_jobs_pending -= 1;
         }
-        is_wanted
+        is_needed
     }
 
     /// Returns the next password job to run. Pass its result to [`Dispatcher::on_password`].
-    pub fn poll_password(&mut self) -> Option<PasswordWork> {
-        self.passwords.pop_front()
+    pub fn poll_password(&mut self) -> Option<PasswordJob> {
+        self.password_jobs.pop_front()
     }
 
     /// Continues the call that was waiting for a password job: responds with a JWT or an error, or proposes
@@ -220,29 +221,35 @@ impl Front {
     pub fn on_password(
         &mut self,
         now: Instant,
-        done: PasswordDone,
+        finished: PasswordResult,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
-        let Some(Waiting::Password(place, asked)) = self.waiting.remove(done.id) else { return Ok(()) };
-        self.passwords_waiting -= 1;
-        let known = self.identify_again(now, place, asked.method, replica);
-        self.with(place, |front, server| {
-            let served = match (done.outcome, known) {
+        let Some(PendingCall::Password(call_key, request)) = self.pending.remove(finished.id) else {
+            return Ok(());
+        };
+        self.password_jobs_pending -= 1;
+        let authenticated = self.reauthenticate_call(now, call_key, request.method, replica);
+        self.with_call(call_key, |dispatcher, server| {
+            let result = match (finished.outcome, authenticated) {
                 (_, Err(error)) => error.into(),
-                (Outcome::Wrong, _) => ApiError::AuthFailed.into(),
-                (Outcome::Signed(Some(token)), _) => {
-                    let header = Front::origin(replica).at(replica.store().published().1.revision);
-                    Served::Message(auth::answer(header, &AuthAnswer::Token(token, asked.name)))
+                (PasswordOutcome::Mismatch, _) => ApiError::AuthFailed.into(),
+                (PasswordOutcome::Jwt(Some(token)), _) => {
+                    let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+                    HandlerResult::Message(auth::encode_response(
+                        header,
+                        &AuthResponse::Token(token, request.name),
+                    ))
                 }
-                (Outcome::Signed(None), _) => {
-                    Served::Refused(Refusal { code: Code::Unknown, message: VERIFY_ONLY.into() })
-                }
-                (Outcome::Text(text), Ok(())) => {
-                    let asked = asked.with_outcome(text);
-                    front.propose(now, place, &Write::Auth(asked.request()), 0, replica)
+                (PasswordOutcome::Jwt(None), _) => HandlerResult::Error(RpcError {
+                    code: Code::Unknown,
+                    message: VERIFY_ONLY_MESSAGE.into(),
+                }),
+                (PasswordOutcome::HashOrToken(text), Ok(())) => {
+                    let request = request.with_password_result(text);
+                    dispatcher.propose(now, call_key, &Write::Auth(request.request()), 0, replica)
                 }
             };
-            front.settle(place, served, server, replica)
+            dispatcher.respond(call_key, result, server, replica)
         })
     }
 
@@ -251,17 +258,17 @@ impl Front {
     pub(in crate::service) fn wait_for_token(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Served {
-        let key = self.waiting.insert(Waiting::Again { place, method, anew: true });
+    ) -> HandlerResult {
+        let key = self.pending.insert(PendingCall::Retry { call_key, method, from_start: true });
         if replica.read_index(now, CallId(key.to_u64())) == ReadStart::Ready {
-            self.waiting.remove(key);
+            self.pending.remove(key);
             return ApiError::InvalidAuthToken.into();
         }
-        self.held.insert(place.key(), Bytes::copy_from_slice(message));
-        Served::Later
+        self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
+        HandlerResult::Pending
     }
 }

@@ -3,33 +3,33 @@
 
 use std::time::Instant;
 
-use engine::apply::Answer;
+use engine::apply::ApplyResult;
 use engine::membership::MemberChange;
 use engine::replica::{CallId, Replica};
 use engine::response::Response;
 use engine::types::Member;
 
-use crate::api::header::Origin;
-use crate::api::{Refusal, cluster, maintenance};
+use crate::api::header::HeaderIds;
+use crate::api::{RpcError, cluster, maintenance};
 use crate::pb::wire::Malformed;
-use crate::service::dispatch::Served;
-use crate::service::{Front, Place, Waiting};
+use crate::service::dispatch::HandlerResult;
+use crate::service::{CallKey, Dispatcher, PendingCall};
 
-impl Front {
+impl Dispatcher {
     /// Handles `MemberAdd`.
     pub(in crate::service) fn add_member(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Served {
+    ) -> HandlerResult {
         match cluster::decode_member_add(message, self.config.clock.unix_seconds(now)) {
             Ok(member) => {
-                let waiting = Waiting::Add(place, Box::new(member.clone()));
-                self.ask_for_change(now, waiting, MemberChange::Add(member), replica)
+                let pending = PendingCall::MemberAdd(call_key, Box::new(member.clone()));
+                self.submit_member_change(now, pending, MemberChange::Add(member), replica)
             }
-            Err(refusal) => refusal.into(),
+            Err(error) => error.into(),
         }
     }
 
@@ -37,28 +37,28 @@ impl Front {
     pub(in crate::service) fn change_member(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         change: Result<MemberChange, Malformed>,
         replica: &mut Replica,
-    ) -> Served {
+    ) -> HandlerResult {
         match change {
-            Ok(change) => self.ask_for_change(now, Waiting::Write(place), change, replica),
-            Err(malformed) => Refusal::from(malformed).into(),
+            Ok(change) => self.submit_member_change(now, PendingCall::Write(call_key), change, replica),
+            Err(malformed) => RpcError::from(malformed).into(),
         }
     }
 
-    fn ask_for_change(
+    fn submit_member_change(
         &mut self,
         now: Instant,
-        waiting: Waiting,
+        pending: PendingCall,
         change: MemberChange,
         replica: &mut Replica,
-    ) -> Served {
-        let key = self.waiting.insert(waiting);
+    ) -> HandlerResult {
+        let key = self.pending.insert(pending);
         match replica.change_member(now, CallId(key.to_u64()), change) {
-            Ok(()) => Served::Later,
+            Ok(()) => HandlerResult::Pending,
             Err(error) => {
-                self.waiting.remove(key);
+                self.pending.remove(key);
                 error.into()
             }
         }
@@ -68,19 +68,19 @@ impl Front {
     pub(in crate::service) fn move_leader(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Served {
+    ) -> HandlerResult {
         let to = match maintenance::decode_move_leader(message) {
             Ok(to) => to,
-            Err(malformed) => return Refusal::from(malformed).into(),
+            Err(malformed) => return RpcError::from(malformed).into(),
         };
-        let key = self.waiting.insert(Waiting::Leader(place));
+        let key = self.pending.insert(PendingCall::MoveLeader(call_key));
         match replica.move_leader(now, CallId(key.to_u64()), to) {
-            Ok(()) => Served::Later,
+            Ok(()) => HandlerResult::Pending,
             Err(error) => {
-                self.waiting.remove(key);
+                self.pending.remove(key);
                 error.into()
             }
         }
@@ -88,12 +88,16 @@ impl Front {
 }
 
 /// Builds the response of `MemberAdd` after the change has been applied or rejected.
-pub(in crate::service) fn answer_add(origin: Origin, added: &Member, answer: Answer) -> Served {
-    match answer {
+pub(in crate::service) fn member_add_result(
+    header_ids: HeaderIds,
+    added: &Member,
+    response: ApplyResult,
+) -> HandlerResult {
+    match response {
         Ok(Response::Members { members, .. }) => {
-            Served::Message(cluster::member_add(origin, added, &members))
+            HandlerResult::Message(cluster::member_add(header_ids, added, &members))
         }
-        Ok(answer) => unreachable!("unexpected response to a membership change: {answer:?}"),
+        Ok(response) => unreachable!("unexpected response to a membership change: {response:?}"),
         Err(error) => error.into(),
     }
 }

@@ -6,17 +6,17 @@
 use bytes::Bytes;
 
 use crate::api::route::Method;
-use crate::concurrency::cancel::{Gone, Presence};
+use crate::concurrency::cancel::{CancelGuard, CancelToken};
 use crate::grpc::Status;
-use crate::service::authn::BY_CERTIFICATE;
-use crate::service::dispatch::Served;
-use crate::service::streams::{self, Streamed};
-use crate::service::{Front, Place};
+use crate::service::authn::VERIFIED_USER_PREFIX;
+use crate::service::dispatch::HandlerResult;
+use crate::service::streams::{self, StreamAction};
+use crate::service::{CallKey, Dispatcher};
 
 /// A Lock or Election call that the event loop must run with [`serve`](crate::concurrency::serve).
 #[derive(Debug)]
-pub struct Recipe {
-    place: Place,
+pub struct ConcurrencyCall {
+    call_key: CallKey,
     /// The method that was called.
     pub method: Method,
     /// The encoded request.
@@ -24,58 +24,58 @@ pub struct Recipe {
     /// A pseudo-token that identifies the caller. It is valid only on internal connections.
     pub token: Option<String>,
     /// Signals that the client has cancelled the call or disconnected.
-    pub gone: Gone,
+    pub cancel: CancelToken,
 }
 
-impl Front {
+impl Dispatcher {
     /// Queues a Lock or Election call for the event loop.
-    pub(in crate::service) fn begin_recipe(
+    pub(in crate::service) fn begin_concurrency_call(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
-    ) -> Served {
-        let presence = Presence::default();
+    ) -> HandlerResult {
+        let guard = CancelGuard::default();
         let message = Bytes::copy_from_slice(message);
         // The message stays in memory for as long as the call waits, so it counts against the connection's
         // limit.
-        self.held.insert(place.key(), message.clone());
-        self.recipes.push_back(Recipe {
-            place,
+        self.held_requests.insert(call_key.map_key(), message.clone());
+        self.concurrency_calls.push_back(ConcurrencyCall {
+            call_key,
             method,
             message,
-            token: self.caller.as_ref().map(|(name, _)| BY_CERTIFICATE.to_owned() + name),
-            gone: presence.gone(),
+            token: self.caller.as_ref().map(|(name, _)| VERIFIED_USER_PREFIX.to_owned() + name),
+            cancel: guard.token(),
         });
-        self.present.insert(place.key(), presence);
-        Served::Later
+        self.cancel_guards.insert(call_key.map_key(), guard);
+        HandlerResult::Pending
     }
 
     /// Returns the next Lock or Election call to run.
-    pub fn poll_recipe(&mut self) -> Option<Recipe> {
-        self.recipes.pop_front()
+    pub fn poll_concurrency_call(&mut self) -> Option<ConcurrencyCall> {
+        self.concurrency_calls.pop_front()
     }
 
     /// Sends an encoded response message for a Lock or Election call. `Observe` sends any number of them.
-    pub fn tell_recipe(&mut self, recipe: &Recipe, message: &[u8]) {
+    pub fn send_concurrency_response(&mut self, call: &ConcurrencyCall, message: &[u8]) {
         let mut is_live = false;
-        self.answer_elsewhere(recipe.place, |server| {
-            streams::settle(recipe.place, Streamed::Message(message.to_vec()), server);
-            is_live = server.is_live(recipe.place.call);
+        self.write_external_response(call.call_key, |server| {
+            streams::apply_action(call.call_key, StreamAction::Message(message.to_vec()), server);
+            is_live = server.is_live(call.call_key.call);
         });
         if !is_live {
             // The client has gone away or does not read its responses. Dropping the guard cancels the call.
-            self.present.remove(&recipe.place.key());
+            self.cancel_guards.remove(&call.call_key.map_key());
         }
     }
 
     /// Ends a Lock or Election call with the status that corresponds to `outcome`.
-    pub fn end_recipe(&mut self, recipe: &Recipe, outcome: Result<(), Status>) {
+    pub fn end_concurrency_call(&mut self, call: &ConcurrencyCall, outcome: Result<(), Status>) {
         let status = outcome.map_or_else(|status| status, |()| Status::OK);
-        self.present.remove(&recipe.place.key());
-        self.held.remove(&recipe.place.key());
-        self.answer_elsewhere(recipe.place, |server| {
-            server.finish(recipe.place.call, &status);
+        self.cancel_guards.remove(&call.call_key.map_key());
+        self.held_requests.remove(&call.call_key.map_key());
+        self.write_external_response(call.call_key, |server| {
+            server.finish(call.call_key.call, &status);
         });
     }
 }

@@ -5,59 +5,74 @@
 use crate::grpc;
 use crate::hpack::encode::Field;
 use crate::http::endpoints::Response;
-use crate::service::{ConnId, Front};
+use crate::service::{ConnId, Dispatcher};
 
-impl Front {
+impl Dispatcher {
     /// Returns the connection's next plain HTTP request.
     ///
     /// The caller must respond to each request, either with [`Dispatcher::send_http_response`], or with
     /// [`Dispatcher::begin_http_response`] followed by [`Dispatcher::end_http_response`].
-    pub fn poll_page(&mut self, conn: ConnId) -> Option<grpc::Page> {
-        self.conns.get_mut(conn.0)?.server.poll_page()
+    pub fn poll_http_request(&mut self, conn: ConnId) -> Option<grpc::HttpRequest> {
+        self.conns.get_mut(conn.0)?.server.poll_http_request()
     }
 
     /// Sends a complete response to an HTTP request. `date` is the value of the `date` header.
-    pub fn answer_page(&mut self, conn: ConnId, page: &grpc::Page, response: &Response, date: &str) {
+    pub fn send_http_response(
+        &mut self,
+        conn: ConnId,
+        request: &grpc::HttpRequest,
+        response: &Response,
+        date: &str,
+    ) {
         let length = response.body.len().to_string();
-        self.begin_page(
+        self.begin_http_response(
             conn,
-            page.call,
+            request.call,
             response,
             &[("content-length", length.as_bytes()), ("date", date.as_bytes())],
         );
-        if page.method != "HEAD" {
-            self.push_page(conn, page.call, response.body.as_bytes());
+        if request.method != "HEAD" {
+            self.push_http_body(conn, request.call, response.body.as_bytes());
         }
-        self.end_page(conn, page.call);
+        self.end_http_response(conn, request.call);
     }
 
     /// Starts a response by sending the status and headers of `response`, followed by `extra_headers`. The
     /// body of `response` is not sent.
-    pub fn begin_page(&mut self, conn: ConnId, page: grpc::CallId, response: &Response, more: &[Field<'_>]) {
+    pub fn begin_http_response(
+        &mut self,
+        conn: ConnId,
+        request: grpc::CallId,
+        response: &Response,
+        extra_headers: &[Field<'_>],
+    ) {
         let Some(connection) = self.conns.get_mut(conn.0) else { return };
         let status = response.status.to_string();
         let headers = response.headers.iter().map(|(name, value)| (*name, value.as_bytes()));
-        let fields: Vec<Field<'_>> =
-            [(":status", status.as_bytes())].into_iter().chain(headers).chain(more.iter().copied()).collect();
-        connection.server.begin_page(page, &fields);
-        self.touch(conn);
+        let fields: Vec<Field<'_>> = [(":status", status.as_bytes())]
+            .into_iter()
+            .chain(headers)
+            .chain(extra_headers.iter().copied())
+            .collect();
+        connection.server.begin_http_response(request, &fields);
+        self.mark_dirty(conn);
     }
 
     /// Appends to the body of a response. Returns the number of bytes that are now waiting for the client to
     /// read them, or `None` if the request was cancelled or the connection is closed.
-    pub fn push_page(&mut self, conn: ConnId, page: grpc::CallId, body: &[u8]) -> Option<usize> {
+    pub fn push_http_body(&mut self, conn: ConnId, request: grpc::CallId, body: &[u8]) -> Option<usize> {
         let server = &mut self.conns.get_mut(conn.0)?.server;
-        let is_wanted = server.push_page(page, body);
-        let waiting = server.queued(page) + server.output().len();
-        self.touch(conn);
-        is_wanted.then_some(waiting)
+        let is_open = server.push_http_body(request, body);
+        let queued = server.queued(request) + server.output().len();
+        self.mark_dirty(conn);
+        is_open.then_some(queued)
     }
 
     /// Ends a response that was started with [`Dispatcher::begin_http_response`].
-    pub fn end_page(&mut self, conn: ConnId, page: grpc::CallId) {
+    pub fn end_http_response(&mut self, conn: ConnId, request: grpc::CallId) {
         if let Some(connection) = self.conns.get_mut(conn.0) {
-            connection.server.end_page(page);
-            self.touch(conn);
+            connection.server.end_http_response(request);
+            self.mark_dirty(conn);
         }
     }
 }

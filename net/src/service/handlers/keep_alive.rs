@@ -10,91 +10,95 @@ use std::time::Instant;
 use engine::auth::permission::Access;
 use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::replica::message::LeaseTimes;
 use engine::replica::{CallId, Fatal, Replica};
 use engine::types::LeaseId;
 
-use crate::api::{Refusal, lease};
+use crate::api::{RpcError, lease};
 use crate::grpc::{self, Status};
 use crate::service::authn::Credentials;
-use crate::service::streams::Streamed;
-use crate::service::{ConnId, Front, Place, Waiting};
+use crate::service::streams::StreamAction;
+use crate::service::{CallKey, ConnId, Dispatcher, PendingCall};
 
 /// Maximum number of unanswered requests on one stream. A further request ends the call with a timeout error.
-const WAITING_MAX: usize = 1 << 16;
+const QUEUED_REQUESTS_MAX: usize = 1 << 16;
 
 /// The state of one `LeaseKeepAlive` stream.
 #[derive(Debug, Default)]
 pub struct KeepAlive {
     credentials: Credentials,
     /// Leases of the unanswered requests, oldest first. Only the first one is waiting for the replica.
-    waiting: VecDeque<LeaseId>,
+    queue: VecDeque<LeaseId>,
     /// Whether the client has sent its last request.
     half_closed: bool,
 }
 
-impl Front {
+impl Dispatcher {
     /// Registers a newly admitted `LeaseKeepAlive` call.
-    pub(in crate::service) fn open_keep_alive(&mut self, place: Place, credentials: Credentials) -> Streamed {
-        self.keep_alives.insert(place.key(), KeepAlive { credentials, ..KeepAlive::default() });
-        Streamed::Nothing
+    pub(in crate::service) fn open_keep_alive(
+        &mut self,
+        call_key: CallKey,
+        credentials: Credentials,
+    ) -> StreamAction {
+        self.keep_alives.insert(call_key.map_key(), KeepAlive { credentials, ..KeepAlive::default() });
+        StreamAction::Nothing
     }
 
     /// Handles the next request of a stream. It is queued if an earlier request is still unanswered.
-    pub(in crate::service) fn take_keep_alive(
+    pub(in crate::service) fn handle_keep_alive(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Result<Streamed, Fatal> {
+    ) -> Result<StreamAction, Fatal> {
         let call = self
             .keep_alives
-            .get_mut(&place.key())
+            .get_mut(&call_key.map_key())
             .expect("an open keep-alive call has an entry in the table");
         let outcome = match lease::decode_keep_alive(message) {
-            Err(malformed) => Err(Refusal::of_streamed(&malformed)),
-            Ok(_) if call.waiting.len() == WAITING_MAX => Err(ApiError::Timeout.into()),
-            Ok(id) if !call.waiting.is_empty() => {
-                call.waiting.push_back(id);
-                return Ok(Streamed::Nothing);
+            Err(malformed) => Err(RpcError::malformed_stream_message(&malformed)),
+            Ok(_) if call.queue.len() == QUEUED_REQUESTS_MAX => Err(ApiError::Timeout.into()),
+            Ok(id) if !call.queue.is_empty() => {
+                call.queue.push_back(id);
+                return Ok(StreamAction::Nothing);
             }
-            Ok(id) => return self.renew(now, place, id, replica),
+            Ok(id) => return self.renew(now, call_key, id, replica),
         };
         Ok(match outcome {
-            Ok(()) => Streamed::Nothing,
-            Err(refusal) => self.end_keep_alive(place, refusal.into()),
+            Ok(()) => StreamAction::Nothing,
+            Err(error) => self.end_keep_alive(call_key, error.into()),
         })
     }
 
     /// Handles the end of the request stream. The call ends once all requests have been answered. Returns
     /// `None` if the call is not `LeaseKeepAlive`.
-    pub(in crate::service) fn half_close_keep_alive(&mut self, place: Place) -> Option<Streamed> {
-        let call = self.keep_alives.get_mut(&place.key())?;
+    pub(in crate::service) fn half_close_keep_alive(&mut self, call_key: CallKey) -> Option<StreamAction> {
+        let call = self.keep_alives.get_mut(&call_key.map_key())?;
         call.half_closed = true;
-        Some(match call.waiting.is_empty() {
-            true => self.end_keep_alive(place, Status::OK),
-            false => Streamed::Nothing,
+        Some(match call.queue.is_empty() {
+            true => self.end_keep_alive(call_key, Status::OK),
+            false => StreamAction::Nothing,
         })
     }
 
     /// Handles the leader's reply to a forwarded renewal, and continues with the stream's queued requests.
     /// `times` is `None` if the lease does not exist.
-    pub(in crate::service) fn kept_alive(
+    pub(in crate::service) fn on_renewal_reply(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         times: Option<LeaseTimes>,
         server: &mut grpc::Server,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
-        let Some(call) = self.keep_alives.get_mut(&place.key()) else { return Ok(()) };
-        let id = call.waiting.pop_front().expect("the forwarded renewal is at the front of the queue");
-        let header = Front::origin(replica).at(replica.store().published().1.revision);
-        let answer = lease::keep_alive(header, id, times.map_or(0, |times| times.granted));
-        crate::service::streams::settle(place, Streamed::Message(answer), server);
-        self.resume_keep_alive(now, place, Ok(()), server, replica)
+        let Some(call) = self.keep_alives.get_mut(&call_key.map_key()) else { return Ok(()) };
+        let id = call.queue.pop_front().expect("the forwarded renewal is at the front of the queue");
+        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+        let response = lease::keep_alive(header, id, times.map_or(0, |times| times.granted_ttl));
+        crate::service::streams::apply_action(call_key, StreamAction::Message(response), server);
+        self.resume_keep_alive(now, call_key, Ok(()), server, replica)
     }
 
     /// Processes a stream's queued requests until one has to wait. If `outcome` is an error, the wait of the
@@ -102,25 +106,25 @@ impl Front {
     pub(in crate::service) fn resume_keep_alive(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         outcome: Result<(), ApiError>,
         server: &mut grpc::Server,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
         if let Err(error) = outcome {
-            let end = self.end_keep_alive(place, Refusal::from(error).into());
-            crate::service::streams::settle(place, end, server);
+            let end = self.end_keep_alive(call_key, RpcError::from(error).into());
+            crate::service::streams::apply_action(call_key, end, server);
         }
-        while let Some(call) = self.keep_alives.get_mut(&place.key()) {
-            let streamed = match call.waiting.pop_front() {
-                None if call.half_closed => self.end_keep_alive(place, Status::OK),
+        while let Some(call) = self.keep_alives.get_mut(&call_key.map_key()) {
+            let action = match call.queue.pop_front() {
+                None if call.half_closed => self.end_keep_alive(call_key, Status::OK),
                 None => break,
-                Some(id) => self.renew(now, place, id, replica)?,
+                Some(id) => self.renew(now, call_key, id, replica)?,
             };
-            if matches!(streamed, Streamed::Nothing) {
+            if matches!(action, StreamAction::Nothing) {
                 break;
             }
-            crate::service::streams::settle(place, streamed, server);
+            crate::service::streams::apply_action(call_key, action, server);
         }
         Ok(())
     }
@@ -130,71 +134,71 @@ impl Front {
     fn renew(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         id: LeaseId,
         replica: &mut Replica,
-    ) -> Result<Streamed, Fatal> {
-        match self.may_renew(now, place, id, replica) {
+    ) -> Result<StreamAction, Fatal> {
+        match self.authorize_renewal(now, call_key, id, replica) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return Ok(self.end_keep_alive(place, Refusal::from(error).into())),
-            Err(cold) => {
-                let call = self.wait_to_renew(place, id);
-                return replica.fetch(&cold, call).map(|()| Streamed::Nothing);
+            Ok(Err(error)) => return Ok(self.end_keep_alive(call_key, RpcError::from(error).into())),
+            Err(miss) => {
+                let call = self.wait_to_renew(call_key, id);
+                return replica.fetch(&miss, call).map(|()| StreamAction::Nothing);
             }
         }
-        let header = Front::origin(replica).at(replica.store().published().1.revision);
+        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
         Ok(match replica.lease_renew(now, id) {
-            Renewal::Renewed(ttl) => Streamed::Message(lease::keep_alive(header, id, ttl)),
-            Renewal::Gone => Streamed::Message(lease::keep_alive(header, id, 0)),
-            Renewal::Later(later) => {
-                let call = self.wait_to_renew(place, id);
-                replica.lease_wait(now, id, later, call);
-                Streamed::Nothing
+            Renewal::Renewed(ttl) => StreamAction::Message(lease::keep_alive(header, id, ttl)),
+            Renewal::NotFound => StreamAction::Message(lease::keep_alive(header, id, 0)),
+            Renewal::Blocked(blocker) => {
+                let call = self.wait_to_renew(call_key, id);
+                replica.lease_wait(now, id, blocker, call);
+                StreamAction::Nothing
             }
         })
     }
 
-    fn wait_to_renew(&mut self, place: Place, id: LeaseId) -> CallId {
+    fn wait_to_renew(&mut self, call_key: CallKey, id: LeaseId) -> CallId {
         let call = self
             .keep_alives
-            .get_mut(&place.key())
+            .get_mut(&call_key.map_key())
             .expect("an open keep-alive call has an entry in the table");
-        call.waiting.push_front(id);
-        CallId(self.waiting.insert(Waiting::KeepAlive(place)).to_u64())
+        call.queue.push_front(id);
+        CallId(self.pending.insert(PendingCall::KeepAlive(call_key)).to_u64())
     }
 
     /// Checks that the user of the stream may write every key attached to the lease.
-    fn may_renew(
+    fn authorize_renewal(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         id: LeaseId,
         replica: &mut Replica,
-    ) -> Result<Result<(), ApiError>, Cold> {
+    ) -> Result<Result<(), ApiError>, CacheMiss> {
         if !replica.auth().enabled {
             return Ok(Ok(()));
         }
-        let credentials = self.keep_alives[&place.key()].credentials.clone();
-        match self.identify_now(now, &credentials, replica) {
-            Ok(()) => self.check_lease(Access::Write, id, replica),
+        let credentials = self.keep_alives[&call_key.map_key()].credentials.clone();
+        match self.authenticate_stream(now, &credentials, replica) {
+            Ok(()) => self.authorize_lease(Access::Write, id, replica),
             Err(error) => Ok(Err(error)),
         }
     }
 
-    fn end_keep_alive(&mut self, place: Place, status: Status) -> Streamed {
-        self.keep_alives.remove(&place.key());
-        Streamed::End(status)
+    fn end_keep_alive(&mut self, call_key: CallKey, status: Status) -> StreamAction {
+        self.keep_alives.remove(&call_key.map_key());
+        StreamAction::End(status)
     }
 
     /// Forgets a call that has ended.
-    pub(in crate::service) fn forget_keep_alive(&mut self, place: Place) {
-        self.keep_alives.remove(&place.key());
+    pub(in crate::service) fn forget_keep_alive(&mut self, call_key: CallKey) {
+        self.keep_alives.remove(&call_key.map_key());
     }
 
     /// Forgets the calls of a closed connection.
     pub(in crate::service) fn forget_keep_alives_of(&mut self, conn: ConnId) {
-        let number = conn.0.to_u64();
-        let calls = self.keep_alives.range((number, 0)..=(number, u64::MAX)).map(|(&key, _)| key);
+        let conn_key = conn.0.to_u64();
+        let calls = self.keep_alives.range((conn_key, 0)..=(conn_key, u64::MAX)).map(|(&key, _)| key);
         for key in calls.collect::<Vec<_>>() {
             self.keep_alives.remove(&key);
         }

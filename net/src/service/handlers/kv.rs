@@ -8,8 +8,8 @@ use std::time::Instant;
 use engine::apply::read_txn::{self, ReadTxn};
 use engine::error::ApiError;
 use engine::mvcc::range::{self, RangeTask};
-use engine::mvcc::range_stream::Chunks;
-use engine::replica::view::Backend;
+use engine::mvcc::range_stream::RangeStream;
+use engine::replica::view::ReadStore;
 use engine::replica::{Fatal, ReadStart};
 use engine::request::{Range, Write};
 use engine::response::Response;
@@ -17,93 +17,95 @@ use engine::validate;
 
 use crate::api::kv::{self, KvMethod, KvRequest};
 use crate::api::route::Method;
-use crate::service::dispatch::Served;
-use crate::service::scan::Work;
-use crate::service::{Front, Place};
+use crate::service::dispatch::HandlerResult;
+use crate::service::scan::ScanKind;
+use crate::service::{CallKey, Dispatcher};
 
-impl Front {
+impl Dispatcher {
     /// Handles a decoded KV request: proposes a write, or runs a read after its read index if it needs one.
-    pub(in crate::service) fn serve_kv(
+    pub(in crate::service) fn dispatch_kv(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
         request: KvRequest<'_>,
-        backend: &mut impl Backend,
-    ) -> Result<Served, Fatal> {
-        let ops_max = self.config.ops_max;
+        store: &mut impl ReadStore,
+    ) -> Result<HandlerResult, Fatal> {
+        let txn_ops_max = self.config.txn_ops_max;
         let read = match into_write(request) {
             Err(read) => read,
             Ok(write) => {
-                let replica = backend.replica();
+                let replica = store.replica();
                 // As in etcd, an exceeded quota is reported before an invalid request.
-                let checked = replica.check_quota(now, &write).and_then(|()| check_write(&write, ops_max));
+                let checked =
+                    replica.check_quota(now, &write).and_then(|()| check_write(&write, txn_ops_max));
                 return Ok(match checked {
-                    Ok(()) => self.propose(now, place, &write, message.len(), replica),
+                    Ok(()) => self.propose(now, call_key, &write, message.len(), replica),
                     Err(error) => error.into(),
                 });
             }
         };
-        if let Err(error) = read.check(ops_max) {
+        if let Err(error) = read.check(txn_ops_max) {
             return Ok(error.into());
         }
         if let (Method::Kv(KvMethod::RangeStream), KvRequest::Range(range)) = (method, &read)
-            && let Err(refusal) = kv::check_streamed(range)
+            && let Err(error) = kv::check_range_stream(range)
         {
-            return Ok(refusal.into());
+            return Ok(error.into());
         }
         let start = match is_serializable(&read) {
             true => ReadStart::Ready,
-            false => self.confirm(now, place, method, message, backend),
+            false => self.begin_read_index(now, call_key, method, message, store),
         };
         match start {
-            ReadStart::Ready => self.read(place, method, message, &read, backend),
-            ReadStart::Waiting => Ok(Served::Later),
+            ReadStart::Ready => self.execute_read(call_key, method, message, &read, store),
+            ReadStart::Waiting => Ok(HandlerResult::Pending),
         }
     }
 
     /// Authorizes a range or a read-only transaction and runs it on the published version of the store. A
     /// single key is read immediately. Other reads become a scan or a `RangeStream` response.
-    pub(in crate::service) fn read(
+    pub(in crate::service) fn execute_read(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
         request: &KvRequest<'_>,
-        backend: &mut impl Backend,
-    ) -> Result<Served, Fatal> {
-        match self.check_read(request, backend) {
+        store: &mut impl ReadStore,
+    ) -> Result<HandlerResult, Fatal> {
+        match self.authorize_read(request, store) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Ok(error.into()),
-            Err(cold) => return self.again(place, method, message, &cold, backend),
+            Err(miss) => return self.retry_after_load(call_key, method, message, &miss, store),
         }
-        let begun = match request {
+        let started = match request {
             KvRequest::Range(range) if method == Method::Kv(KvMethod::RangeStream) => {
-                Chunks::new(&backend.view(), range, self.config.chunk_len)
-                    .map(|chunks| chunks.map(|chunks| Served::Chunks(Box::new(chunks))))
+                RangeStream::new(&store.view(), range, self.config.range_chunk_bytes)
+                    .map(|chunks| chunks.map(|chunks| HandlerResult::RangeStream(Box::new(chunks))))
             }
-            KvRequest::Range(range) if range::is_single(range) => range::read_one(&backend.view(), range)
-                .map(|answer| answer.map(|answer| Served::Answer(Response::Range(answer)))),
-            KvRequest::Range(range) => RangeTask::new(&backend.view(), range)
-                .map(|task| task.map(|task| self.begin(place, task.pinned(), Work::Range(Box::new(task))))),
+            KvRequest::Range(range) if range::is_single(range) => range::read_one(&store.view(), range)
+                .map(|response| response.map(|response| HandlerResult::Response(Response::Range(response)))),
+            KvRequest::Range(range) => RangeTask::new(&store.view(), range).map(|task| {
+                task.map(|task| self.start_scan(call_key, task.pinned(), ScanKind::Range(Box::new(task))))
+            }),
             KvRequest::Txn(txn) => {
-                let task = ReadTxn::new(&backend.view(), txn);
-                Ok(Ok(self.begin(place, task.pinned(), Work::Txn(Box::new(task)))))
+                let task = ReadTxn::new(&store.view(), txn);
+                Ok(Ok(self.start_scan(call_key, task.pinned(), ScanKind::Txn(Box::new(task)))))
             }
             request => unreachable!("expected a read request, got {request:?}"),
         };
-        match begun {
-            Ok(Ok(served)) => {
-                match &served {
-                    Served::Answer(answer) => self.operations.count(answer),
-                    Served::Chunks(_) => self.operations.ranges += 1,
+        match started {
+            Ok(Ok(result)) => {
+                match &result {
+                    HandlerResult::Response(response) => self.operation_counts.count(response),
+                    HandlerResult::RangeStream(_) => self.operation_counts.ranges += 1,
                     _ => {}
                 }
-                Ok(served)
+                Ok(result)
             }
             Ok(Err(error)) => Ok(error.into()),
-            Err(cold) => self.again(place, method, message, &cold, backend),
+            Err(miss) => self.retry_after_load(call_key, method, message, &miss, store),
         }
     }
 }
@@ -120,11 +122,11 @@ fn into_write(request: KvRequest<'_>) -> Result<Write<'_>, KvRequest<'_>> {
 }
 
 /// Validates a write without consulting the store. `txn_ops_max` is `--max-txn-ops`.
-fn check_write(write: &Write<'_>, ops_max: usize) -> Result<(), ApiError> {
+fn check_write(write: &Write<'_>, txn_ops_max: usize) -> Result<(), ApiError> {
     match write {
         Write::Put(put) => validate::check_put(put),
         Write::DeleteRange(delete) => validate::check_delete(delete),
-        Write::Txn(txn) => validate::check_txn(txn, ops_max),
+        Write::Txn(txn) => validate::check_txn(txn, txn_ops_max),
         Write::Compact(_) | Write::Alarm(_) | Write::Auth(_) => Ok(()),
         Write::LeaseGrant(_) | Write::LeaseRevoke(_) | Write::LeaseCheckpoint(_) => Ok(()),
     }

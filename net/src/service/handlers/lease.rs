@@ -5,67 +5,72 @@
 
 use std::time::Instant;
 
-use engine::lease::lessor::Later;
-use engine::mvcc::Cold;
+use engine::lease::lessor::RenewalBlocker;
+use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
 use engine::replica::message::LeaseTimes;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, Replica};
 use engine::request::Write;
 use engine::types::LeaseId;
 
-use crate::api::Refusal;
+use crate::api::RpcError;
 use crate::api::lease::{self, AttachedKeys};
 use crate::api::route::Method;
-use crate::service::dispatch::Served;
-use crate::service::scan::{Task, Work};
-use crate::service::{Front, Place, Waiting};
+use crate::service::dispatch::HandlerResult;
+use crate::service::scan::{ScanKind, ScanTask};
+use crate::service::{CallKey, Dispatcher, PendingCall};
 use crate::slot_key::Key;
 
 /// A `LeaseTimeToLive` response in preparation, whose attached keys are collected by a scan.
 #[derive(Debug)]
-pub struct Listing {
+pub struct LeaseKeyScan {
     id: LeaseId,
     /// The leader's reply, in which `None` means that the lease does not exist. The outer option is `None` if
     /// this member is the leader.
-    told: Option<Option<LeaseTimes>>,
+    leader_times: Option<Option<LeaseTimes>>,
     /// The last key collected, after which the scan resumes.
-    after: Option<Vec<u8>>,
+    last_key: Option<Vec<u8>>,
     keys: AttachedKeys,
 }
 
-impl Listing {
+impl LeaseKeyScan {
     /// Collects keys until the budget is used up. Returns `true` once all keys have been collected.
-    pub fn advance(&mut self, backend: &impl Backend, mut budget: Budget) -> Result<bool, Cold> {
-        let Listing { id, after, keys, .. } = self;
-        let start = after.clone();
-        backend.view().lease_keys(*id, start.as_deref(), |key| {
+    pub fn advance(&mut self, store: &impl ReadStore, mut budget: Budget) -> Result<bool, CacheMiss> {
+        let LeaseKeyScan { id, last_key, keys, .. } = self;
+        let start = last_key.clone();
+        store.view().lease_keys(*id, start.as_deref(), |key| {
             keys.push(key);
-            let after = after.get_or_insert_default();
-            after.clear();
-            after.extend_from_slice(key);
+            let last_key = last_key.get_or_insert_default();
+            last_key.clear();
+            last_key.extend_from_slice(key);
             budget.spend()
         })
     }
 
     /// Encodes the `LeaseTimeToLive` response.
-    pub fn answer(&self, now: Instant, replica: &Replica) -> Vec<u8> {
-        let times = self.told.unwrap_or_else(|| replica.lessor().times(now, self.id));
-        let header = Front::origin(replica).at(replica.store().published().1.revision);
-        lease::time_to_live(header, self.id, times.map(|times| (times.left, times.granted)), &self.keys)
+    pub fn encode_response(&self, now: Instant, replica: &Replica) -> Vec<u8> {
+        let times = self.leader_times.unwrap_or_else(|| replica.lessor().times(now, self.id));
+        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+        lease::time_to_live(
+            header,
+            self.id,
+            times.map(|times| (times.remaining_ttl, times.granted_ttl)),
+            &self.keys,
+        )
     }
 }
 
-impl Front {
+impl Dispatcher {
     /// Handles `LeaseGrant` and `LeaseRevoke` by proposing them.
-    pub(in crate::service) fn serve_lease(
+    pub(in crate::service) fn propose_lease_request(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Served {
+    ) -> HandlerResult {
         let write = match method {
             Method::LeaseGrant => {
                 lease::decode_grant(message).map(|(id, ttl)| Write::LeaseGrant(replica.lease_grant(id, ttl)))
@@ -74,10 +79,10 @@ impl Front {
         };
         let write = match write {
             Ok(write) => write,
-            Err(malformed) => return Refusal::from(malformed).into(),
+            Err(malformed) => return RpcError::from(malformed).into(),
         };
         match replica.check_quota(now, &write) {
-            Ok(()) => self.propose(now, place, &write, message.len(), replica),
+            Ok(()) => self.propose(now, call_key, &write, message.len(), replica),
             Err(error) => error.into(),
         }
     }
@@ -87,42 +92,42 @@ impl Front {
     pub(in crate::service) fn time_to_live(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Served {
+    ) -> HandlerResult {
         let (id, wants_keys) = match lease::decode_time_to_live(message) {
             Ok(request) => request,
-            Err(malformed) => return Refusal::from(malformed).into(),
+            Err(malformed) => return RpcError::from(malformed).into(),
         };
-        if let Some(later) = replica.lease_times_later() {
-            let key = self.hold(place, Method::LeaseTimeToLive, message);
+        if let Some(blocker) = replica.lease_ttl_blocker() {
+            let key = self.hold_request(call_key, Method::LeaseTimeToLive, message);
             let call = CallId(key.to_u64());
-            match later {
-                Later::Leader => replica.lease_ask(now, id, call),
-                later => replica.lease_wait(now, id, later, call),
+            match blocker {
+                RenewalBlocker::ForwardToLeader => replica.lease_query_leader(now, id, call),
+                blocker => replica.lease_wait(now, id, blocker, call),
             }
-            return Served::Later;
+            return HandlerResult::Pending;
         }
-        self.list_lease(now, place, (id, wants_keys), None, replica)
+        self.time_to_live_result(now, call_key, (id, wants_keys), None, replica)
     }
 
     /// Responds to `LeaseTimeToLive`, after a scan if the keys were requested. It uses `leader_times` if
     /// given, and otherwise this member's lessor.
-    fn list_lease(
+    fn time_to_live_result(
         &mut self,
         now: Instant,
-        place: Place,
+        call_key: CallKey,
         (id, wants_keys): (LeaseId, bool),
-        told: Option<Option<LeaseTimes>>,
+        leader_times: Option<Option<LeaseTimes>>,
         replica: &Replica,
-    ) -> Served {
-        let listing = Listing { id, told, after: None, keys: AttachedKeys::default() };
+    ) -> HandlerResult {
+        let listing = LeaseKeyScan { id, leader_times, last_key: None, keys: AttachedKeys::default() };
         if wants_keys {
-            self.tasks.push_back(Task::of_now(place, Work::Lease(Box::new(listing))));
-            return Served::Later;
+            self.scans.push_back(ScanTask::unpinned(call_key, ScanKind::LeaseKeys(Box::new(listing))));
+            return HandlerResult::Pending;
         }
-        Served::Message(listing.answer(now, replica))
+        HandlerResult::Message(listing.encode_response(now, replica))
     }
 
     /// Handles the leader's reply to a forwarded renewal or `LeaseTimeToLive` query.
@@ -133,21 +138,21 @@ impl Front {
         times: Option<LeaseTimes>,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
-        match self.waiting.remove(Key::from_u64(call.0)) {
+        match self.pending.remove(Key::from_u64(call.0)) {
             None => Ok(()),
-            Some(Waiting::KeepAlive(place)) => {
-                self.with(place, |front, server| front.kept_alive(now, place, times, server, replica))
-            }
-            Some(Waiting::Again { place, .. }) => {
-                let Some(message) = self.held.remove(&place.key()) else { return Ok(()) };
-                self.with(place, |front, server| {
+            Some(PendingCall::KeepAlive(call_key)) => self.with_call(call_key, |dispatcher, server| {
+                dispatcher.on_renewal_reply(now, call_key, times, server, replica)
+            }),
+            Some(PendingCall::Retry { call_key, .. }) => {
+                let Some(message) = self.held_requests.remove(&call_key.map_key()) else { return Ok(()) };
+                self.with_call(call_key, |dispatcher, server| {
                     let request = lease::decode_time_to_live(&message)
                         .expect("the request was decoded successfully when it arrived");
-                    let served = front.list_lease(now, place, request, Some(times), replica);
-                    front.settle(place, served, server, replica)
+                    let result = dispatcher.time_to_live_result(now, call_key, request, Some(times), replica);
+                    dispatcher.respond(call_key, result, server, replica)
                 })
             }
-            Some(waiting) => unreachable!("unexpected lease reply for pending call {waiting:?}"),
+            Some(pending) => unreachable!("unexpected lease reply for pending call {pending:?}"),
         }
     }
 }

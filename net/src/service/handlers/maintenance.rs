@@ -5,38 +5,38 @@
 //! `Alarm` is proposed like a write in `dispatch`, and `MoveLeader` is handled in `cluster`.
 
 use engine::mvcc::hash::HashTask;
-use engine::replica::view::Backend;
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, Replica};
 use engine::response::Response;
-use engine::snapshot::bbolt::contents::{self, Facts};
+use engine::snapshot::bbolt::contents::{self, SnapshotMetadata};
 use engine::types::Revision;
 
 use crate::api::route::Method;
 use crate::api::snapshot::{self, Snapshot};
-use crate::api::{Refusal, maintenance};
+use crate::api::{RpcError, maintenance};
 use crate::grpc;
-use crate::service::dispatch::Served;
-use crate::service::scan::Work;
-use crate::service::{ConnId, Front, Place};
+use crate::service::dispatch::HandlerResult;
+use crate::service::scan::ScanKind;
+use crate::service::{CallKey, ConnId, Dispatcher};
 
 /// A `Defragment` call or a physical compaction that completes when reclaim has finished.
 #[derive(Debug)]
-pub(in crate::service) struct Finishing {
-    pub place: Place,
+pub(in crate::service) struct ReclaimWaiter {
+    pub call_key: CallKey,
     /// The compaction revision up to which space must have been reclaimed.
     compacted: Revision,
     /// The response of a compaction, or `None` for `Defragment`.
-    answer: Option<Response>,
+    response: Option<Response>,
 }
 
-impl Finishing {
+impl ReclaimWaiter {
     /// Returns whether the waiting call is `Defragment`.
     pub fn is_defragment(&self) -> bool {
-        self.answer.is_none()
+        self.response.is_none()
     }
 }
 
-impl Front {
+impl Dispatcher {
     /// Collects the values that `Status` reports.
     pub(in crate::service) fn status_info(&self, replica: &Replica) -> maintenance::StatusInfo {
         let raft = replica.raft();
@@ -46,7 +46,7 @@ impl Front {
             storage_version: self.config.storage_version.clone(),
             db_size,
             db_size_in_use: replica.db_size_in_use() as i64,
-            db_size_quota: self.config.quota,
+            db_size_quota: self.config.quota_bytes,
             leader: raft.leader().map_or(0, |leader| leader.0),
             raft_index: raft.commit_index().0,
             raft_term: raft.term().0,
@@ -61,27 +61,27 @@ impl Front {
     /// is still being computed. Any other revision is hashed by a scan.
     pub(in crate::service) fn hash_kv(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Served {
+    ) -> HandlerResult {
         let revision = match maintenance::decode_hash_kv(message) {
             Ok(revision) => revision,
-            Err(malformed) => return Refusal::from(malformed).into(),
+            Err(malformed) => return RpcError::from(malformed).into(),
         };
         let view = replica.view();
         if let Some(hash) = replica.compaction_hash(revision) {
-            let header = Front::origin(replica).at(view.revision);
-            return Served::Message(maintenance::hash_kv(header, hash));
+            let header = Dispatcher::header_ids(replica).at(view.revision);
+            return HandlerResult::Message(maintenance::hash_kv(header, hash));
         }
         let task = HashTask::new(&view, revision);
-        let key = self.hold(place, Method::HashKV, message);
+        let key = self.hold_request(call_key, Method::HashKV, message);
         if replica.wait_for_hash(revision, CallId(key.to_u64())) {
-            return Served::Later;
+            return HandlerResult::Pending;
         }
-        self.unhold(place, key);
+        self.release_request(call_key, key);
         match task {
-            Ok(task) => self.begin(place, task.pin(), Work::Hash(Box::new(task))),
+            Ok(task) => self.start_scan(call_key, task.pin(), ScanKind::Hash(Box::new(task))),
             Err(error) => error.into(),
         }
     }
@@ -90,77 +90,86 @@ impl Front {
     /// because every message reports the number of bytes that remain.
     pub(in crate::service) fn snapshot(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         message: &[u8],
         replica: &mut Replica,
-    ) -> Result<Served, Fatal> {
+    ) -> Result<HandlerResult, Fatal> {
         if let Err(malformed) = snapshot::decode(message) {
-            return Ok(Refusal::from(malformed).into());
+            return Ok(RpcError::from(malformed).into());
         }
         let leases = match contents::leases(&replica.view()) {
             Ok(leases) => leases,
-            Err(cold) => return self.again(place, Method::Snapshot, message, &cold, replica),
+            Err(miss) => return self.retry_after_load(call_key, Method::Snapshot, message, &miss, replica),
         };
         let state = replica.store().published().1;
-        let facts = Facts {
+        let metadata = SnapshotMetadata {
             applied: replica.published(),
             conf_state: replica.raft().conf_state().clone(),
             compacted: state.compacted,
             alarms: replica.store().alarms().collect(),
-            members: replica.roster().members().cloned().collect(),
+            members: replica.members().members().cloned().collect(),
             leases,
             auth: replica.auth().clone(),
             storage_version: self.config.storage_version.clone(),
         };
-        let snapshot = Box::new(Snapshot::new(facts, state.revision));
-        Ok(self.begin(place, snapshot.pin(), Work::Count(snapshot)))
+        let snapshot = Box::new(Snapshot::new(metadata, state.revision));
+        Ok(self.start_scan(call_key, snapshot.pinned_revision(), ScanKind::SnapshotSize(snapshot)))
     }
 
     /// Handles `Defragment`. Reclaim frees space continuously, so the call only waits until the space of
     /// everything compacted so far has been freed.
-    pub(in crate::service) fn defragment(&mut self, place: Place, replica: &Replica) -> Served {
+    pub(in crate::service) fn defragment(&mut self, call_key: CallKey, replica: &Replica) -> HandlerResult {
         let compacted = replica.store().published().1.compacted;
         if replica.is_reclaimed(compacted) {
-            return Served::Message(maintenance::defragment());
+            return HandlerResult::Message(maintenance::defragment());
         }
-        self.finishing.push(Finishing { place, compacted, answer: None });
-        Served::Later
+        self.reclaim_waiters.push(ReclaimWaiter { call_key, compacted, response: None });
+        HandlerResult::Pending
     }
 
     /// Holds back the response of an applied physical compaction until revisions up to `compacted` have been
     /// reclaimed.
-    pub(in crate::service) fn finish_compaction(
+    pub(in crate::service) fn wait_for_reclaim(
         &mut self,
-        place: Place,
+        call_key: CallKey,
         compacted: Revision,
-        answer: Response,
+        response: Response,
     ) {
-        self.finishing.push(Finishing { place, compacted, answer: Some(answer) });
+        self.reclaim_waiters.push(ReclaimWaiter { call_key, compacted, response: Some(response) });
     }
 
     /// Responds to the calls for which reclaim has finished.
-    pub(in crate::service) fn answer_finished(&mut self, backend: &mut impl Backend) -> Result<(), Fatal> {
-        if self.finishing.is_empty() {
+    pub(in crate::service) fn respond_to_reclaim_waiters(
+        &mut self,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        if self.reclaim_waiters.is_empty() {
             return Ok(());
         }
-        for waiter in std::mem::take(&mut self.finishing) {
-            if !backend.replica().is_reclaimed(waiter.compacted) {
-                self.finishing.push(waiter);
+        for waiter in std::mem::take(&mut self.reclaim_waiters) {
+            if !store.replica().is_reclaimed(waiter.compacted) {
+                self.reclaim_waiters.push(waiter);
                 continue;
             }
-            let served = match waiter.answer {
-                Some(answer) => Served::Answer(answer),
-                None => Served::Message(maintenance::defragment()),
+            let result = match waiter.response {
+                Some(response) => HandlerResult::Response(response),
+                None => HandlerResult::Message(maintenance::defragment()),
             };
-            let place = waiter.place;
-            self.with(place, |front, server| front.settle(place, served, server, backend))?;
+            let call_key = waiter.call_key;
+            self.with_call(call_key, |dispatcher, server| {
+                dispatcher.respond(call_key, result, server, store)
+            })?;
         }
         Ok(())
     }
 
     /// Removes the reclaim waiters of `conn`, except those for which `keep` returns `true`.
-    pub(in crate::service) fn drop_finishing(&mut self, conn: ConnId, keep: impl Fn(grpc::CallId) -> bool) {
-        self.finishing.retain(|waiter| waiter.place.conn != conn || keep(waiter.place.call));
+    pub(in crate::service) fn retain_reclaim_waiters(
+        &mut self,
+        conn: ConnId,
+        keep: impl Fn(grpc::CallId) -> bool,
+    ) {
+        self.reclaim_waiters.retain(|waiter| waiter.call_key.conn != conn || keep(waiter.call_key.call));
     }
 }
 

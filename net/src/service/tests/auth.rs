@@ -7,44 +7,49 @@ use engine::replica::Config;
 use engine::types::Member;
 use prost::Message;
 
-use super::cluster::Group;
+use super::cluster::TestCluster;
 use super::node::{JWT, Node};
 use super::{PUT, RANGE, WINDOW, failure, get, put};
 use crate::pb::authpb::{Permission, permission::Type};
 use crate::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
-use crate::tls::testing::Authority;
+use crate::tls::testing::TestCa;
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-fn ask<M: Message + Default>(node: &mut Node, client: usize, method: &str, request: &impl Message) -> M {
+fn call_auth<M: Message + Default>(
+    node: &mut Node,
+    client: usize,
+    method: &str,
+    request: &impl Message,
+) -> M {
     node.call(client, &format!("/etcdserverpb.Auth/{method}"), request).unwrap()
 }
 
 /// Returns a member with authentication enabled, and a client. The users are `root` and `ann`, both with the
 /// password `pass`. `ann` may read and write the key `a`.
-fn asking() -> (Node, usize) {
+fn node_with_auth() -> (Node, usize) {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     for name in ["root", "ann"] {
         let user =
             pb::AuthUserAddRequest { name: name.into(), password: "pass".into(), ..Default::default() };
-        ask::<pb::AuthUserAddResponse>(&mut node, client, "UserAdd", &user);
+        call_auth::<pb::AuthUserAddResponse>(&mut node, client, "UserAdd", &user);
         let role = pb::AuthRoleAddRequest { name: name.into() };
-        ask::<pb::AuthRoleAddResponse>(&mut node, client, "RoleAdd", &role);
+        call_auth::<pb::AuthRoleAddResponse>(&mut node, client, "RoleAdd", &role);
         let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
-        ask::<pb::AuthUserGrantRoleResponse>(&mut node, client, "UserGrantRole", &grant);
+        call_auth::<pb::AuthUserGrantRoleResponse>(&mut node, client, "UserGrantRole", &grant);
     }
     let perm = Permission { perm_type: Type::Readwrite as i32, key: b"a"[..].into(), ..Default::default() };
     let grant = pb::AuthRoleGrantPermissionRequest { name: "ann".into(), perm: Some(perm) };
-    ask::<pb::AuthRoleGrantPermissionResponse>(&mut node, client, "RoleGrantPermission", &grant);
-    ask::<pb::AuthEnableResponse>(&mut node, client, "AuthEnable", &pb::AuthEnableRequest {});
+    call_auth::<pb::AuthRoleGrantPermissionResponse>(&mut node, client, "RoleGrantPermission", &grant);
+    call_auth::<pb::AuthEnableResponse>(&mut node, client, "AuthEnable", &pb::AuthEnableRequest {});
     (node, client)
 }
 
 fn token(node: &mut Node, client: usize, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: "pass".into() };
-    ask::<pb::AuthenticateResponse>(node, client, "Authenticate", &request).token
+    call_auth::<pb::AuthenticateResponse>(node, client, "Authenticate", &request).token
 }
 
 fn create(key: &str) -> pb::WatchRequest {
@@ -54,18 +59,18 @@ fn create(key: &str) -> pb::WatchRequest {
 
 #[test]
 pub fn token_identifies_the_caller() {
-    let (mut node, client) = asking();
-    let nobody = failure(3, "etcdserver: user name is empty");
-    assert_eq!(node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap_err(), nobody);
+    let (mut node, client) = node_with_auth();
+    let no_user = failure(3, "etcdserver: user name is empty");
+    assert_eq!(node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap_err(), no_user);
     let token = token(&mut node, client, "ann");
-    let mut code = |path, key, shown: &str| {
-        let shown = [("token", shown)];
+    let mut code = |path, key, presented: &str| {
+        let presented = [("token", presented)];
         let stream = match path {
-            PUT => node.send_with(client, path, &shown, &put(key, "1")),
-            _ => node.send_with(client, path, &shown, &get(key)),
+            PUT => node.send_with(client, path, &presented, &put(key, "1")),
+            _ => node.send_with(client, path, &presented, &get(key)),
         };
-        node.settle();
-        node.answer::<pb::StatusResponse>(client, stream).err().map_or(0, |(code, _)| code)
+        node.run_until_idle();
+        node.take_response::<pb::StatusResponse>(client, stream).err().map_or(0, |(code, _)| code)
     };
     assert_eq!(code(PUT, "a", &token), 0);
     assert_eq!(code(PUT, "b", &token), 7);
@@ -79,27 +84,27 @@ pub fn token_identifies_the_caller() {
 
 #[test]
 pub fn stream_is_authorized_with_the_token_that_opened_it() {
-    let (mut node, client) = asking();
+    let (mut node, client) = node_with_auth();
     let token = token(&mut node, client, "ann");
-    let mut create_watcher = |shown: &[(&'static str, &str)], key| {
-        let stream = node.open_stream(client, WATCH, shown);
-        node.say(client, stream, &create(key));
-        node.settle();
-        let answers = node.messages::<pb::WatchResponse>(client, stream);
-        let [answer] = &answers[..] else { panic!("{answers:?}") };
-        (answer.watch_id, answer.canceled, answer.cancel_reason.clone())
+    let mut create_watcher = |presented: &[(&'static str, &str)], key| {
+        let stream = node.open_stream(client, WATCH, presented);
+        node.send_message(client, stream, &create(key));
+        node.run_until_idle();
+        let responses = node.messages::<pb::WatchResponse>(client, stream);
+        let [response] = &responses[..] else { panic!("{responses:?}") };
+        (response.watch_id, response.canceled, response.cancel_reason.clone())
     };
-    let refused = |text: &str| (-1, true, format!("rpc error: code = {text}"));
+    let rejected = |text: &str| (-1, true, format!("rpc error: code = {text}"));
     assert_eq!(create_watcher(&[("token", &token)], "a"), (0, false, String::new()));
     let denied = "PermissionDenied desc = etcdserver: permission denied";
-    assert_eq!(create_watcher(&[("token", &token)], "b"), refused(denied));
-    assert_eq!(create_watcher(&[], "a"), refused("InvalidArgument desc = etcdserver: user name is empty"));
+    assert_eq!(create_watcher(&[("token", &token)], "b"), rejected(denied));
+    assert_eq!(create_watcher(&[], "a"), rejected("InvalidArgument desc = etcdserver: user name is empty"));
     let unknown = "Unauthenticated desc = etcdserver: invalid auth token";
-    assert_eq!(create_watcher(&[("token", "x")], "a"), refused(unknown));
+    assert_eq!(create_watcher(&[("token", "x")], "a"), rejected(unknown));
     let stream = node.open_stream(client, KEEP_ALIVE, &[]);
-    node.say(client, stream, &pb::LeaseKeepAliveRequest { id: 7 });
-    node.settle();
-    let ended = node.answer::<pb::LeaseKeepAliveResponse>(client, stream);
+    node.send_message(client, stream, &pb::LeaseKeepAliveRequest { id: 7 });
+    node.run_until_idle();
+    let ended = node.take_response::<pb::LeaseKeepAliveResponse>(client, stream);
     assert_eq!(ended.unwrap_err(), failure(3, "etcdserver: user name is empty"));
 }
 
@@ -110,95 +115,98 @@ fn stream_waits_until_the_member_has_applied_its_token() {
     let member = |id| {
         Node::with(move |config| {
             *config = Config::new(7, id, id);
-            config.founders = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
+            config.initial_members = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
             // Give the first member a shorter election timeout, so that it becomes the leader.
             config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
         })
     };
-    let mut group = Group::new([1, 2, 3].map(member).into());
-    group.wait(Duration::from_secs(2));
-    let (leader, third) = (group.connect(0), group.connect(2));
+    let mut cluster = TestCluster::new([1, 2, 3].map(member).into());
+    cluster.run_for(Duration::from_secs(2));
+    let (leader, third) = (cluster.connect(0), cluster.connect(2));
     let path = |method| format!("/etcdserverpb.Auth/{method}");
     let user = pb::AuthUserAddRequest { name: "root".into(), password: "pass".into(), ..Default::default() };
-    group.call::<pb::AuthUserAddResponse>(0, leader, &path("UserAdd"), &user).unwrap();
+    cluster.call::<pb::AuthUserAddResponse>(0, leader, &path("UserAdd"), &user).unwrap();
     let role = pb::AuthRoleAddRequest { name: "root".into() };
-    group.call::<pb::AuthRoleAddResponse>(0, leader, &path("RoleAdd"), &role).unwrap();
+    cluster.call::<pb::AuthRoleAddResponse>(0, leader, &path("RoleAdd"), &role).unwrap();
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-    group.call::<pb::AuthUserGrantRoleResponse>(0, leader, &path("UserGrantRole"), &grant).unwrap();
-    group.call::<pb::AuthEnableResponse>(0, leader, &path("AuthEnable"), &pb::AuthEnableRequest {}).unwrap();
-    group.wait(Duration::from_millis(500));
+    cluster.call::<pb::AuthUserGrantRoleResponse>(0, leader, &path("UserGrantRole"), &grant).unwrap();
+    cluster
+        .call::<pb::AuthEnableResponse>(0, leader, &path("AuthEnable"), &pb::AuthEnableRequest {})
+        .unwrap();
+    cluster.run_for(Duration::from_millis(500));
 
-    group.deaf = Some(3);
+    cluster.unreachable_member = Some(3);
     let login = pb::AuthenticateRequest { name: "root".into(), password: "pass".into() };
-    let answer = group.call::<pb::AuthenticateResponse>(0, leader, &path("Authenticate"), &login).unwrap();
-    group.deaf = None;
-    let (node, shown) = (&mut group.nodes[2], [("token", &answer.token[..])]);
-    let [watch, keep_alive] = [WATCH, KEEP_ALIVE].map(|path| node.open_stream(third, path, &shown));
-    node.say(third, watch, &create("a"));
-    node.say(third, keep_alive, &pb::LeaseKeepAliveRequest { id: 7 });
+    let response =
+        cluster.call::<pb::AuthenticateResponse>(0, leader, &path("Authenticate"), &login).unwrap();
+    cluster.unreachable_member = None;
+    let (node, presented) = (&mut cluster.nodes[2], [("token", &response.token[..])]);
+    let [watch, keep_alive] = [WATCH, KEEP_ALIVE].map(|path| node.open_stream(third, path, &presented));
+    node.send_message(third, watch, &create("a"));
+    node.send_message(third, keep_alive, &pb::LeaseKeepAliveRequest { id: 7 });
     // No member knows this token, so the stream must end at its first message.
     let unknown = node.open_stream(third, KEEP_ALIVE, &[("token", "letters.99999")]);
     for _ in 0..2 {
-        node.say(third, unknown, &pb::LeaseKeepAliveRequest { id: 7 });
+        node.send_message(third, unknown, &pb::LeaseKeepAliveRequest { id: 7 });
     }
-    node.settle();
+    node.run_until_idle();
     assert_eq!(node.messages::<pb::WatchResponse>(third, watch), []);
-    group.wait(Duration::from_secs(1));
-    let node = &mut group.nodes[2];
-    let told = node.messages::<pb::WatchResponse>(third, watch);
-    assert!(matches!(&told[..], [answer] if answer.created && !answer.canceled), "{told:?}");
-    let kept = node.messages::<pb::LeaseKeepAliveResponse>(third, keep_alive);
-    assert!(matches!(&kept[..], [answer] if (answer.id, answer.ttl) == (7, 0)), "{kept:?}");
-    let refused = node.answer::<pb::LeaseKeepAliveResponse>(third, unknown);
-    assert_eq!(refused.unwrap_err(), failure(16, "etcdserver: invalid auth token"));
+    cluster.run_for(Duration::from_secs(1));
+    let node = &mut cluster.nodes[2];
+    let responses = node.messages::<pb::WatchResponse>(third, watch);
+    assert!(matches!(&responses[..], [response] if response.created && !response.canceled), "{responses:?}");
+    let renewals = node.messages::<pb::LeaseKeepAliveResponse>(third, keep_alive);
+    assert!(matches!(&renewals[..], [response] if (response.id, response.ttl) == (7, 0)), "{renewals:?}");
+    let rejected = node.take_response::<pb::LeaseKeepAliveResponse>(third, unknown);
+    assert_eq!(rejected.unwrap_err(), failure(16, "etcdserver: invalid auth token"));
 }
 
 #[test]
 pub fn certificate_identifies_the_caller_unless_a_token_is_present() {
-    let (mut node, client) = asking();
+    let (mut node, client) = node_with_auth();
     let conn = node.conn(client);
-    node.dispatcher.introduce(conn, &Authority::new("ca").issue("ann", &[]).der());
+    node.dispatcher.set_client_cert(conn, &TestCa::new("ca").issue("ann", &[]).der());
     assert!(node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).is_ok());
     let denied = node.call::<pb::PutResponse>(client, PUT, &put("b", "1")).unwrap_err();
     assert_eq!(denied, failure(7, "etcdserver: permission denied"));
     let token = token(&mut node, client, "root");
     let stream = node.send_with(client, PUT, &[("token", &token)], &put("b", "1"));
-    node.settle();
-    assert!(node.answer::<pb::PutResponse>(client, stream).is_ok());
+    node.run_until_idle();
+    assert!(node.take_response::<pb::PutResponse>(client, stream).is_ok());
 }
 
 #[test]
 pub fn users_survive_a_restart_but_simple_tokens_do_not() {
-    let (mut node, client) = asking();
+    let (mut node, client) = node_with_auth();
     let old = token(&mut node, client, "ann");
     let mut node = node.restart(|_| ());
     let client = node.connect(WINDOW);
     let stream = node.send_with(client, RANGE, &[("token", &old)], &get("a"));
-    node.settle();
-    assert_eq!(node.answer::<pb::RangeResponse>(client, stream).unwrap_err().0, 16);
+    node.run_until_idle();
+    assert_eq!(node.take_response::<pb::RangeResponse>(client, stream).unwrap_err().0, 16);
     let token = token(&mut node, client, "ann");
     let stream = node.send_with(client, RANGE, &[("token", &token)], &get("a"));
-    node.settle();
-    assert!(node.answer::<pb::RangeResponse>(client, stream).is_ok());
+    node.run_until_idle();
+    assert!(node.take_response::<pb::RangeResponse>(client, stream).is_ok());
 }
 
 #[test]
 fn jwt_survives_a_restart_but_not_an_auth_change() {
     JWT.set(true);
-    let (mut node, client) = asking();
+    let (mut node, client) = node_with_auth();
     let token = token(&mut node, client, "ann");
     let mut node = node.restart(|_| ());
     let client = node.connect(WINDOW);
     let read = |node: &mut Node| {
         let stream = node.send_with(client, RANGE, &[("token", &token)], &get("a"));
-        node.settle();
-        node.answer::<pb::RangeResponse>(client, stream).map(drop)
+        node.run_until_idle();
+        node.take_response::<pb::RangeResponse>(client, stream).map(drop)
     };
     assert_eq!(read(&mut node), Ok(()));
     let root = self::token(&mut node, client, "root");
     let role = pb::AuthRoleAddRequest { name: "more".into() };
     let stream = node.send_with(client, "/etcdserverpb.Auth/RoleAdd", &[("token", &root)], &role);
-    node.settle();
-    node.answer::<pb::AuthRoleAddResponse>(client, stream).unwrap();
+    node.run_until_idle();
+    node.take_response::<pb::AuthRoleAddResponse>(client, stream).unwrap();
     assert_eq!(read(&mut node).unwrap_err(), failure(3, "etcdserver: revision of auth store is old"));
 }

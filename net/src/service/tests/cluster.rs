@@ -5,18 +5,18 @@ use std::time::Duration;
 use prost::Message;
 
 use super::WINDOW;
-use super::node::{Failure, Node};
+use super::node::{CallError, Node};
 
 /// Several members and the network between them.
-pub struct Group {
+pub struct TestCluster {
     pub nodes: Vec<Node>,
     /// The ID of a member whose incoming messages are dropped.
-    pub deaf: Option<u64>,
+    pub unreachable_member: Option<u64>,
 }
 
-impl Group {
-    pub fn new(nodes: Vec<Node>) -> Group {
-        Group { nodes, deaf: None }
+impl TestCluster {
+    pub fn new(nodes: Vec<Node>) -> TestCluster {
+        TestCluster { nodes, unreachable_member: None }
     }
 
     /// Connects a client to the member at index `node`.
@@ -25,17 +25,19 @@ impl Group {
     }
 
     /// Runs all members and delivers their messages until there is no more progress.
-    pub fn settle(&mut self) {
+    pub fn run_until_idle(&mut self) {
         loop {
-            self.nodes.iter_mut().for_each(Node::settle);
-            self.nodes.iter_mut().filter(|node| node.replica.wants_reopening()).for_each(Node::reopen);
+            self.nodes.iter_mut().for_each(Node::run_until_idle);
+            self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
             let polled =
                 |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
             let messages: Vec<_> = self.nodes.iter_mut().flat_map(polled).collect();
             if messages.is_empty() {
                 return;
             }
-            for message in messages.into_iter().filter(|message| Some(message.to()) != self.deaf) {
+            for message in
+                messages.into_iter().filter(|message| Some(message.to()) != self.unreachable_member)
+            {
                 let to = message.to();
                 if let Some(node) = self.nodes.iter_mut().find(|node| node.replica.member() == to) {
                     // A message is rejected only if it is out of date, so the error can be ignored.
@@ -52,18 +54,18 @@ impl Group {
         client: usize,
         path: &str,
         request: &impl Message,
-    ) -> Result<M, Failure> {
+    ) -> Result<M, CallError> {
         let stream = self.nodes[node].send(client, path, request);
-        self.settle();
-        self.nodes[node].answer(client, stream)
+        self.run_until_idle();
+        self.nodes[node].take_response(client, stream)
     }
 
     /// Advances the simulated clock by `time` in steps of 100 ms, running the cluster after each step.
-    pub fn wait(&mut self, time: Duration) {
+    pub fn run_for(&mut self, time: Duration) {
         let step = Duration::from_millis(100);
         for _ in 0..time.as_millis() / step.as_millis() {
-            self.nodes.iter_mut().for_each(|node| node.wait(step));
-            self.settle();
+            self.nodes.iter_mut().for_each(|node| node.advance_time(step));
+            self.run_until_idle();
         }
     }
 }

@@ -7,14 +7,14 @@ use super::{PUT, WINDOW, put};
 use crate::pb::etcdserverpb as pb;
 
 /// Runs tests from the neighbouring modules again, with their clients on a frontend thread.
-fn again(tests: &[fn()]) {
+fn run_on_frontend(tests: &[fn()]) {
     ON_FRONTEND.set(true);
     tests.iter().for_each(|test| test());
 }
 
 #[test]
 fn basic_calls_work_on_a_frontend_thread() {
-    again(&[
+    run_on_frontend(&[
         super::every_kv_method_returns_its_response,
         super::errors_use_the_same_codes_and_texts_as_etcd,
         super::alarm_status_member_list_and_health_calls_are_served,
@@ -24,7 +24,7 @@ fn basic_calls_work_on_a_frontend_thread() {
 
 #[test]
 fn streamed_responses_work_on_a_frontend_thread() {
-    again(&[
+    run_on_frontend(&[
         super::large_response_is_streamed_in_bounded_memory,
         super::selective_filter_returns_all_matches_across_iterations,
         super::cancelled_large_range_releases_its_state,
@@ -37,7 +37,7 @@ fn streamed_responses_work_on_a_frontend_thread() {
 
 #[test]
 fn cache_misses_are_handled_on_a_frontend_thread() {
-    again(&[
+    run_on_frontend(&[
         super::cold_data_is_loaded_on_demand_after_a_restart,
         super::values_that_exceed_the_cache_together_are_loaded_one_at_a_time,
     ]);
@@ -46,7 +46,7 @@ fn cache_misses_are_handled_on_a_frontend_thread() {
 #[test]
 fn watches_work_on_a_frontend_thread() {
     use super::watch::*;
-    again(&[
+    run_on_frontend(&[
         watcher_receives_events_until_it_is_cancelled,
         rejected_create_requests_keep_the_stream_open,
         watchers_handle_past_future_and_compacted_start_revisions,
@@ -62,7 +62,7 @@ fn watches_work_on_a_frontend_thread() {
 #[test]
 fn leases_work_on_a_frontend_thread() {
     use super::lease::*;
-    again(&[
+    run_on_frontend(&[
         lease_deletes_its_keys_when_it_expires_or_is_revoked,
         lease_ids_and_ttls_are_validated,
         put_moves_a_key_between_leases,
@@ -79,20 +79,20 @@ fn forwarded_call_is_cancelled_on_the_replica_thread_at_its_deadline() {
     ON_FRONTEND.set(true);
     let mut node = Node::new();
     let client = node.connect(WINDOW);
-    node.hold_log(true);
+    node.block_wal(true);
     let stream = node.send_with(client, PUT, &[("grpc-timeout", "1S")], &put("a", "1"));
-    node.settle();
-    assert_eq!(node.calls_elsewhere(), 1);
-    node.wait(Duration::from_secs(2));
-    node.settle();
-    assert_eq!(node.answer::<pb::PutResponse>(client, stream).unwrap_err().0, 4);
-    assert_eq!(node.calls_elsewhere(), 0);
+    node.run_until_idle();
+    assert_eq!(node.forwarded_calls(), 1);
+    node.advance_time(Duration::from_secs(2));
+    node.run_until_idle();
+    assert_eq!(node.take_response::<pb::PutResponse>(client, stream).unwrap_err().0, 4);
+    assert_eq!(node.forwarded_calls(), 0);
 }
 
 #[test]
 fn authentication_works_on_a_frontend_thread() {
     use super::auth::*;
-    again(&[
+    run_on_frontend(&[
         token_identifies_the_caller,
         stream_is_authorized_with_the_token_that_opened_it,
         certificate_identifies_the_caller_unless_a_token_is_present,
@@ -102,7 +102,7 @@ fn authentication_works_on_a_frontend_thread() {
 
 #[test]
 fn maintenance_and_cluster_calls_work_on_a_frontend_thread() {
-    again(&[
+    run_on_frontend(&[
         super::full_store::hash_kv_handles_current_past_and_compacted_revisions,
         super::full_store::snapshot_is_streamed_in_chunks_followed_by_a_digest,
         super::members::membership_changes_return_the_same_results_and_errors_as_etcd,
@@ -119,15 +119,15 @@ fn new_channel_is_opened_when_stream_ids_run_out() {
     for _ in 0..50 {
         node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
     }
-    let (open, all) = node.ways();
+    let (open, all) = node.channels();
     assert!(
         open == 2 && all >= 5,
         "{open} of {all} channels are open; expected only the newest and the stream's"
     );
-    node.say(client, stream, &pb::LeaseKeepAliveRequest { id: 7 });
-    node.settle();
+    node.send_message(client, stream, &pb::LeaseKeepAliveRequest { id: 7 });
+    node.run_until_idle();
     assert_eq!(node.messages::<pb::LeaseKeepAliveResponse>(client, stream).len(), 1);
     node.cancel(client, stream);
-    node.settle();
-    assert_eq!(node.ways().0, 1);
+    node.run_until_idle();
+    assert_eq!(node.channels().0, 1);
 }

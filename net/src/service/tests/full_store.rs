@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::node::{Node, Stream};
+use super::node::{Node, ReceivedStream};
 use super::{COMPACT, DELETE, PUT, WINDOW, failure, get, put, range, revision};
 use crate::pb::etcdserverpb as pb;
 
@@ -10,7 +10,7 @@ const HASH_KV: &str = "/etcdserverpb.Maintenance/HashKV";
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
-fn filled(node: &mut Node, client: usize) {
+fn fill_store(node: &mut Node, client: usize) {
     for n in 0..600 {
         let value = "v".repeat(1000);
         let _: pb::PutResponse = node.call(client, PUT, &put(&format!("key{}", n % 200), &value)).unwrap();
@@ -18,13 +18,13 @@ fn filled(node: &mut Node, client: usize) {
 }
 
 /// Decodes all messages that a stream has received.
-fn messages<M: Message + Default>(stream: &Stream) -> Vec<M> {
+fn messages<M: Message + Default>(stream: &ReceivedStream) -> Vec<M> {
     let (mut rest, mut messages) = (&stream.data[..], Vec::new());
-    while let Some((prefix, behind)) = rest.split_at_checked(5) {
+    while let Some((prefix, after)) = rest.split_at_checked(5) {
         let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-        let (message, behind) = behind.split_at(len);
+        let (message, after) = after.split_at(len);
         messages.push(M::decode(message).unwrap());
-        rest = behind;
+        rest = after;
     }
     messages
 }
@@ -39,7 +39,7 @@ pub fn hash_kv_handles_current_past_and_compacted_revisions() {
     let empty = hash(&mut node, 0).unwrap();
     assert_eq!(revision(&empty.header), 1);
     assert_eq!((empty.hash, empty.compact_revision, empty.hash_revision), (1_084_519_789, -1, 1));
-    filled(&mut node, client);
+    fill_store(&mut node, client);
     let then = hash(&mut node, 300).unwrap();
     assert_eq!((revision(&then.header), then.compact_revision, then.hash_revision), (601, -1, 300));
     assert_eq!(
@@ -63,23 +63,23 @@ pub fn hash_kv_handles_current_past_and_compacted_revisions() {
 pub fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
-    filled(&mut node, client);
+    fill_store(&mut node, client);
     let stream = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
     // A concurrent write is not blocked by the snapshot and does not appear in it.
     let _: pb::PutResponse = node.call(client, PUT, &put("later", "")).unwrap();
-    node.settle();
-    let answer = node.stream(client, stream);
-    assert_eq!(answer.status, Some(0), "{}", answer.message);
-    let messages = messages::<pb::SnapshotResponse>(answer);
-    let (last, pieces) = messages.split_last().unwrap();
-    let image: Vec<u8> = pieces.iter().flat_map(|piece| piece.blob.to_vec()).collect();
+    node.run_until_idle();
+    let response = node.stream(client, stream);
+    assert_eq!(response.status, Some(0), "{}", response.message);
+    let messages = messages::<pb::SnapshotResponse>(response);
+    let (last, chunks) = messages.split_last().unwrap();
+    let image: Vec<u8> = chunks.iter().flat_map(|chunk| chunk.blob.to_vec()).collect();
     assert!(image.len() > 600_000 && image.len().is_multiple_of(4096));
     assert!(!image.windows(5).any(|bytes| bytes == b"later"));
     let mut left = image.len();
-    for piece in pieces {
-        left -= piece.blob.len();
-        assert_eq!((piece.remaining_bytes, &piece.version[..], &piece.header), (left as u64, "3.6.0", &None));
-        assert!(piece.blob.len() == 32 << 10 || left == 0);
+    for chunk in chunks {
+        left -= chunk.blob.len();
+        assert_eq!((chunk.remaining_bytes, &chunk.version[..], &chunk.header), (left as u64, "3.6.0", &None));
+        assert!(chunk.blob.len() == 32 << 10 || left == 0);
     }
     assert_eq!((left, last.blob.len(), last.remaining_bytes), (0, 32, 0));
     assert!(node.output_len_max < 300_000, "{} bytes of output", node.output_len_max);
@@ -89,10 +89,10 @@ pub fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
 pub fn range_stream_reads_one_revision_and_respects_flow_control() {
     let mut node = Node::new();
     let (client, other) = (node.connect(WINDOW), node.connect(WINDOW));
-    filled(&mut node, client);
-    node.grant(client, false);
+    fill_store(&mut node, client);
+    node.set_window_updates(client, false);
     let stream = node.send(client, RANGE_STREAM, &range("key", "kez"));
-    node.settle();
+    node.run_until_idle();
     let sent = node.stream(client, stream).data.len();
     assert!((1000..=WINDOW as usize).contains(&sent), "{sent} bytes");
     // Later changes do not appear in the response, and compacting them removes nothing from it.
@@ -101,10 +101,10 @@ pub fn range_stream_reads_one_revision_and_respects_flow_control() {
     let compact = pb::CompactionRequest { revision: 602, physical: false };
     let _: pb::CompactionResponse = node.call(other, COMPACT, &compact).unwrap();
     node.open_windows(client, stream, 1 << 20);
-    node.settle();
-    let answer = node.stream(client, stream);
-    assert_eq!(answer.status, Some(0), "{}", answer.message);
-    let parts: Vec<_> = messages::<pb::RangeStreamResponse>(answer)
+    node.run_until_idle();
+    let response = node.stream(client, stream);
+    assert_eq!(response.status, Some(0), "{}", response.message);
+    let parts: Vec<_> = messages::<pb::RangeStreamResponse>(response)
         .into_iter()
         .map(|part| part.range_response.unwrap())
         .collect();
@@ -122,11 +122,11 @@ pub fn range_stream_reads_one_revision_and_respects_flow_control() {
 pub fn range_stream_rejects_unsupported_options() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
-    let mut refusal = |request: pb::RangeRequest| {
+    let mut status_of = |request: pb::RangeRequest| {
         let stream = node.send(client, RANGE_STREAM, &request);
-        node.settle();
-        let answer = node.stream(client, stream);
-        (answer.status.unwrap(), answer.message.clone())
+        node.run_until_idle();
+        let response = node.stream(client, stream);
+        (response.status.unwrap(), response.message.clone())
     };
     let sorted = |target, order| pb::RangeRequest {
         sort_target: target as i32,
@@ -135,32 +135,32 @@ pub fn range_stream_rejects_unsupported_options() {
     };
     use pb::range_request::{SortOrder, SortTarget};
     let order = "RangeStream does not support custom sort orders";
-    assert_eq!(refusal(sorted(SortTarget::Key, SortOrder::Descend)), failure(12, order));
-    assert_eq!(refusal(sorted(SortTarget::Value, SortOrder::Ascend)), failure(12, order));
+    assert_eq!(status_of(sorted(SortTarget::Key, SortOrder::Descend)), failure(12, order));
+    assert_eq!(status_of(sorted(SortTarget::Value, SortOrder::Ascend)), failure(12, order));
     let filtered = pb::RangeRequest { min_mod_revision: 1, ..sorted(SortTarget::Key, SortOrder::Ascend) };
-    assert_eq!(refusal(filtered), failure(12, "RangeStream does not support revision filters"));
-    assert_eq!(refusal(get("")), failure(3, "etcdserver: key is not provided"));
+    assert_eq!(status_of(filtered), failure(12, "RangeStream does not support revision filters"));
+    assert_eq!(status_of(get("")), failure(3, "etcdserver: key is not provided"));
     let future = pb::RangeRequest { revision: 9, ..get("a") };
-    assert_eq!(refusal(future), failure(11, "etcdserver: mvcc: required revision is a future revision"));
-    assert_eq!(refusal(sorted(SortTarget::Value, SortOrder::None)), failure(0, ""));
+    assert_eq!(status_of(future), failure(11, "etcdserver: mvcc: required revision is a future revision"));
+    assert_eq!(status_of(sorted(SortTarget::Value, SortOrder::None)), failure(0, ""));
 }
 
 #[test]
 fn snapshot_respects_flow_control_and_can_be_cancelled() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
-    filled(&mut node, client);
-    node.grant(client, false);
+    fill_store(&mut node, client);
+    node.set_window_updates(client, false);
     let stream = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
-    node.settle();
+    node.run_until_idle();
     let sent = node.stream(client, stream).data.len();
     assert!(sent <= WINDOW as usize, "{sent} bytes");
     node.cancel(client, stream);
-    node.settle();
+    node.run_until_idle();
     let stream = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
     node.close(client);
-    node.settle();
-    assert!(stream > 0 && node.dispatcher.answers.is_empty() && node.dispatcher.tasks.is_empty());
+    node.run_until_idle();
+    assert!(stream > 0 && node.dispatcher.responses.is_empty() && node.dispatcher.scans.is_empty());
 }
 
 /// A `HashKV` request with an unknown field, which makes the message large.
@@ -180,12 +180,12 @@ fn held_request_counts_against_the_memory_limit_until_its_call_ends() {
     for n in 0..5000 {
         node.send(client, PUT, &put(&format!("key{n}"), "v"));
     }
-    node.settle();
-    let before = node.waiting_bytes(client);
+    node.run_until_idle();
+    let before = node.buffered_bytes(client);
     let begin = |node: &mut Node, revision: i64| {
         node.send(client, COMPACT, &pb::CompactionRequest { revision, physical: false });
         while node.replica.store().published().1.compacted.0 < revision {
-            assert!(node.turn());
+            assert!(node.run_once());
         }
         let stream = node.open_stream(client, HASH_KV, &[]);
         let mut message = Vec::new();
@@ -194,17 +194,17 @@ fn held_request_counts_against_the_memory_limit_until_its_call_ends() {
             padded.encode(out).expect("encoding into a Vec cannot fail")
         });
         node.push_body(client, stream, &message, true);
-        assert!(node.waiting_bytes(client) >= before + LEN, "{}", node.waiting_bytes(client));
+        assert!(node.buffered_bytes(client) >= before + LEN, "{}", node.buffered_bytes(client));
         stream
     };
     let stream = begin(&mut node, 4000);
-    node.settle();
-    node.answer::<pb::HashKvResponse>(client, stream).unwrap();
-    assert_eq!(node.waiting_bytes(client), before);
+    node.run_until_idle();
+    node.take_response::<pb::HashKvResponse>(client, stream).unwrap();
+    assert_eq!(node.buffered_bytes(client), before);
     let stream = begin(&mut node, 5000);
     node.cancel(client, stream);
-    assert!(node.waiting_bytes(client) < before + LEN && node.dispatcher.held.is_empty());
-    node.settle();
-    assert_eq!(node.waiting_bytes(client), before);
-    assert!(node.dispatcher.waiting.is_empty());
+    assert!(node.buffered_bytes(client) < before + LEN && node.dispatcher.held_requests.is_empty());
+    node.run_until_idle();
+    assert_eq!(node.buffered_bytes(client), before);
+    assert!(node.dispatcher.pending.is_empty());
 }

@@ -9,30 +9,31 @@ const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 
 impl Node {
-    fn grant_lease(&mut self, client: usize, id: i64, ttl: i64) -> Result<(i64, i64), Failure> {
-        let answer: Result<pb::LeaseGrantResponse, _> =
+    fn grant_lease(&mut self, client: usize, id: i64, ttl: i64) -> Result<(i64, i64), CallError> {
+        let response: Result<pb::LeaseGrantResponse, _> =
             self.call(client, GRANT, &pb::LeaseGrantRequest { id, ttl });
-        answer.map(|answer| (answer.id, answer.ttl))
+        response.map(|response| (response.id, response.ttl))
     }
 
-    fn revoke(&mut self, client: usize, id: i64) -> Result<i64, Failure> {
-        let answer: Result<pb::LeaseRevokeResponse, _> =
+    fn revoke(&mut self, client: usize, id: i64) -> Result<i64, CallError> {
+        let response: Result<pb::LeaseRevokeResponse, _> =
             self.call(client, REVOKE, &pb::LeaseRevokeRequest { id });
-        answer.map(|answer| revision(&answer.header))
+        response.map(|response| revision(&response.header))
     }
 
     /// Returns the remaining TTL and the granted TTL in seconds, and the attached keys.
     fn time_to_live(&mut self, client: usize, id: i64) -> (i64, i64, Vec<String>) {
         let request = pb::LeaseTimeToLiveRequest { id, keys: true };
-        let answer: pb::LeaseTimeToLiveResponse = self.call(client, TIME_TO_LIVE, &request).unwrap();
-        assert_eq!(answer.id, id);
-        let keys = answer.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned());
-        (answer.ttl, answer.granted_ttl, keys.collect())
+        let response: pb::LeaseTimeToLiveResponse = self.call(client, TIME_TO_LIVE, &request).unwrap();
+        assert_eq!(response.id, id);
+        let keys = response.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned());
+        (response.ttl, response.granted_ttl, keys.collect())
     }
 
     fn leases(&mut self, client: usize) -> Vec<i64> {
-        let answer: pb::LeaseLeasesResponse = self.call(client, LEASES, &pb::LeaseLeasesRequest {}).unwrap();
-        answer.leases.iter().map(|lease| lease.id).collect()
+        let response: pb::LeaseLeasesResponse =
+            self.call(client, LEASES, &pb::LeaseLeasesRequest {}).unwrap();
+        response.leases.iter().map(|lease| lease.id).collect()
     }
 
     fn put_leased(&mut self, client: usize, key: &str, lease: i64) {
@@ -41,30 +42,30 @@ impl Node {
     }
 
     fn keys(&mut self, client: usize) -> (i64, Vec<(String, i64)>) {
-        let answer: pb::RangeResponse = self.call(client, RANGE, &range("a", "z")).unwrap();
+        let response: pb::RangeResponse = self.call(client, RANGE, &range("a", "z")).unwrap();
         let key =
             |kv: &crate::pb::mvccpb::KeyValue| (String::from_utf8_lossy(&kv.key).into_owned(), kv.lease);
-        (revision(&answer.header), answer.kvs.iter().map(key).collect())
+        (revision(&response.header), response.kvs.iter().map(key).collect())
     }
 
     /// Advances the clock in steps of 100 ms, so that no check for expired leases is skipped.
-    fn pass(&mut self, seconds: u64) {
+    fn run_for_seconds(&mut self, seconds: u64) {
         for _ in 0..seconds * 10 {
-            self.wait(Duration::from_millis(100));
-            self.settle();
+            self.advance_time(Duration::from_millis(100));
+            self.run_until_idle();
         }
     }
 
     fn renew(&mut self, client: usize, stream: u32, id: i64) -> Vec<(i64, i64)> {
         self.push(client, stream, &pb::LeaseKeepAliveRequest { id }, false);
-        self.settle();
+        self.run_until_idle();
         self.renewed(client, stream)
     }
 
     /// Returns the lease ID and TTL of each new response on a keep-alive stream.
     fn renewed(&mut self, client: usize, stream: u32) -> Vec<(i64, i64)> {
-        let answers: Vec<pb::LeaseKeepAliveResponse> = self.messages(client, stream);
-        answers.iter().map(|answer| (answer.id, answer.ttl)).collect()
+        let responses: Vec<pb::LeaseKeepAliveResponse> = self.messages(client, stream);
+        responses.iter().map(|response| (response.id, response.ttl)).collect()
     }
 }
 
@@ -82,9 +83,9 @@ pub fn lease_deletes_its_keys_when_it_expires_or_is_revoked() {
     node.put_leased(client, "c", chosen);
     assert_eq!(node.time_to_live(client, 7), (5, 5, vec!["a".into(), "b".into()]));
     assert_eq!(node.leases(client), [7, chosen]);
-    node.pass(4);
+    node.run_for_seconds(4);
     assert_eq!(node.time_to_live(client, 7).0, 1);
-    node.pass(2);
+    node.run_for_seconds(2);
     assert_eq!(
         node.keys(client),
         (5, vec![("c".into(), chosen)]),
@@ -111,8 +112,8 @@ pub fn lease_ids_and_ttls_are_validated() {
     let revoked = node.revoke(client, 8);
     assert_eq!(revoked, Ok(1), "revoking a lease without keys must not create a revision");
     let unset = pb::LeaseTimeToLiveRequest { id: 0, keys: false };
-    let answer: pb::LeaseTimeToLiveResponse = node.call(client, TIME_TO_LIVE, &unset).unwrap();
-    assert_eq!((answer.ttl, answer.granted_ttl), (-1, 0));
+    let response: pb::LeaseTimeToLiveResponse = node.call(client, TIME_TO_LIVE, &unset).unwrap();
+    assert_eq!((response.ttl, response.granted_ttl), (-1, 0));
 }
 
 #[test]
@@ -145,20 +146,20 @@ pub fn keep_alive_stream_renews_leases() {
     node.put_leased(client, "a", 7);
     let stream = node.open_stream(client, KEEP_ALIVE, &[]);
     for _ in 0..5 {
-        node.pass(2);
+        node.run_for_seconds(2);
         assert_eq!(node.renew(client, stream, 7), [(7, 3)]);
     }
     assert_eq!(node.renew(client, stream, 8), [(8, 0)]);
     assert_eq!(node.keys(client).1.len(), 1);
     node.half_close(client, stream);
-    node.settle();
+    node.run_until_idle();
     assert_eq!(node.stream(client, stream).status, Some(0));
-    node.pass(4);
+    node.run_for_seconds(4);
     assert_eq!(node.keys(client).1, []);
 
     let broken = node.open_stream(client, KEEP_ALIVE, &[]);
     node.push(client, broken, &pb::PutRequest { key: "no number".into(), ..Default::default() }, false);
-    node.settle();
+    node.run_until_idle();
     assert_eq!(node.stream(client, broken).status, Some(13));
 }
 
@@ -169,20 +170,20 @@ pub fn renewal_of_an_expired_lease_waits_for_its_revocation() {
     node.grant_lease(client, 7, 3).unwrap();
     node.grant_lease(client, 8, 60).unwrap();
     let stream = node.open_stream(client, KEEP_ALIVE, &[]);
-    node.hold_log(true);
-    node.pass(4);
+    node.block_wal(true);
+    node.run_for_seconds(4);
     assert_eq!(node.renew(client, stream, 7), []);
     assert_eq!(node.renew(client, stream, 8), [], "responses must keep the order of the requests");
     let other = node.open_stream(client, KEEP_ALIVE, &[]);
     assert_eq!(node.renew(client, other, 8), [(8, 60)]);
-    let gone = node.open_stream(client, KEEP_ALIVE, &[]);
-    assert_eq!(node.renew(client, gone, 7), []);
-    node.cancel(client, gone);
+    let removed = node.open_stream(client, KEEP_ALIVE, &[]);
+    assert_eq!(node.renew(client, removed, 7), []);
+    node.cancel(client, removed);
     node.half_close(client, stream);
-    node.settle();
+    node.run_until_idle();
     assert_eq!(node.stream(client, stream).status, None);
-    node.hold_log(false);
-    node.settle();
+    node.block_wal(false);
+    node.run_until_idle();
     assert_eq!(node.renewed(client, stream), [(7, 0), (8, 60)]);
     assert_eq!(node.stream(client, stream).status, Some(0));
 }
@@ -193,7 +194,7 @@ fn leases_and_attached_keys_survive_a_restart_with_their_full_ttl() {
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 10).unwrap();
     node.put_leased(client, "a", 7);
-    node.pass(9);
+    node.run_for_seconds(9);
     let mut node = node.restart(|_| ());
     let client = node.connect(WINDOW);
     // After a restart, the lease has its full TTL plus one election timeout.
@@ -201,13 +202,13 @@ fn leases_and_attached_keys_survive_a_restart_with_their_full_ttl() {
     let stream = node.open_stream(client, KEEP_ALIVE, &[]);
     assert_eq!(node.renew(client, stream, 7), [(7, 10)]);
     assert_eq!(node.time_to_live(client, 7).0, 10);
-    node.pass(11);
+    node.run_for_seconds(11);
     assert_eq!(node.keys(client).1, []);
 }
 
 #[test]
 pub fn lease_with_many_keys_is_revoked_in_one_revision() {
-    let mut node = Node::with(|config| config.apply_slice = Budget(64));
+    let mut node = Node::with(|config| config.apply_budget = Budget(64));
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 600).unwrap();
     for n in 0..1000 {

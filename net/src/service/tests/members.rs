@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use engine::types::Member;
 
-use super::cluster::Group;
-use super::node::{Failure, Node};
+use super::cluster::TestCluster;
+use super::node::{CallError, Node};
 use super::{PUT, RANGE, WINDOW, failure, get, put};
 use crate::pb::etcdserverpb as pb;
 
@@ -23,15 +23,15 @@ fn add(urls: &[&str], is_learner: bool) -> pb::MemberAddRequest {
     pb::MemberAddRequest { peer_ur_ls: urls.iter().map(|url| (*url).into()).collect(), is_learner }
 }
 
-fn named(config: &mut engine::replica::Config) {
+fn with_name_and_urls(config: &mut engine::replica::Config) {
     config.name = "m".into();
     config.client_urls = vec!["http://127.0.0.1:79".into()];
-    config.founders[0].peer_urls = vec!["http://127.0.0.1:80".into()];
+    config.initial_members[0].peer_urls = vec!["http://127.0.0.1:80".into()];
 }
 
 #[test]
 pub fn membership_changes_return_the_same_results_and_errors_as_etcd() {
-    let mut node = Node::with(named);
+    let mut node = Node::with(with_name_and_urls);
     let client = node.connect(WINDOW);
     let list: pb::MemberListResponse = node.call(client, LIST, &pb::MemberListRequest::default()).unwrap();
     let own = &list.members[0];
@@ -42,7 +42,7 @@ pub fn membership_changes_return_the_same_results_and_errors_as_etcd() {
     );
 
     let mut assert_rejected =
-        |path: &str, request: &dyn Fn(&mut Node, &str) -> Result<(), Failure>, code, text| {
+        |path: &str, request: &dyn Fn(&mut Node, &str) -> Result<(), CallError>, code, text| {
             assert_eq!(request(&mut node, path), Err(failure(code, text)), "{path}");
         };
     let added = |request: pb::MemberAddRequest| {
@@ -90,11 +90,11 @@ pub fn membership_changes_return_the_same_results_and_errors_as_etcd() {
     );
 
     let urls = ["http://127.0.0.1:82", " http://127.0.0.1:81"];
-    let answer: pb::MemberAddResponse = node.call(client, ADD, &add(&urls, true)).unwrap();
-    let learner = answer.member.unwrap();
+    let response: pb::MemberAddResponse = node.call(client, ADD, &add(&urls, true)).unwrap();
+    let learner = response.member.unwrap();
     assert_eq!(learner.peer_ur_ls, ["http://127.0.0.1:81", "http://127.0.0.1:82"]);
-    assert_eq!((answer.members.len(), learner.is_learner, answer.header.unwrap().revision), (2, true, 0));
-    assert!(answer.members.contains(&learner));
+    assert_eq!((response.members.len(), learner.is_learner, response.header.unwrap().revision), (2, true, 0));
+    assert!(response.members.contains(&learner));
     // The ID is derived from the SHA-1 hash of "http://127.0.0.1:81http://127.0.0.1:821800000000".
     assert_eq!(learner.id, 4_753_686_793_373_614_950);
     let too_many = node.call::<pb::MemberAddResponse>(client, ADD, &add(&["http://127.0.0.1:83"], true));
@@ -107,109 +107,112 @@ pub fn membership_changes_return_the_same_results_and_errors_as_etcd() {
     // The URLs of an update are stored exactly as they were sent.
     let urls = ["http://127.0.0.1:85", " http://127.0.0.1:84"];
     let update = pb::MemberUpdateRequest { id: learner.id, peer_ur_ls: urls.map(String::from).into() };
-    let answer: pb::MemberUpdateResponse = node.call(client, UPDATE, &update).unwrap();
-    assert!(answer.members.iter().any(|member| member.peer_ur_ls == urls));
+    let response: pb::MemberUpdateResponse = node.call(client, UPDATE, &update).unwrap();
+    assert!(response.members.iter().any(|member| member.peer_ur_ls == urls));
     let remove = pb::MemberRemoveRequest { id: learner.id };
-    let answer: pb::MemberRemoveResponse = node.call(client, REMOVE, &remove).unwrap();
-    assert_eq!(answer.members.iter().map(|member| member.id).collect::<Vec<_>>(), [8]);
+    let response: pb::MemberRemoveResponse = node.call(client, REMOVE, &remove).unwrap();
+    assert_eq!(response.members.iter().map(|member| member.id).collect::<Vec<_>>(), [8]);
 
     let to = |target_id| pb::MoveLeaderRequest { target_id };
-    let answer = node.call::<pb::MoveLeaderResponse>(client, MOVE_LEADER, &to(8));
-    assert_eq!(answer, Ok(pb::MoveLeaderResponse { header: None }));
-    let answer = node.call::<pb::MoveLeaderResponse>(client, MOVE_LEADER, &to(9));
-    assert_eq!(answer, Err(failure(9, "etcdserver: bad leader transferee")));
+    let response = node.call::<pb::MoveLeaderResponse>(client, MOVE_LEADER, &to(8));
+    assert_eq!(response, Ok(pb::MoveLeaderResponse { header: None }));
+    let response = node.call::<pb::MoveLeaderResponse>(client, MOVE_LEADER, &to(9));
+    assert_eq!(response, Err(failure(9, "etcdserver: bad leader transferee")));
 }
 
 /// Regression test: three new members replaced two old ones, and the remaining old member was killed before
 /// its next checkpoint. After its restart it never learned how to reach the new members.
 #[test]
 fn restarted_member_reports_membership_changes_since_its_checkpoint() {
-    let mut node = Node::with(named);
+    let mut node = Node::with(with_name_and_urls);
     let client = node.connect(WINDOW);
     node.call::<pb::MemberAddResponse>(client, ADD, &add(&["http://127.0.0.1:81"], true)).unwrap();
     node.reopen();
-    assert_eq!(node.replica.roster().members().count(), 2);
-    assert!(node.replica.roster_changes() > 0, "the checkpoint had only one member");
+    assert_eq!(node.replica.members().members().count(), 2);
+    assert!(node.replica.membership_change_count() > 0, "the checkpoint had only one member");
 }
 
 /// A single member sends no heartbeats, so none can be late until a second member is added.
 #[test]
 fn leader_counts_late_heartbeats() {
-    let mut node = Node::with(named);
+    let mut node = Node::with(with_name_and_urls);
     let client = node.connect(WINDOW);
     let interval = Duration::from_millis(100);
-    node.wait(5 * interval);
-    assert_eq!(node.replica.heartbeats_late(), 0);
+    node.advance_time(5 * interval);
+    assert_eq!(node.replica.late_heartbeats(), 0);
     node.call::<pb::MemberAddResponse>(client, ADD, &add(&["http://127.0.0.1:81"], true)).unwrap();
-    node.wait(interval);
-    assert_eq!(node.replica.heartbeats_late(), 0);
-    node.wait(2 * interval);
-    assert_eq!(node.replica.heartbeats_late(), 1);
+    node.advance_time(interval);
+    assert_eq!(node.replica.late_heartbeats(), 0);
+    node.advance_time(2 * interval);
+    assert_eq!(node.replica.late_heartbeats(), 1);
 }
 
 #[test]
 fn learner_rejects_most_calls_and_can_lead_after_promotion() {
-    let mut group = Group::new(vec![Node::with(named)]);
-    let leader = group.connect(0);
-    group.nodes[0].call::<pb::PutResponse>(leader, PUT, &put("a", "1")).unwrap();
+    let mut cluster = TestCluster::new(vec![Node::with(with_name_and_urls)]);
+    let leader = cluster.connect(0);
+    cluster.nodes[0].call::<pb::PutResponse>(leader, PUT, &put("a", "1")).unwrap();
     let request = add(&["http://127.0.0.1:81"], true);
-    let added: pb::MemberAddResponse = group.nodes[0].call(leader, ADD, &request).unwrap();
+    let added: pb::MemberAddResponse = cluster.nodes[0].call(leader, ADD, &request).unwrap();
     let id = added.member.unwrap().id;
-    group.nodes.push(Node::with(|config| {
-        *config = engine::replica::Config { founders: Vec::new(), ..engine::replica::Config::new(7, id, 10) };
+    cluster.nodes.push(Node::with(|config| {
+        *config = engine::replica::Config {
+            initial_members: Vec::new(),
+            ..engine::replica::Config::new(7, id, 10)
+        };
         config.name = "n".into();
     }));
-    group.wait(Duration::from_secs(2));
+    cluster.run_for(Duration::from_secs(2));
 
-    let other = group.connect(1);
-    let learner = &mut group.nodes[1];
-    let refused = Err(failure(9, "etcdserver: rpc not supported for learner"));
+    let other = cluster.connect(1);
+    let learner = &mut cluster.nodes[1];
+    let rejected = Err(failure(9, "etcdserver: rpc not supported for learner"));
     let status: pb::StatusResponse = learner.call(other, STATUS, &pb::StatusRequest {}).unwrap();
     assert_eq!((status.is_learner, status.leader, status.errors.len()), (true, 8, 0));
     let serializable = pb::RangeRequest { serializable: true, ..get("a") };
     let read: pb::RangeResponse = learner.call(other, RANGE, &serializable).unwrap();
     assert_eq!(read.kvs[0].value, "1");
-    assert_eq!(learner.call::<pb::RangeResponse>(other, RANGE, &get("a")).map(drop), refused);
-    assert_eq!(learner.call::<pb::PutResponse>(other, PUT, &put("a", "2")).map(drop), refused);
+    assert_eq!(learner.call::<pb::RangeResponse>(other, RANGE, &get("a")).map(drop), rejected);
+    assert_eq!(learner.call::<pb::PutResponse>(other, PUT, &put("a", "2")).map(drop), rejected);
     let list = pb::MemberListRequest { linearizable: false };
-    assert_eq!(learner.call::<pb::MemberListResponse>(other, LIST, &list).map(drop), refused);
+    assert_eq!(learner.call::<pb::MemberListResponse>(other, LIST, &list).map(drop), rejected);
     let watch = learner.open_stream(other, WATCH, &[]);
-    learner.settle();
-    assert_eq!(learner.answer::<pb::WatchResponse>(other, watch).map(drop), refused);
+    learner.run_until_idle();
+    assert_eq!(learner.take_response::<pb::WatchResponse>(other, watch).map(drop), rejected);
     let snapshot = learner.send(other, SNAPSHOT, &pb::SnapshotRequest {});
-    learner.settle();
+    learner.run_until_idle();
     assert_eq!(learner.stream(other, snapshot).status, Some(0));
 
     let promote = pb::MemberPromoteRequest { id };
-    let promoted: pb::MemberPromoteResponse = group.nodes[0].call(leader, PROMOTE, &promote).unwrap();
+    let promoted: pb::MemberPromoteResponse = cluster.nodes[0].call(leader, PROMOTE, &promote).unwrap();
     assert!(promoted.members.iter().all(|member| !member.is_learner && !member.name.is_empty()));
-    group.wait(Duration::from_secs(1));
+    cluster.run_for(Duration::from_secs(1));
     let to = |target_id| pb::MoveLeaderRequest { target_id };
-    let elsewhere = group.nodes[1].call::<pb::MoveLeaderResponse>(other, MOVE_LEADER, &to(id));
-    assert_eq!(elsewhere, Err(failure(9, "etcdserver: not leader")));
-    let moving = group.nodes[0].send(leader, MOVE_LEADER, &to(id));
-    group.settle();
-    assert_eq!(group.nodes[0].answer(leader, moving), Ok(pb::MoveLeaderResponse { header: None }));
-    let status: pb::StatusResponse = group.nodes[1].call(other, STATUS, &pb::StatusRequest {}).unwrap();
+    let on_follower = cluster.nodes[1].call::<pb::MoveLeaderResponse>(other, MOVE_LEADER, &to(id));
+    assert_eq!(on_follower, Err(failure(9, "etcdserver: not leader")));
+    let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
+    cluster.run_until_idle();
+    assert_eq!(cluster.nodes[0].take_response(leader, moving), Ok(pb::MoveLeaderResponse { header: None }));
+    let status: pb::StatusResponse = cluster.nodes[1].call(other, STATUS, &pb::StatusRequest {}).unwrap();
     assert_eq!((status.is_learner, status.leader), (false, id));
 
     // A leader that shuts down transfers leadership to a member that it is in contact with.
-    let now = group.nodes[1].now;
-    assert_eq!(group.nodes[1].replica.hand_over(now), Some(8));
-    group.settle();
-    assert!(group.nodes[0].replica.raft().is_leader());
-    assert_eq!(group.nodes[1].replica.hand_over(now), None);
+    let now = cluster.nodes[1].now;
+    assert_eq!(cluster.nodes[1].replica.transfer_leadership(now), Some(8));
+    cluster.run_until_idle();
+    assert!(cluster.nodes[0].replica.raft().is_leader());
+    assert_eq!(cluster.nodes[1].replica.transfer_leadership(now), None);
 
     // The other member no longer responds, so leadership cannot be transferred.
-    let moving = group.nodes[0].send(leader, MOVE_LEADER, &to(id));
+    let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
     for _ in 0..15 {
-        group.nodes[0].wait(Duration::from_millis(100));
-        group.nodes[0].settle();
+        cluster.nodes[0].advance_time(Duration::from_millis(100));
+        cluster.nodes[0].run_until_idle();
     }
-    let late = group.nodes[0].answer::<pb::MoveLeaderResponse>(leader, moving);
+    let late = cluster.nodes[0].take_response::<pb::MoveLeaderResponse>(leader, moving);
     assert_eq!(late, Err(failure(2, "etcdserver: request timed out, leader transfer took too long")));
-    let now = group.nodes[0].now;
-    assert_eq!(group.nodes[0].replica.hand_over(now), None);
+    let now = cluster.nodes[0].now;
+    assert_eq!(cluster.nodes[0].replica.transfer_leadership(now), None);
 }
 
 /// Regression test: writes that were waiting for a leader filled the proposal queue. The `NOSPACE` alarm
@@ -217,7 +220,7 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
 #[test]
 fn exceeded_quota_is_reported_without_a_leader() {
     let mut node = Node::with(|config| {
-        config.founders = [8, 9].map(|id| Member { id, ..Member::default() }).into();
+        config.initial_members = [8, 9].map(|id| Member { id, ..Member::default() }).into();
         config.raft.uncommitted_bytes_max = 100;
         config.quota_bytes = Some(1 << 20);
     });
@@ -225,7 +228,7 @@ fn exceeded_quota_is_reported_without_a_leader() {
     for _ in 0..9 {
         node.send(client, PUT, &put("a", &"x".repeat(50)));
     }
-    node.settle();
+    node.run_until_idle();
     let full = failure(8, "etcdserver: mvcc: database space exceeded");
     for _ in 0..2 {
         let long = put("a", &"x".repeat(1_200_000));

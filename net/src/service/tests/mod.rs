@@ -18,11 +18,11 @@ mod watch;
 use std::time::Duration;
 
 use engine::disk::{Op, Owner};
-use engine::mvcc::Cold;
+use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
 use engine::replica::{CallId, Work};
 use engine::types::{Revision, Seq};
-use node::{Failure, Node};
+use node::{CallError, Node};
 
 use super::response::prefetch;
 use crate::pb::etcdserverpb::{self as pb, request_op, response_op};
@@ -50,7 +50,7 @@ fn range(key: &str, end: &str) -> pb::RangeRequest {
     pb::RangeRequest { range_end: end.to_owned().into(), ..get(key) }
 }
 
-fn failure(code: u32, text: &str) -> Failure {
+fn failure(code: u32, text: &str) -> CallError {
     (code, text.to_owned())
 }
 
@@ -73,36 +73,36 @@ fn revision(header: &Option<pb::ResponseHeader>) -> i64 {
 fn every_kv_method_returns_its_response() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
-    let answer: pb::PutResponse = node.call(client, PUT, &put("a", "1")).unwrap();
-    assert_eq!((revision(&answer.header), answer.prev_kv), (2, None));
+    let response: pb::PutResponse = node.call(client, PUT, &put("a", "1")).unwrap();
+    assert_eq!((revision(&response.header), response.prev_kv), (2, None));
     let with_prev = pb::PutRequest { prev_kv: true, ..put("a", "2") };
-    let answer: pb::PutResponse = node.call(client, PUT, &with_prev).unwrap();
-    assert_eq!(answer.prev_kv.unwrap().value, "1");
+    let response: pb::PutResponse = node.call(client, PUT, &with_prev).unwrap();
+    assert_eq!(response.prev_kv.unwrap().value, "1");
 
-    let answer: pb::RangeResponse = node.call(client, RANGE, &get("a")).unwrap();
-    assert_eq!((revision(&answer.header), answer.count, answer.kvs[0].version), (3, 1, 2));
-    let answer: pb::RangeResponse = node.call(client, RANGE, &range("a", "z")).unwrap();
-    assert_eq!((answer.kvs.len(), answer.more), (1, false));
+    let response: pb::RangeResponse = node.call(client, RANGE, &get("a")).unwrap();
+    assert_eq!((revision(&response.header), response.count, response.kvs[0].version), (3, 1, 2));
+    let response: pb::RangeResponse = node.call(client, RANGE, &range("a", "z")).unwrap();
+    assert_eq!((response.kvs.len(), response.more), (1, false));
     let serializable = pb::RangeRequest { serializable: true, ..get("nothing") };
-    let answer: pb::RangeResponse = node.call(client, RANGE, &serializable).unwrap();
-    assert_eq!((answer.kvs.len(), answer.count), (0, 0));
+    let response: pb::RangeResponse = node.call(client, RANGE, &serializable).unwrap();
+    assert_eq!((response.kvs.len(), response.count), (0, 0));
 
     let txn = pb::TxnRequest { success: vec![put_op("b", "3"), get_op("b")], ..Default::default() };
-    let answer: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
-    assert_eq!((revision(&answer.header), answer.succeeded, answer.responses.len()), (4, true, 2));
-    let Some(response_op::Response::ResponseRange(read)) = &answer.responses[1].response else { panic!() };
+    let response: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
+    assert_eq!((revision(&response.header), response.succeeded, response.responses.len()), (4, true, 2));
+    let Some(response_op::Response::ResponseRange(read)) = &response.responses[1].response else { panic!() };
     assert_eq!((read.kvs[0].value.as_ref(), read.header.as_ref().unwrap().revision), (&b"3"[..], 4));
     let txn = pb::TxnRequest { success: vec![get_op("a"), get_op("b")], ..Default::default() };
-    let answer: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
-    assert_eq!((revision(&answer.header), answer.responses.len()), (4, 2));
+    let response: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
+    assert_eq!((revision(&response.header), response.responses.len()), (4, 2));
 
     let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: true };
-    let answer: pb::DeleteRangeResponse = node.call(client, DELETE, &delete).unwrap();
-    assert_eq!((revision(&answer.header), answer.deleted, answer.prev_kvs.len()), (5, 2, 2));
+    let response: pb::DeleteRangeResponse = node.call(client, DELETE, &delete).unwrap();
+    assert_eq!((revision(&response.header), response.deleted, response.prev_kvs.len()), (5, 2, 2));
 
     let compact = pb::CompactionRequest { revision: 5, physical: false };
-    let answer: pb::CompactionResponse = node.call(client, COMPACT, &compact).unwrap();
-    assert_eq!(revision(&answer.header), 5);
+    let response: pb::CompactionResponse = node.call(client, COMPACT, &compact).unwrap();
+    assert_eq!(revision(&response.header), 5);
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn errors_use_the_same_codes_and_texts_as_etcd() {
     let mut node = Node::with(|config| config.request_bytes_max = 1000);
     let client = node.connect(WINDOW);
     let () = node.call(client, PUT, &put("a", "1")).map(|_: pb::PutResponse| ()).unwrap();
-    let mut check = |path: &str, request: &dyn Fn(&mut Node, &str) -> Result<(), Failure>, code, text| {
+    let mut check = |path: &str, request: &dyn Fn(&mut Node, &str) -> Result<(), CallError>, code, text| {
         assert_eq!(request(&mut node, path), Err(failure(code, text)), "{path}");
     };
     macro_rules! assert_rejected {
@@ -147,15 +147,15 @@ fn alarm_status_member_list_and_health_calls_are_served() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let alarm = |action: i32| pb::AlarmRequest { action, member_id: 8, alarm: 1 };
-    let answer: pb::AlarmResponse = node.call(client, ALARM, &alarm(1)).unwrap();
-    assert_eq!((answer.alarms.len(), answer.alarms[0].member_id), (1, 8));
-    let refused: Result<pb::PutResponse, _> = node.call(client, PUT, &put("a", ""));
-    assert_eq!(refused, Err(failure(8, "etcdserver: mvcc: database space exceeded")));
+    let response: pb::AlarmResponse = node.call(client, ALARM, &alarm(1)).unwrap();
+    assert_eq!((response.alarms.len(), response.alarms[0].member_id), (1, 8));
+    let rejected: Result<pb::PutResponse, _> = node.call(client, PUT, &put("a", ""));
+    assert_eq!(rejected, Err(failure(8, "etcdserver: mvcc: database space exceeded")));
     let status: pb::StatusResponse =
         node.call(client, "/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).unwrap();
     assert_eq!((status.version.as_str(), status.leader, status.errors.len()), ("3.6.16", 8, 1));
-    let answer: pb::AlarmResponse = node.call(client, ALARM, &alarm(2)).unwrap();
-    assert_eq!(answer.alarms.len(), 1);
+    let response: pb::AlarmResponse = node.call(client, ALARM, &alarm(2)).unwrap();
+    assert_eq!(response.alarms.len(), 1);
     node.call::<pb::PutResponse>(client, PUT, &put("a", "")).unwrap();
     for linearizable in [false, true] {
         let request = pb::MemberListRequest { linearizable };
@@ -164,9 +164,9 @@ fn alarm_status_member_list_and_health_calls_are_served() {
         assert_eq!((members.members[0].id, members.header.unwrap().revision), (8, 0));
     }
     let request = health::HealthCheckRequest { service: String::new() };
-    let answer: health::HealthCheckResponse =
+    let response: health::HealthCheckResponse =
         node.call(client, "/grpc.health.v1.Health/Check", &request).unwrap();
-    assert_eq!(answer.status, 1);
+    assert_eq!(response.status, 1);
 }
 
 /// Regression test: after one put exceeded the quota, all later puts were rejected, even small ones after the
@@ -176,10 +176,10 @@ fn put_within_the_quota_succeeds_after_the_alarm_is_cleared() {
     let mut node = Node::with(|config| config.quota_bytes = Some(1 << 20));
     let client = node.connect(WINDOW);
     let mut put_value = |len: usize| {
-        let answer = node.call::<pb::PutResponse>(client, PUT, &put("a", &"v".repeat(len)));
+        let response = node.call::<pb::PutResponse>(client, PUT, &put("a", &"v".repeat(len)));
         let lower = pb::AlarmRequest { action: 2, member_id: 8, alarm: 1 };
         let lowered: pb::AlarmResponse = node.call(client, ALARM, &lower).unwrap();
-        (answer.map(drop), lowered.alarms.len())
+        (response.map(drop), lowered.alarms.len())
     };
     let full = failure(8, "etcdserver: mvcc: database space exceeded");
     assert_eq!(put_value(1 << 20), (Err(full), 1));
@@ -194,15 +194,15 @@ fn health_watch_gets_one_message_and_ends_at_shutdown() {
     for (service, status) in [("", 1), ("etcdserverpb.KV", 3)] {
         let request = health::HealthCheckRequest { service: service.into() };
         let stream = node.send(client, WATCH, &request);
-        node.settle();
-        let told: Vec<health::HealthCheckResponse> = node.messages(client, stream);
-        assert_eq!(told.iter().map(|response| response.status).collect::<Vec<_>>(), [status]);
+        node.run_until_idle();
+        let responses: Vec<health::HealthCheckResponse> = node.messages(client, stream);
+        assert_eq!(responses.iter().map(|response| response.status).collect::<Vec<_>>(), [status]);
         assert_eq!(node.stream(client, stream).status, None, "the call must stay open");
         node.cancel(client, stream);
     }
     assert!(node.dispatcher.health_watches.is_empty(), "cancelled calls must be forgotten");
     node.send(client, WATCH, &health::HealthCheckRequest::default());
-    node.settle();
+    node.run_until_idle();
     assert_eq!(node.dispatcher.health_watches.len(), 1);
     let now = node.now;
     node.dispatcher.shutdown(now);
@@ -216,9 +216,9 @@ fn fill(node: &mut Node, client: usize, count: usize, len: usize) {
     for keys in keys.chunks(500) {
         let streams: Vec<u32> =
             keys.iter().map(|n| node.send(client, PUT, &put(&format!("k{n:06}"), &value))).collect();
-        node.settle();
+        node.run_until_idle();
         for stream in streams {
-            node.answer::<pb::PutResponse>(client, stream).unwrap();
+            node.take_response::<pb::PutResponse>(client, stream).unwrap();
         }
     }
 }
@@ -231,29 +231,29 @@ fn large_response_is_streamed_in_bounded_memory() {
     fill(&mut node, writer, KEYS, 250);
     let reader = node.connect(16 << 10);
     let stream = node.send(reader, RANGE, &range("k", "l"));
-    let mut turns = 0;
+    let mut iterations = 0;
     node.output_len_max = 0;
     while node.stream(reader, stream).status.is_none() {
-        assert!(node.turn(), "no progress after {turns} iterations");
+        assert!(node.run_once(), "no progress after {iterations} iterations");
         // The range reads a pinned revision, so these later writes must not appear in it.
-        if turns % 50 == 0 {
-            node.send(writer, PUT, &put(&format!("k{turns:06}x"), "later"));
-            node.send(writer, PUT, &put(&format!("k{turns:06}"), "later"));
+        if iterations % 50 == 0 {
+            node.send(writer, PUT, &put(&format!("k{iterations:06}x"), "later"));
+            node.send(writer, PUT, &put(&format!("k{iterations:06}"), "later"));
         }
-        turns += 1;
+        iterations += 1;
         let key = node.dispatcher.conns.keys().nth(reader).unwrap();
         let held = node.dispatcher.conns.get_mut(key).unwrap().server.memory_bytes();
         assert!(held <= 512 << 10, "{held} bytes held");
         assert!(node.dispatcher.scratch.capacity() <= 512 << 10);
-        assert!(node.dispatcher.answers.len() <= 1 && node.dispatcher.tasks.len() <= 1);
+        assert!(node.dispatcher.responses.len() <= 1 && node.dispatcher.scans.len() <= 1);
     }
-    let answer: pb::RangeResponse = node.answer(reader, stream).unwrap();
-    assert_eq!((answer.count, answer.kvs.len(), answer.more), (KEYS as i64, KEYS, false));
-    assert_eq!(revision(&answer.header), KEYS as i64 + 1);
-    for (n, kv) in answer.kvs.iter().enumerate() {
+    let response: pb::RangeResponse = node.take_response(reader, stream).unwrap();
+    assert_eq!((response.count, response.kvs.len(), response.more), (KEYS as i64, KEYS, false));
+    assert_eq!(revision(&response.header), KEYS as i64 + 1);
+    for (n, kv) in response.kvs.iter().enumerate() {
         assert_eq!((kv.key.as_ref(), kv.value.len()), (format!("k{n:06}").as_bytes(), 250));
     }
-    assert!(node.dispatcher.answers.is_empty() && node.dispatcher.tasks.is_empty());
+    assert!(node.dispatcher.responses.is_empty() && node.dispatcher.scans.is_empty());
     assert!(node.output_len_max <= 512 << 10);
 }
 
@@ -264,12 +264,12 @@ fn selective_filter_returns_all_matches_across_iterations() {
     fill(&mut node, client, 60_000, 10);
     // The filter matches too many keys to collect in advance, and rejects the other 40,000 in a row.
     let filtered = pb::RangeRequest { max_mod_revision: 20_001, ..range("k", "l") };
-    let answer: pb::RangeResponse = node.call(client, RANGE, &filtered).unwrap();
-    assert_eq!((answer.kvs.len(), answer.count), (20_000, 60_000));
+    let response: pb::RangeResponse = node.call(client, RANGE, &filtered).unwrap();
+    assert_eq!((response.kvs.len(), response.count), (20_000, 60_000));
     let filtered = pb::RangeRequest { min_mod_revision: 40_002, ..range("k", "l") };
-    let answer: pb::RangeResponse = node.call(client, RANGE, &filtered).unwrap();
-    assert_eq!((answer.kvs.len(), answer.count), (20_000, 60_000));
-    assert_eq!(answer.kvs[0].key, "k040000");
+    let response: pb::RangeResponse = node.call(client, RANGE, &filtered).unwrap();
+    assert_eq!((response.kvs.len(), response.count), (20_000, 60_000));
+    assert_eq!(response.kvs[0].key, "k040000");
 }
 
 #[test]
@@ -280,29 +280,29 @@ fn cancelled_large_range_releases_its_state() {
     let cancel = [
         |node: &mut Node, client: usize, stream: u32| node.cancel(client, stream),
         |node: &mut Node, client: usize, _: u32| node.close(client),
-        |node: &mut Node, _: usize, _: u32| node.wait(Duration::from_secs(2)),
+        |node: &mut Node, _: usize, _: u32| node.advance_time(Duration::from_secs(2)),
     ];
     // Cancel in each way, both during the scan (1 iteration) and while the response is being sent (40).
-    for (n, turns) in [(0, 1), (0, 40), (1, 1), (1, 40), (2, 1), (2, 40)] {
+    for (n, iterations) in [(0, 1), (0, 40), (1, 1), (1, 40), (2, 1), (2, 40)] {
         let reader = node.connect(1000);
-        node.grant(reader, false);
+        node.set_window_updates(reader, false);
         let stream = node.send_with(reader, RANGE, &[("grpc-timeout", "1S")], &range("k", "l"));
-        for _ in 0..turns {
-            node.turn();
+        for _ in 0..iterations {
+            node.run_once();
         }
         assert_eq!(
-            node.dispatcher.answers.len() + node.dispatcher.tasks.len(),
+            node.dispatcher.responses.len() + node.dispatcher.scans.len(),
             1,
-            "cancellation method {n} after {turns} iterations"
+            "cancellation method {n} after {iterations} iterations"
         );
         cancel[n](&mut node, reader, stream);
-        node.settle();
+        node.run_until_idle();
         assert_eq!(
-            node.dispatcher.answers.len() + node.dispatcher.tasks.len(),
+            node.dispatcher.responses.len() + node.dispatcher.scans.len(),
             0,
-            "cancellation method {n} after {turns} iterations"
+            "cancellation method {n} after {iterations} iterations"
         );
-        assert!(node.dispatcher.waiting.is_empty());
+        assert!(node.dispatcher.pending.is_empty());
         if n != 1 {
             node.close(reader);
         }
@@ -313,25 +313,25 @@ fn cancelled_large_range_releases_its_state() {
 #[test]
 fn closing_a_connection_with_pending_calls_does_not_affect_others() {
     let mut node = Node::new();
-    let (stays, goes) = (node.connect(WINDOW), node.connect(WINDOW));
-    node.hold_log(true);
+    let (surviving, closing) = (node.connect(WINDOW), node.connect(WINDOW));
+    node.block_wal(true);
     for n in 0..10 {
-        node.send(goes, PUT, &put(&format!("k{n}"), "1"));
-        node.send(goes, RANGE, &get("k1"));
+        node.send(closing, PUT, &put(&format!("k{n}"), "1"));
+        node.send(closing, RANGE, &get("k1"));
     }
-    let stream = node.send(stays, PUT, &put("k", "2"));
-    node.settle();
-    assert!(node.stream(stays, stream).status.is_none());
-    node.close(goes);
+    let stream = node.send(surviving, PUT, &put("k", "2"));
+    node.run_until_idle();
+    assert!(node.stream(surviving, stream).status.is_none());
+    node.close(closing);
     let newcomer = node.connect(WINDOW);
-    node.hold_log(false);
-    node.settle();
+    node.block_wal(false);
+    node.run_until_idle();
     // The closed connection's writes were applied, and their responses did not go to another client.
-    let answer: pb::PutResponse = node.answer(stays, stream).unwrap();
-    assert_eq!(revision(&answer.header), 12);
-    assert!(node.dispatcher.waiting.is_empty());
-    let answer: pb::RangeResponse = node.call(newcomer, RANGE, &range("k", "l")).unwrap();
-    assert_eq!(answer.count, 11);
+    let response: pb::PutResponse = node.take_response(surviving, stream).unwrap();
+    assert_eq!(revision(&response.header), 12);
+    assert!(node.dispatcher.pending.is_empty());
+    let response: pb::RangeResponse = node.call(newcomer, RANGE, &range("k", "l")).unwrap();
+    assert_eq!(response.count, 11);
 }
 
 /// Regression test: when the disk kept up with the WAL but not with the history files, unwritten history grew
@@ -343,21 +343,21 @@ fn writes_wait_while_too_much_history_is_unwritten() {
         config.history_unwritten_max = 64 << 10;
     });
     let client = node.connect(WINDOW);
-    node.hold(Some(Owner::History));
+    node.block_disk_ops(Some(Owner::History));
     let value = "v".repeat(1000);
     let mut streams = Vec::new();
     for n in 0..200 {
         streams.push(node.send(client, PUT, &put(&format!("k{n:03}"), &value)));
-        node.settle();
+        node.run_until_idle();
     }
     let unwritten = node.replica.store().history().unwritten_bytes();
     assert_eq!(unwritten, 80 << 10, "applying must stop at the first chunk over the limit");
-    let mut is_answered = |n: usize| node.stream(client, streams[n]).status.is_some();
-    assert!(is_answered(0) && !is_answered(199));
-    node.hold(None);
-    node.settle();
+    let mut has_completed = |n: usize| node.stream(client, streams[n]).status.is_some();
+    assert!(has_completed(0) && !has_completed(199));
+    node.block_disk_ops(None);
+    node.run_until_idle();
     for stream in streams {
-        node.answer::<pb::PutResponse>(client, stream).unwrap();
+        node.take_response::<pb::PutResponse>(client, stream).unwrap();
     }
 }
 
@@ -366,34 +366,34 @@ fn linearizable_read_waits_for_earlier_committed_writes() {
     let mut node = Node::new();
     let (writer, reader) = (node.connect(WINDOW), node.connect(WINDOW));
     node.call::<pb::PutResponse>(writer, PUT, &put("a", "old")).unwrap();
-    node.hold_log(true);
+    node.block_wal(true);
     let write = node.send(writer, PUT, &put("a", "new"));
-    node.settle();
+    node.run_until_idle();
     // The write is not durable and therefore not committed, so both reads must see the old value.
     let early = node.send(reader, RANGE, &get("a"));
     let stale = node.send(reader, RANGE, &pb::RangeRequest { serializable: true, ..get("a") });
-    node.settle();
+    node.run_until_idle();
     for stream in [early, stale] {
-        let answer: pb::RangeResponse = node.answer(reader, stream).unwrap();
-        assert_eq!(answer.kvs[0].value, "old");
+        let response: pb::RangeResponse = node.take_response(reader, stream).unwrap();
+        assert_eq!(response.kvs[0].value, "old");
     }
     assert!(node.stream(writer, write).status.is_none());
     // The write becomes durable and committed, but is not yet applied and published when the reads arrive.
-    node.hold_log(false);
+    node.block_wal(false);
     let read = node.send(reader, RANGE, &get("a"));
     let listed = node.send(reader, RANGE, &range("a", "b"));
     let read_txn = pb::TxnRequest { success: vec![get_op("a")], ..Default::default() };
     let in_txn = node.send(reader, TXN, &read_txn);
-    assert_eq!(node.dispatcher.waiting.len(), 4, "the write and all three reads must be pending");
-    node.settle();
-    let answer: pb::PutResponse = node.answer(writer, write).unwrap();
-    let written = revision(&answer.header);
+    assert_eq!(node.dispatcher.pending.len(), 4, "the write and all three reads must be pending");
+    node.run_until_idle();
+    let response: pb::PutResponse = node.take_response(writer, write).unwrap();
+    let written = revision(&response.header);
     for stream in [read, listed] {
-        let answer: pb::RangeResponse = node.answer(reader, stream).unwrap();
-        assert_eq!((answer.kvs[0].value.as_ref(), revision(&answer.header)), (&b"new"[..], written));
+        let response: pb::RangeResponse = node.take_response(reader, stream).unwrap();
+        assert_eq!((response.kvs[0].value.as_ref(), revision(&response.header)), (&b"new"[..], written));
     }
-    let answer: pb::TxnResponse = node.answer(reader, in_txn).unwrap();
-    assert_eq!(revision(&answer.header), written);
+    let response: pb::TxnResponse = node.take_response(reader, in_txn).unwrap();
+    assert_eq!(revision(&response.header), written);
 }
 
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
@@ -418,42 +418,42 @@ fn streamed_response_pins_its_records_across_a_compaction() {
     let mut reader = None;
     let (mut node, _) = written_twice(|node| {
         let conn = node.connect(1000);
-        node.grant(conn, false);
+        node.set_window_updates(conn, false);
         node.send(conn, RANGE, &range("k", "l"));
-        node.settle();
+        node.run_until_idle();
         reader = Some(conn);
     });
-    let settle = |node: &mut Node| {
+    let run_until_idle = |node: &mut Node| {
         for _ in 0..200 {
-            node.wait(Duration::from_millis(5));
-            node.settle();
+            node.advance_time(Duration::from_millis(5));
+            node.run_until_idle();
         }
     };
-    settle(&mut node);
+    run_until_idle(&mut node);
     let revision = Revision(4001);
     assert_eq!(node.replica.store().published().1.compacted, revision);
-    assert!(node.replica.floor().0 <= 2001 && !node.replica.is_reclaimed(revision));
+    assert!(node.replica.reclaim_watermark().0 <= 2001 && !node.replica.is_reclaimed(revision));
     let history = node.replica.store().history();
     assert!((1..=2000).all(|seq| !matches!(history.records().record(Seq(seq)), Ok(None))));
     node.close(reader.unwrap());
-    settle(&mut node);
+    run_until_idle(&mut node);
     assert!(node.replica.is_reclaimed(revision));
-    assert!(node.replica.store().reclaimed().tally().moved > 0);
+    assert!(node.replica.store().reclaim_state().stats().rewritten_bytes > 0);
 }
 
 /// Regression test: compaction freed no space for as long as reads kept having cache misses.
 #[test]
 fn resumed_reads_do_not_block_reclaim() {
     let (mut node, _) = written_twice(|_| ());
-    node.settle();
+    node.run_until_idle();
     let compacted = Revision(4001);
     assert!(!node.replica.is_reclaimed(compacted));
     for _ in 0..5000 {
-        node.wait(Duration::from_millis(5));
+        node.advance_time(Duration::from_millis(5));
         // Request a page that is already in memory, for a call that no longer exists.
         let page = node.replica.store().published().0.page;
-        node.replica.fetch(&Cold::Page(page), CallId(u64::from(u32::MAX))).unwrap();
-        node.turn();
+        node.replica.fetch(&CacheMiss::Page(page), CallId(u64::from(u32::MAX))).unwrap();
+        node.run_once();
     }
     assert!(node.replica.is_reclaimed(compacted));
 }
@@ -461,19 +461,19 @@ fn resumed_reads_do_not_block_reclaim() {
 #[test]
 fn maintenance_yields_to_a_pending_write_for_a_bounded_time() {
     let (mut node, client) = written_twice(|_| ());
-    node.settle();
+    node.run_until_idle();
     // Let the reclaim scan start.
-    node.wait(Duration::from_millis(1));
-    node.settle();
-    node.hold_log(true);
+    node.advance_time(Duration::from_millis(1));
+    node.run_until_idle();
+    node.block_wal(true);
     node.send(client, PUT, &put("slow", ""));
-    node.settle();
+    node.run_until_idle();
     let before = node.replica.store().records_to_scan();
-    node.wait(Duration::from_micros(900));
-    node.settle();
+    node.advance_time(Duration::from_micros(900));
+    node.run_until_idle();
     assert_eq!(node.replica.store().records_to_scan(), before);
-    node.wait(Duration::from_micros(100));
-    node.settle();
+    node.advance_time(Duration::from_micros(100));
+    node.run_until_idle();
     assert!(node.replica.store().records_to_scan() < before);
 }
 
@@ -481,28 +481,28 @@ fn maintenance_yields_to_a_pending_write_for_a_bounded_time() {
 fn defragment_waits_until_a_stalled_response_is_aborted() {
     let (mut node, client) = written_twice(|node| {
         let reader = node.connect(1000);
-        node.grant(reader, false);
+        node.set_window_updates(reader, false);
         node.send(reader, RANGE, &range("k", "l"));
-        node.settle();
+        node.run_until_idle();
     });
-    node.settle();
-    assert_eq!(node.dispatcher.answers.len(), 1);
+    node.run_until_idle();
+    assert_eq!(node.dispatcher.responses.len(), 1);
     let first = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     let second = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     for _ in 0..50 {
-        node.wait(Duration::from_secs(1));
-        node.settle();
+        node.advance_time(Duration::from_secs(1));
+        node.run_until_idle();
     }
     assert!(node.stream(client, second).status.is_none(), "the stalled response must hold back reclaim");
-    assert_eq!(node.dispatcher.finishing.len(), 2);
+    assert_eq!(node.dispatcher.reclaim_waiters.len(), 2);
     node.cancel(client, first);
-    assert_eq!(node.dispatcher.finishing.len(), 1);
+    assert_eq!(node.dispatcher.reclaim_waiters.len(), 1);
     for _ in 0..20 {
-        node.wait(Duration::from_secs(1));
-        node.settle();
+        node.advance_time(Duration::from_secs(1));
+        node.run_until_idle();
     }
-    assert!(node.dispatcher.answers.is_empty() && node.dispatcher.finishing.is_empty());
-    node.answer::<pb::DefragmentResponse>(client, second).unwrap();
+    assert!(node.dispatcher.responses.is_empty() && node.dispatcher.reclaim_waiters.is_empty());
+    node.take_response::<pb::DefragmentResponse>(client, second).unwrap();
     // Nothing is left to reclaim, so both calls complete immediately.
     node.call::<pb::DefragmentResponse>(client, DEFRAGMENT, &pb::DefragmentRequest {}).unwrap();
     let compact = pb::CompactionRequest { revision: 4000, physical: true };
@@ -518,22 +518,22 @@ fn responses_blocked_by_flow_control_are_not_buffered() {
     node.call::<pb::PutResponse>(writer, PUT, &put("a", &"v".repeat(VALUE_LEN))).unwrap();
     let reader = node.connect(0);
     let one = node.send(reader, RANGE, &get("a"));
-    node.settle();
+    node.run_until_idle();
     let many: Vec<u32> = (1..CALLS).map(|_| node.send(reader, RANGE, &get("a"))).collect();
-    node.settle();
-    let held = node.waiting_bytes(reader);
+    node.run_until_idle();
+    let held = node.buffered_bytes(reader);
     assert!((100 * CALLS..1000 * CALLS).contains(&held), "{held} bytes are buffered for {CALLS} responses");
     // The limit on stream resets applies only to recent calls, so let these calls age before cancelling them.
-    node.wait(crate::h2::abuse::RESET_AGE_MAX);
+    node.advance_time(crate::h2::abuse::RESET_AGE_MAX);
     for stream in many {
         node.cancel(reader, stream);
     }
-    node.widen(reader, one, 1 << 20);
-    node.settle();
-    let answer: pb::RangeResponse = node.answer(reader, one).unwrap();
-    assert_eq!(answer.kvs[0].value.len(), VALUE_LEN);
-    assert_eq!(node.waiting_bytes(reader), 0);
-    assert!(node.dispatcher.answers.is_empty());
+    node.open_stream_window(reader, one, 1 << 20);
+    node.run_until_idle();
+    let response: pb::RangeResponse = node.take_response(reader, one).unwrap();
+    assert_eq!(response.kvs[0].value.len(), VALUE_LEN);
+    assert_eq!(node.buffered_bytes(reader), 0);
+    assert!(node.dispatcher.responses.is_empty());
 }
 
 #[test]
@@ -542,68 +542,68 @@ fn largest_connection_is_evicted_when_total_memory_exceeds_the_limit() {
     let clients = [WINDOW; 3].map(|window| node.connect(window));
     // Send partial messages. The second connection comes close to the per-connection limit.
     for (client, messages) in clients.into_iter().zip([10, 50, 20]) {
-        node.send_parts(client, PUT, messages, 1 << 20);
+        node.send_partial_messages(client, PUT, messages, 1 << 20);
     }
-    assert_eq!(node.dispatcher.poll_ended(), None);
+    assert_eq!(node.dispatcher.poll_evicted(), None);
     let more: Vec<usize> = (0..4).map(|_| node.connect(WINDOW)).collect();
     for client in more {
-        node.send_parts(client, PUT, 48, 1 << 20);
+        node.send_partial_messages(client, PUT, 48, 1 << 20);
     }
-    assert_eq!(node.dispatcher.poll_ended(), Some(node.conn(clients[1])));
-    assert_eq!(node.dispatcher.poll_ended(), None);
+    assert_eq!(node.dispatcher.poll_evicted(), Some(node.conn(clients[1])));
+    assert_eq!(node.dispatcher.poll_evicted(), None);
     node.close(clients[1]);
-    let answer: pb::RangeResponse = node.call(clients[0], RANGE, &get("a")).unwrap();
-    assert_eq!(answer.count, 0);
+    let response: pb::RangeResponse = node.call(clients[0], RANGE, &get("a")).unwrap();
+    assert_eq!(response.count, 0);
 }
 
 #[test]
 fn streamed_response_stays_within_its_byte_budget_per_iteration() {
-    const SHARE: usize = 20_000;
+    const BUDGET_BYTES: usize = 20_000;
     let mut node = Node::new();
     let client = node.connect(1 << 20);
     fill(&mut node, client, 1000, 300);
     let stream = node.send(client, RANGE, &range("k", "l"));
     let conn = node.conn(client);
-    while node.dispatcher.answers.is_empty() {
-        node.replica.turn(node.now).unwrap();
-        node.dispatcher.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
+    while node.dispatcher.responses.is_empty() {
+        node.replica.advance(node.now).unwrap();
+        node.dispatcher.run_scans(node.now, Budget::SLICE, &mut node.replica).unwrap();
     }
     while node.dispatcher.poll_dirty().is_some() {}
-    let mut room = SHARE;
-    let len = node.dispatcher.output(conn, &mut node.replica, &mut room).unwrap().len();
-    assert!((SHARE..SHARE + 1000).contains(&len), "{len} bytes");
+    let mut bytes_left = BUDGET_BYTES;
+    let len = node.dispatcher.output(conn, &mut node.replica, &mut bytes_left).unwrap().len();
+    assert!((BUDGET_BYTES..BUDGET_BYTES + 1000).contains(&len), "{len} bytes");
     // The budget is used up: there is no more output, and the connection is dirty for the next iteration.
-    assert_eq!(node.dispatcher.output(conn, &mut node.replica, &mut room).unwrap().len(), len);
+    assert_eq!(node.dispatcher.output(conn, &mut node.replica, &mut bytes_left).unwrap().len(), len);
     assert_eq!((node.dispatcher.poll_dirty(), node.dispatcher.poll_dirty()), (Some(conn), None));
-    node.dispatcher.run_slices(node.now, Budget::SLICE, &mut node.replica).unwrap();
-    node.rest(client);
-    let answer: pb::RangeResponse = node.answer(client, stream).unwrap();
-    assert_eq!(answer.kvs.len(), 1000);
+    node.dispatcher.run_scans(node.now, Budget::SLICE, &mut node.replica).unwrap();
+    node.drain(client);
+    let response: pb::RangeResponse = node.take_response(client, stream).unwrap();
+    assert_eq!(response.kvs.len(), 1000);
 }
 
 #[test]
 fn cold_data_is_loaded_on_demand_after_a_restart() {
-    let cold = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
-    let mut node = Node::with(cold);
+    let no_cache = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
+    let mut node = Node::with(no_cache);
     let client = node.connect(WINDOW);
     fill(&mut node, client, 18_000, 300);
     let deletes =
         pb::DeleteRangeRequest { key: "k000100".into(), range_end: "k000200".into(), prev_kv: false };
     node.call::<pb::DeleteRangeResponse>(client, DELETE, &deletes).unwrap();
-    let mut node = node.restart(cold);
+    let mut node = node.restart(no_cache);
     let client = node.connect(WINDOW);
 
-    let answer: pb::RangeResponse = node.call(client, RANGE, &get("k000007")).unwrap();
-    assert_eq!(answer.kvs[0].value.len(), 300);
+    let response: pb::RangeResponse = node.call(client, RANGE, &get("k000007")).unwrap();
+    assert_eq!(response.kvs[0].value.len(), 300);
     let old = pb::RangeRequest { revision: 18_001, limit: 300, ..range("k000", "k001") };
-    let answer: pb::RangeResponse = node.call(client, RANGE, &old).unwrap();
-    assert_eq!((answer.kvs.len(), answer.count, answer.more), (300, 1000, true));
+    let response: pb::RangeResponse = node.call(client, RANGE, &old).unwrap();
+    assert_eq!((response.kvs.len(), response.count, response.more), (300, 1000, true));
     let by_value = pb::RangeRequest { sort_target: 4, sort_order: 2, limit: 3, ..range("k001", "k002") };
-    let answer: pb::RangeResponse = node.call(client, RANGE, &by_value).unwrap();
-    assert_eq!((answer.kvs.len(), answer.count), (3, 1000));
+    let response: pb::RangeResponse = node.call(client, RANGE, &by_value).unwrap();
+    assert_eq!((response.kvs.len(), response.count), (3, 1000));
     let kept = pb::PutRequest { ignore_value: true, prev_kv: true, ..put("k000300", "") };
-    let answer: pb::PutResponse = node.call(client, PUT, &kept).unwrap();
-    assert_eq!(answer.prev_kv.unwrap().version, 1);
+    let response: pb::PutResponse = node.call(client, PUT, &kept).unwrap();
+    assert_eq!(response.prev_kv.unwrap().version, 1);
     let compare = pb::Compare {
         key: "k003".into(),
         range_end: "k004".into(),
@@ -616,11 +616,11 @@ fn cold_data_is_loaded_on_demand_after_a_restart() {
         assert!(node.call::<pb::TxnResponse>(client, TXN, &txn).unwrap().succeeded);
     }
     let deletes = pb::DeleteRangeRequest { key: "k004".into(), range_end: "k005".into(), prev_kv: true };
-    let answer: pb::DeleteRangeResponse = node.call(client, DELETE, &deletes).unwrap();
-    assert_eq!((answer.deleted, answer.prev_kvs.len()), (1000, 1000));
-    let answer: pb::RangeResponse = node.call(client, RANGE, &range("k", "l")).unwrap();
-    assert_eq!((answer.kvs.len(), answer.count), (16_900, 16_900));
-    assert!(node.dispatcher.waiting.is_empty() && node.dispatcher.answers.is_empty());
+    let response: pb::DeleteRangeResponse = node.call(client, DELETE, &deletes).unwrap();
+    assert_eq!((response.deleted, response.prev_kvs.len()), (1000, 1000));
+    let response: pb::RangeResponse = node.call(client, RANGE, &range("k", "l")).unwrap();
+    assert_eq!((response.kvs.len(), response.count), (16_900, 16_900));
+    assert!(node.dispatcher.pending.is_empty() && node.dispatcher.responses.is_empty());
 }
 
 /// Regression test: ten clients that listed 1 MiB values made every event-loop iteration take 100 ms.
@@ -648,8 +648,8 @@ fn prefetch_of_large_records_is_limited_in_bytes() {
 #[test]
 fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
     const COUNT: usize = 80;
-    let cold = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
-    let mut node = Node::with(cold);
+    let no_cache = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
+    let mut node = Node::with(no_cache);
     let client = node.connect(WINDOW);
     let value = "v".repeat(1 << 20);
     for n in 0..COUNT {
@@ -657,11 +657,11 @@ fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
             node.call::<pb::PutResponse>(client, PUT, &put).unwrap();
         }
     }
-    let mut node = node.restart(cold);
+    let mut node = node.restart(no_cache);
     let client = node.connect(WINDOW);
     let keys = pb::RangeRequest { keys_only: true, ..range("long", "lonh") };
-    let answer: pb::RangeResponse = node.call(client, RANGE, &keys).unwrap();
-    assert_eq!(answer.kvs.len(), COUNT);
+    let response: pb::RangeResponse = node.call(client, RANGE, &keys).unwrap();
+    assert_eq!(response.kvs.len(), COUNT);
 
     let compare = pb::Compare {
         key: "long".into(),
@@ -674,8 +674,8 @@ fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
     // Regression test: a read-only transaction restarted from the beginning after every cache miss.
     let txn =
         pb::TxnRequest { compare: compare.clone(), success: vec![get_op("short")], ..Default::default() };
-    let answer: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
-    assert!(answer.succeeded && answer.responses.len() == 1);
+    let response: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
+    assert!(response.succeeded && response.responses.len() == 1);
 
     let puts = (0..COUNT).map(|n| pb::RequestOp {
         request: Some(request_op::Request::RequestPut(pb::PutRequest {
@@ -684,8 +684,8 @@ fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
         })),
     });
     let txn = pb::TxnRequest { compare, success: puts.collect(), ..Default::default() };
-    let answer: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
-    assert!(answer.succeeded && answer.responses.len() == COUNT);
+    let response: pb::TxnResponse = node.call(client, TXN, &txn).unwrap();
+    assert!(response.succeeded && response.responses.len() == COUNT);
 
     let stream = node.open_stream(client, "/etcdserverpb.Watch/Watch", &[]);
     let create = pb::WatchCreateRequest {
@@ -696,10 +696,10 @@ fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
         ..Default::default()
     };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
-    node.say(client, stream, &pb::WatchRequest { request_union: Some(create) });
-    node.settle();
-    let told: Vec<pb::WatchResponse> = node.messages(client, stream);
-    assert_eq!(told.iter().map(|response| response.events.len()).sum::<usize>(), COUNT);
+    node.send_message(client, stream, &pb::WatchRequest { request_union: Some(create) });
+    node.run_until_idle();
+    let responses: Vec<pb::WatchResponse> = node.messages(client, stream);
+    assert_eq!(responses.iter().map(|response| response.events.len()).sum::<usize>(), COUNT);
 }
 
 /// Regression test: rewriting the live records needed more free space than the disk had, so no file was ever
@@ -716,27 +716,27 @@ fn delete_and_compaction_free_space_on_a_full_disk() {
     for n in 0..KEYS {
         node.call::<pb::PutResponse>(client, PUT, &put(&format!("k{n:04}"), &value)).unwrap();
     }
-    node.wait(Duration::from_secs(10));
-    node.settle();
+    node.advance_time(Duration::from_secs(10));
+    node.run_until_idle();
     let full = node.fill_disk();
     while node.call::<pb::PutResponse>(client, PUT, &put("more", &value)).is_ok() {
-        node.wait(Duration::from_millis(100));
-        node.settle();
+        node.advance_time(Duration::from_millis(100));
+        node.run_until_idle();
     }
     let mut revision = 0;
     for n in (0..KEYS).step_by(2) {
         let delete = pb::DeleteRangeRequest { key: format!("k{n:04}").into(), ..Default::default() };
-        let answer = node.call::<pb::DeleteRangeResponse>(client, DELETE, &delete).unwrap();
-        revision = answer.header.unwrap().revision;
+        let response = node.call::<pb::DeleteRangeResponse>(client, DELETE, &delete).unwrap();
+        revision = response.header.unwrap().revision;
     }
     let compact = pb::CompactionRequest { revision, ..Default::default() };
     node.call::<pb::CompactionResponse>(client, COMPACT, &compact).unwrap();
     let defragment = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     for _ in 0..600 {
-        node.wait(Duration::from_millis(100));
-        node.settle();
+        node.advance_time(Duration::from_millis(100));
+        node.run_until_idle();
     }
-    node.answer::<pb::DefragmentResponse>(client, defragment).unwrap();
+    node.take_response::<pb::DefragmentResponse>(client, defragment).unwrap();
     let left = node.disk_bytes();
     assert!(left + (5 << 20) < full, "{left} of {full} bytes");
 }

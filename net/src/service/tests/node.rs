@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, Op, Owner, Token};
 use engine::mvcc::scan::Budget;
-use engine::replica::view::{Backend, Outpost};
+use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
 use prost::Message;
 
@@ -20,7 +20,7 @@ use crate::h2::frame::{self, Frame, flag, kind};
 use crate::h2::{self};
 use crate::hpack::{Decoder, Encoder, FieldList};
 use crate::jwt::Jwt;
-use crate::service::{self, ConnId, Front, Line, Wanted, lookup};
+use crate::service::{self, ChannelId, ConnId, ConnKind, Dispatcher, lookup};
 
 /// Upper bound on a connection's output buffer, whatever the size of the response.
 const OUTPUT_LEN_MAX: usize = 512 << 10;
@@ -42,44 +42,44 @@ fn shared_secret() -> Jwt {
 pub struct Node {
     pub replica: Replica,
     /// The dispatcher that the clients are connected to.
-    pub dispatcher: Front,
+    pub dispatcher: Dispatcher,
     /// Present only if the clients are on a frontend thread.
-    frontend: Option<Home>,
+    frontend: Option<Frontend>,
     disk: MemDisk,
     pub now: Instant,
     clients: Vec<Client>,
     /// The component whose disk operations are blocked, and the operations that are waiting.
-    held: (Option<Owner>, Vec<(Token, Op)>),
+    blocked_ops: (Option<Owner>, Vec<(Token, Op)>),
     /// The largest output buffer seen so far, in bytes.
     pub output_len_max: usize,
     config: replica::Config,
 }
 
 /// The additional state that is needed when the clients are on a frontend thread.
-struct Home {
+struct Frontend {
     /// The replica thread's dispatcher.
-    replica_dispatcher: Front,
+    replica_dispatcher: Dispatcher,
     /// The frontend thread's view of the store.
-    read_view: Outpost,
-    ways: Vec<Way>,
+    read_view: ReadView,
+    channels: Vec<Channel>,
 }
 
 /// An internal connection from the frontend thread to the replica thread.
-struct Way {
-    line: Line,
-    own: ConnId,
+struct Channel {
+    id: ChannelId,
+    replica_conn: ConnId,
     /// Bytes from the replica thread that the frontend thread has not consumed yet.
-    unheard: Vec<u8>,
+    unconsumed: Vec<u8>,
 }
 
-impl Home {
-    fn pin_view(&mut self) -> impl Backend {
-        self.read_view.visit()
+impl Frontend {
+    fn pin_view(&mut self) -> impl ReadStore {
+        self.read_view.pin()
     }
 
-    fn add_way(&mut self, now: Instant, clients: &mut Front) {
-        let own = self.replica_dispatcher.accept(now, Wanted::Own);
-        self.ways.push(Way { line: clients.pass_on(), own, unheard: Vec::new() });
+    fn add_channel(&mut self, now: Instant, clients: &mut Dispatcher) {
+        let replica_conn = self.replica_dispatcher.accept(now, ConnKind::Internal);
+        self.channels.push(Channel { id: clients.open_channel(), replica_conn, unconsumed: Vec::new() });
     }
 }
 
@@ -108,22 +108,22 @@ struct Client {
     next_stream: u32,
     /// Bytes that have been received but not parsed yet.
     unread: Vec<u8>,
-    streams: BTreeMap<u32, Stream>,
+    streams: BTreeMap<u32, ReceivedStream>,
     /// Whether the client replenishes the flow-control windows as it receives data.
-    grants: bool,
+    sends_window_updates: bool,
     closed: bool,
 }
 
 /// The response data and status that a call has received so far.
 #[derive(Debug, Default)]
-pub struct Stream {
+pub struct ReceivedStream {
     pub data: Vec<u8>,
     pub status: Option<u32>,
     pub message: String,
 }
 
 /// The gRPC status code and message of a failed call.
-pub type Failure = (u32, String);
+pub type CallError = (u32, String);
 
 impl Node {
     pub fn new() -> Node {
@@ -138,8 +138,8 @@ impl Node {
     pub fn restart(mut self, change: impl FnOnce(&mut replica::Config)) -> Node {
         self.replica.stop();
         while !self.replica.is_stopped() {
-            self.wait(Duration::from_millis(100));
-            self.settle();
+            self.advance_time(Duration::from_millis(100));
+            self.run_until_idle();
         }
         Node::open(self.disk, 1 << 41, self.now, change)
     }
@@ -157,37 +157,47 @@ impl Node {
         let mut replica = open::open(config.clone(), &mut disk, None, nonce, now).unwrap().replica;
         let grpc = grpc::Config { http: h2::Config::default(), message_len_max: 2 << 20, route: lookup };
         let new_dispatcher = || {
-            Front::new(service::Config {
+            Dispatcher::new(service::Config {
                 grpc,
-                ops_max: 128,
-                chunk_len: 20_000,
+                txn_ops_max: 128,
+                range_chunk_bytes: 20_000,
                 version: "3.6.16".into(),
                 storage_version: "3.6.0".into(),
-                quota: 2 << 30,
-                clock: service::Clock { at: now, unix_seconds: 1_800_000_000 },
+                quota_bytes: 2 << 30,
+                clock: service::WallClock { at: now, unix_seconds: 1_800_000_000 },
                 watch: engine::watch::Config::default(),
-                leader_grace: Duration::from_secs(3),
-                knows_by_certificate: true,
+                no_leader_timeout: Duration::from_secs(3),
+                client_cert_auth: true,
                 jwt: JWT.get().then(|| Arc::new(shared_secret())),
             })
         };
         let (mut dispatcher, (clients, held)) = (new_dispatcher(), (Vec::new(), Default::default()));
         let frontend = ON_FRONTEND.get().then(|| {
-            let read_view = replica.add_outpost().unwrap().expect("no entry is being applied");
-            let mut frontend = Home { replica_dispatcher: new_dispatcher(), read_view, ways: Vec::new() };
-            frontend.add_way(now, &mut dispatcher);
+            let read_view = replica.add_read_view().unwrap().expect("no entry is being applied");
+            let mut frontend =
+                Frontend { replica_dispatcher: new_dispatcher(), read_view, channels: Vec::new() };
+            frontend.add_channel(now, &mut dispatcher);
             frontend
         });
-        let mut node =
-            Node { replica, dispatcher, frontend, disk, now, clients, held, output_len_max: 0, config };
-        node.settle();
+        let mut node = Node {
+            replica,
+            dispatcher,
+            frontend,
+            disk,
+            now,
+            clients,
+            blocked_ops: held,
+            output_len_max: 0,
+            config,
+        };
+        node.run_until_idle();
         node
     }
 
     /// Opens a connection and completes the handshake. `window` is the initial window of its streams, in
     /// bytes.
     pub fn connect(&mut self, window: u32) -> usize {
-        let conn = self.dispatcher.accept(self.now, Wanted::Calls);
+        let conn = self.dispatcher.accept(self.now, ConnKind::Grpc);
         self.clients.push(Client {
             conn,
             encoder: Encoder::new(),
@@ -195,7 +205,7 @@ impl Node {
             next_stream: 1,
             unread: Vec::new(),
             streams: BTreeMap::new(),
-            grants: true,
+            sends_window_updates: true,
             closed: false,
         });
         let client = self.clients.len() - 1;
@@ -203,7 +213,7 @@ impl Node {
         let setting = [&4u16.to_be_bytes()[..], &window.to_be_bytes()].concat();
         frame::put(&mut hello, kind::SETTINGS, 0, 0, &setting);
         self.feed(client, &hello);
-        self.settle();
+        self.run_until_idle();
         client
     }
 
@@ -227,16 +237,16 @@ impl Node {
         &mut self,
         client: usize,
         path: &str,
-        more: &[(&'static str, &str)],
+        extra_headers: &[(&'static str, &str)],
         request: &impl Message,
     ) -> u32 {
-        let stream = self.open_stream(client, path, more);
+        let stream = self.open_stream(client, path, extra_headers);
         self.push(client, stream, request, true);
         stream
     }
 
     /// Starts a call without sending a message and returns its stream ID.
-    pub fn open_stream(&mut self, client: usize, path: &str, more: &[(&'static str, &str)]) -> u32 {
+    pub fn open_stream(&mut self, client: usize, path: &str, extra_headers: &[(&'static str, &str)]) -> u32 {
         let Client { encoder, next_stream, streams, .. } = &mut self.clients[client];
         let stream = *next_stream;
         *next_stream += 2;
@@ -247,11 +257,11 @@ impl Node {
             ("te", b"trailers"),
             ("content-type", b"application/grpc"),
         ];
-        fields.extend(more.iter().map(|(name, value)| (*name, value.as_bytes())));
+        fields.extend(extra_headers.iter().map(|(name, value)| (*name, value.as_bytes())));
         let (mut block, mut out) = (Vec::new(), Vec::new());
         encoder.encode(&fields, &mut block);
         frame::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
-        streams.insert(stream, Stream::default());
+        streams.insert(stream, ReceivedStream::default());
         self.feed(client, &out);
         stream
     }
@@ -280,7 +290,7 @@ impl Node {
     }
 
     /// Sends a request message and keeps the request stream open.
-    pub fn say(&mut self, client: usize, stream: u32, request: &impl Message) {
+    pub fn send_message(&mut self, client: usize, stream: u32, request: &impl Message) {
         self.push(client, stream, request, false);
     }
 
@@ -306,7 +316,7 @@ impl Node {
     }
 
     /// Starts `count` calls and sends `len` bytes of each message, one byte less than its declared length.
-    pub fn send_parts(&mut self, client: usize, path: &str, count: usize, len: usize) {
+    pub fn send_partial_messages(&mut self, client: usize, path: &str, count: usize, len: usize) {
         let prefix = [&[0][..], &(len as u32 + 1).to_be_bytes()].concat();
         for _ in 0..count {
             let Client { encoder, next_stream, .. } = &mut self.clients[client];
@@ -338,13 +348,13 @@ impl Node {
     }
 
     /// Returns the bytes buffered for a client's connection, excluding the fixed cost of its streams.
-    pub fn waiting_bytes(&mut self, client: usize) -> usize {
+    pub fn buffered_bytes(&mut self, client: usize) -> usize {
         let conn = self.clients[client].conn;
-        self.dispatcher.waiting_bytes(conn)
+        self.dispatcher.buffered_bytes(conn)
     }
 
     /// Increases the flow-control window of one stream.
-    pub fn widen(&mut self, client: usize, stream: u32, bytes: u32) {
+    pub fn open_stream_window(&mut self, client: usize, stream: u32, bytes: u32) {
         let mut out = Vec::new();
         frame::put(&mut out, kind::WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
         self.feed(client, &out);
@@ -364,8 +374,8 @@ impl Node {
     }
 
     /// Sets whether a client replenishes its flow-control windows as it receives data.
-    pub fn grant(&mut self, client: usize, grants: bool) {
-        self.clients[client].grants = grants;
+    pub fn set_window_updates(&mut self, client: usize, sends_window_updates: bool) {
+        self.clients[client].sends_window_updates = sends_window_updates;
     }
 
     /// Increases the flow-control windows of the connection and of one of its streams.
@@ -377,40 +387,41 @@ impl Node {
     }
 
     /// Blocks or unblocks the WAL's disk operations.
-    pub fn hold_log(&mut self, hold: bool) {
-        self.hold(hold.then_some(Owner::Log));
+    pub fn block_wal(&mut self, hold: bool) {
+        self.block_disk_ops(hold.then_some(Owner::Wal));
     }
 
     /// Completes all blocked disk operations, and from now on blocks those of `owner`.
-    pub fn hold(&mut self, owner: Option<Owner>) {
-        for (token, op) in std::mem::take(&mut self.held.1) {
+    pub fn block_disk_ops(&mut self, owner: Option<Owner>) {
+        for (token, op) in std::mem::take(&mut self.blocked_ops.1) {
             let outcome = self.disk.run(op);
             self.replica.on_disk(token, outcome).unwrap();
         }
-        self.held.0 = owner;
+        self.blocked_ops.0 = owner;
     }
 
     /// Returns the number of forwarded calls that are open on the replica thread.
-    pub fn calls_elsewhere(&mut self) -> usize {
+    pub fn forwarded_calls(&mut self) -> usize {
         let frontend = self.frontend.as_mut().expect("the clients are on a frontend thread");
-        let ways = frontend.ways.iter();
-        ways.map(|way| {
-            frontend
-                .replica_dispatcher
-                .conns
-                .get_mut(way.own.0)
-                .expect("the channel is open")
-                .server
-                .stream_count()
-        })
-        .sum()
+        let channels = frontend.channels.iter();
+        channels
+            .map(|channel| {
+                frontend
+                    .replica_dispatcher
+                    .conns
+                    .get_mut(channel.replica_conn.0)
+                    .expect("the channel is open")
+                    .server
+                    .stream_count()
+            })
+            .sum()
     }
 
     /// Returns the number of open channels to the replica thread, and the number opened in total.
-    pub fn ways(&self) -> (usize, u64) {
+    pub fn channels(&self) -> (usize, u64) {
         let frontend = self.frontend.as_ref().expect("the clients are on a frontend thread");
-        let newest = frontend.ways.last().expect("at least one channel is open");
-        (frontend.ways.len(), newest.line.0 + 1)
+        let newest = frontend.channels.last().expect("at least one channel is open");
+        (frontend.channels.len(), newest.id.0 + 1)
     }
 
     /// Limits the disk's capacity to its current usage, and returns that usage in bytes.
@@ -426,7 +437,7 @@ impl Node {
     }
 
     /// Advances the simulated clock and runs the timers.
-    pub fn wait(&mut self, time: Duration) {
+    pub fn advance_time(&mut self, time: Duration) {
         self.now += time;
         self.replica.handle_timeout(self.now);
         for client in self.clients.iter().filter(|client| !client.closed) {
@@ -435,35 +446,35 @@ impl Node {
     }
 
     /// Runs event-loop iterations until there is no more progress.
-    pub fn settle(&mut self) {
-        while self.turn() {}
+    pub fn run_until_idle(&mut self) {
+        while self.run_once() {}
     }
 
     /// Runs one iteration in the same order as the server's event loop. Returns `false` if there was no
     /// progress.
-    pub fn turn(&mut self) -> bool {
+    pub fn run_once(&mut self) -> bool {
         let Node { replica, dispatcher, frontend, .. } = self;
-        let mut moved = dispatcher.has_slices();
+        let mut progressed = dispatcher.has_pending_work();
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
-        moved |= dispatcher.has_slices();
+        progressed |= dispatcher.has_pending_work();
         if let Some(due) = dispatcher.next_slice_at() {
-            (self.now, moved) = (self.now.max(due), true);
+            (self.now, progressed) = (self.now.max(due), true);
         }
-        replica.pin(dispatcher.oldest_pin(self.now));
-        replica.turn(self.now).unwrap();
-        dispatcher.run_slices(self.now, Budget::SLICE, replica).unwrap();
+        replica.set_oldest_pin(dispatcher.oldest_pin(self.now));
+        replica.advance(self.now).unwrap();
+        dispatcher.run_scans(self.now, Budget::SLICE, replica).unwrap();
         dispatcher.run_watches(self.now, replica).unwrap();
         while let Some(event) = replica.poll_event() {
             dispatcher.on_event(self.now, event, replica).unwrap();
-            moved = true;
+            progressed = true;
         }
         while let Some(work) = dispatcher.poll_password() {
             dispatcher.on_password(self.now, work.run(4, [7; 16]), replica).unwrap();
-            moved = true;
+            progressed = true;
         }
-        moved |= self.turn_elsewhere();
+        progressed |= self.run_frontend_once();
         while let Some(work) = self.replica.poll_work() {
-            moved |= self.work(work);
+            progressed |= self.perform_work(work);
         }
         let mut dirty = Vec::new();
         while let Some(conn) = self.dispatcher.poll_dirty() {
@@ -472,66 +483,71 @@ impl Node {
         for conn in dirty {
             let client = self.clients.iter().position(|client| client.conn == conn && !client.closed);
             if let Some(client) = client {
-                moved |= self.flush(client);
+                progressed |= self.flush(client);
             }
         }
-        moved || self.replica.has_more()
+        progressed || self.replica.has_more_work()
     }
 
     /// Runs one iteration of the frontend thread, if there is one, and copies the bytes of its channels in
     /// both directions. Returns `false` if there was no progress.
-    fn turn_elsewhere(&mut self) -> bool {
+    fn run_frontend_once(&mut self) -> bool {
         let Node { replica, dispatcher, frontend: Some(frontend), now, .. } = self else { return false };
-        let mut moved = false;
+        let mut progressed = false;
         while frontend.replica_dispatcher.poll_dirty().is_some() {}
-        for way in &mut frontend.ways {
-            let mut room = usize::MAX;
-            let said = frontend.replica_dispatcher.output(way.own, replica, &mut room).unwrap();
-            let len = said.len();
-            way.unheard.extend(said);
-            frontend.replica_dispatcher.consume_output(*now, way.own, len);
-            let mut input = &way.unheard[..];
-            dispatcher.hear_relay(*now, way.line, &mut input).unwrap();
-            way.unheard = input.to_vec();
-            moved |= len > 0;
+        for channel in &mut frontend.channels {
+            let mut bytes_left = usize::MAX;
+            let from_replica =
+                frontend.replica_dispatcher.output(channel.replica_conn, replica, &mut bytes_left).unwrap();
+            let len = from_replica.len();
+            channel.unconsumed.extend(from_replica);
+            frontend.replica_dispatcher.consume_output(*now, channel.replica_conn, len);
+            let mut input = &channel.unconsumed[..];
+            dispatcher.handle_forwarded(*now, channel.id, &mut input).unwrap();
+            channel.unconsumed = input.to_vec();
+            progressed |= len > 0;
         }
-        let mut visit = frontend.read_view.visit();
-        while let Some(event) = visit.poll_event() {
-            dispatcher.on_event(*now, event, &mut visit).unwrap();
-            moved = true;
+        let mut guard = frontend.read_view.pin();
+        while let Some(event) = guard.poll_event() {
+            dispatcher.on_event(*now, event, &mut guard).unwrap();
+            progressed = true;
         }
-        dispatcher.run_slices(*now, Budget::SLICE, &mut visit).unwrap();
-        dispatcher.run_watches(*now, &mut visit).unwrap();
-        drop(visit);
-        frontend.read_view.settle(dispatcher.oldest_pin(*now));
-        for way in &frontend.ways {
-            let asked = dispatcher.relay_output(way.line).to_vec();
-            dispatcher.consume_relay_output(way.line, asked.len());
-            let mut input = &asked[..];
-            frontend.replica_dispatcher.handle_input(*now, way.own, &mut input, replica).unwrap().unwrap();
+        dispatcher.run_scans(*now, Budget::SLICE, &mut guard).unwrap();
+        dispatcher.run_watches(*now, &mut guard).unwrap();
+        drop(guard);
+        frontend.read_view.set_watermark(dispatcher.oldest_pin(*now));
+        for channel in &frontend.channels {
+            let from_frontend = dispatcher.channel_output(channel.id).to_vec();
+            dispatcher.consume_channel_output(channel.id, from_frontend.len());
+            let mut input = &from_frontend[..];
+            frontend
+                .replica_dispatcher
+                .handle_input(*now, channel.replica_conn, &mut input, replica)
+                .unwrap()
+                .unwrap();
             assert!(input.is_empty(), "the replica thread left {} forwarded bytes unconsumed", input.len());
-            moved |= !asked.is_empty();
+            progressed |= !from_frontend.is_empty();
         }
-        if dispatcher.wants_line() {
-            frontend.add_way(*now, dispatcher);
+        if dispatcher.needs_new_channel() {
+            frontend.add_channel(*now, dispatcher);
         }
-        while let Some(idle) = dispatcher.poll_idle_line() {
+        while let Some(idle) = dispatcher.poll_idle_channel() {
             let index = frontend
-                .ways
+                .channels
                 .iter()
-                .position(|way| way.line == idle)
+                .position(|channel| channel.id == idle)
                 .expect("the idle channel was opened earlier");
-            frontend.replica_dispatcher.close(frontend.ways.remove(index).own);
+            frontend.replica_dispatcher.close(frontend.channels.remove(index).replica_conn);
         }
-        moved | frontend.read_view.has_asked() | frontend.read_view.has_events()
+        progressed | frontend.read_view.flush_requests() | frontend.read_view.has_events()
     }
 
     /// Performs one piece of the replica's background work. Returns `true` if that counts as progress.
-    fn work(&mut self, work: Work) -> bool {
+    fn perform_work(&mut self, work: Work) -> bool {
         match work {
             Work::Disk(token, op) => {
-                if self.held.0 == Some(token.owner) {
-                    self.held.1.push((token, op));
+                if self.blocked_ops.0 == Some(token.owner) {
+                    self.blocked_ops.1.push((token, op));
                     return false;
                 }
                 let outcome = self.disk.run(op);
@@ -551,27 +567,27 @@ impl Node {
     }
 
     /// Delivers a client's output and runs iterations until neither makes progress.
-    pub fn rest(&mut self, client: usize) {
-        while self.flush(client) || self.turn() {}
+    pub fn drain(&mut self, client: usize) {
+        while self.flush(client) || self.run_once() {}
     }
 
     /// Delivers a connection's output to its client, and feeds the client's replies back. Returns `false` if
     /// there was no output.
     fn flush(&mut self, client: usize) -> bool {
-        let (mut moved, mut room) = (false, usize::MAX);
+        let (mut progressed, mut bytes_left) = (false, usize::MAX);
         loop {
             let conn = self.clients[client].conn;
-            let output = with_dispatcher!(self, |dispatcher, store| dispatcher
-                .output(conn, store, &mut room))
-            .unwrap();
+            let output =
+                with_dispatcher!(self, |dispatcher, store| dispatcher.output(conn, store, &mut bytes_left))
+                    .unwrap();
             let output = output.to_vec();
             let len = output.len();
             assert!(len <= OUTPUT_LEN_MAX, "{len} bytes of output");
             self.output_len_max = self.output_len_max.max(len);
             if len == 0 {
-                return moved;
+                return progressed;
             }
-            moved = true;
+            progressed = true;
             let reply = self.clients[client].receive(&output);
             self.dispatcher.consume_output(self.now, conn, len);
             self.feed(client, &reply);
@@ -579,21 +595,25 @@ impl Node {
     }
 
     /// Returns the data and status that a call has received so far.
-    pub fn stream(&mut self, client: usize, stream: u32) -> &mut Stream {
+    pub fn stream(&mut self, client: usize, stream: u32) -> &mut ReceivedStream {
         self.clients[client].streams.get_mut(&stream).expect("the stream was opened")
     }
 
     /// Removes a completed unary call and returns its result.
-    pub fn answer<M: Message + Default>(&mut self, client: usize, stream: u32) -> Result<M, Failure> {
-        let answer = self.clients[client].streams.remove(&stream).expect("the stream was opened");
-        match answer.status.expect("the call has completed") {
+    pub fn take_response<M: Message + Default>(
+        &mut self,
+        client: usize,
+        stream: u32,
+    ) -> Result<M, CallError> {
+        let response = self.clients[client].streams.remove(&stream).expect("the stream was opened");
+        match response.status.expect("the call has completed") {
             0 => {
-                let (prefix, message) = answer.data.split_at(5);
+                let (prefix, message) = response.data.split_at(5);
                 let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
                 assert_eq!((prefix[0], len), (0, message.len()));
                 Ok(M::decode(message).unwrap())
             }
-            code => Err((code, answer.message)),
+            code => Err((code, response.message)),
         }
     }
 
@@ -603,10 +623,10 @@ impl Node {
         client: usize,
         path: &str,
         request: &impl Message,
-    ) -> Result<M, Failure> {
+    ) -> Result<M, CallError> {
         let stream = self.send(client, path, request);
-        self.settle();
-        self.answer(client, stream)
+        self.run_until_idle();
+        self.take_response(client, stream)
     }
 }
 
@@ -631,7 +651,7 @@ impl Client {
                 if let Some(stream) = stream {
                     stream.data.extend_from_slice(frame.payload);
                 }
-                if self.grants {
+                if self.sends_window_updates {
                     frame::put(reply, kind::WINDOW_UPDATE, 0, 0, &credit);
                     frame::put(reply, kind::WINDOW_UPDATE, 0, frame.stream, &credit);
                 }

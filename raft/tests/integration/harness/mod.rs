@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use raft::{
     Append, ConfChange, ConfState, Config, Entry, EntryKind, HardState, LogIndex, MemberId, Message, Payload,
-    Promise, ProposeError, Proposed, Raft, ReadError, ReadRound, Restored, Role, SnapshotMeta, Term,
+    ProposeError, Proposed, Raft, ReadError, ReadRound, RecoveryTarget, Restored, Role, SnapshotMeta, Term,
 };
 
 use invariants::Invariants;
@@ -56,8 +56,8 @@ pub struct Disk {
     pub applied: LogIndex,
     pub boundary: (LogIndex, Term),
     pub entries: Vec<Entry>,
-    pub recovering: Option<Promise>,
-    pub starts: u64,
+    pub recovering: Option<RecoveryTarget>,
+    pub incarnation: u64,
     /// The most recent writes, which simulated corruption can undo.
     pub recent: VecDeque<Append>,
     /// The state of the disk before the writes in `recent`.
@@ -106,7 +106,7 @@ impl Cluster {
     pub fn bootstrap(&mut self, id: u64, ids: &[u64]) {
         let initial_members = ids.iter().map(|&id| (MemberId(id), Bytes::new()));
         let raft = Raft::bootstrap(self.config(id), initial_members).unwrap();
-        self.insert(id, raft, Disk { starts: 1, ..Disk::default() });
+        self.insert(id, raft, Disk { incarnation: 1, ..Disk::default() });
         self.observe(id);
     }
 
@@ -124,11 +124,11 @@ impl Cluster {
             boundary_index: disk.boundary.0,
             boundary_term: disk.boundary.1,
             entries: disk.entries.clone(),
-            starts: disk.starts,
+            incarnation: disk.incarnation,
             recovering: disk.recovering,
         };
         let raft = Raft::new(self.config(id), restored).unwrap();
-        self.insert(id, raft, Disk { starts: disk.starts + 1, ..disk });
+        self.insert(id, raft, Disk { incarnation: disk.incarnation + 1, ..disk });
     }
 
     fn insert(&mut self, id: u64, raft: Raft, disk: Disk) {
@@ -178,7 +178,7 @@ impl Cluster {
         let round = self.raft(id).read_index();
         if let Ok(round) = round {
             let commit = self.nodes.values().map(|node| node.raft.commit_index()).max().unwrap_or_default();
-            self.invariants.on_read_begun((id, self.nodes[&id].disk.starts), round, commit);
+            self.invariants.on_read_begun((id, self.nodes[&id].disk.incarnation), round, commit);
         }
         self.observe(id);
         round
@@ -404,7 +404,7 @@ impl Cluster {
         }
         while let Some(read) = self.raft(id).poll_read() {
             self.log(format!("{id} may read round {} at {}", read.round, read.index));
-            self.invariants.on_read_confirmed((id, self.nodes[&id].disk.starts), read);
+            self.invariants.on_read_confirmed((id, self.nodes[&id].disk.incarnation), read);
         }
         self.check(id);
     }
@@ -472,12 +472,14 @@ impl Disk {
     /// Returns this disk with its `count` most recent writes undone. The recovery target covers those writes,
     /// because the member may have acknowledged them.
     fn corrupted(mut self, count: usize) -> Self {
-        let earlier = self.recovering.unwrap_or(Promise { term: Term(0), index: LogIndex(0) });
-        let target =
-            Promise { term: self.hard_state.term.max(earlier.term), index: self.last().max(earlier.index) };
+        let earlier = self.recovering.unwrap_or(RecoveryTarget { term: Term(0), index: LogIndex(0) });
+        let target = RecoveryTarget {
+            term: self.hard_state.term.max(earlier.term),
+            index: self.last().max(earlier.index),
+        };
         let Some(before) = self.before.take() else { return Self { recovering: Some(target), ..self } };
         self.recent.truncate(self.recent.len().saturating_sub(count));
-        let mut disk = Self { starts: self.starts, ..*before };
+        let mut disk = Self { incarnation: self.incarnation, ..*before };
         for write in self.recent {
             disk.perform(write);
         }

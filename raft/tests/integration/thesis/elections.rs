@@ -99,7 +99,7 @@ fn follower_with_leader(seed: u64) -> Raft {
 #[test]
 fn follower_campaigns_two_ticks_after_its_leader_disconnects() {
     let mut raft = follower_with_leader(1);
-    raft.suspect(MemberId(2));
+    raft.report_disconnected(MemberId(2));
     assert_eq!(tick(&mut raft, 1), []);
     assert_ne!(tick(&mut raft, 1), []);
     assert_eq!((raft.role(), raft.term()), (Role::PreCandidate, Term(1)));
@@ -121,7 +121,7 @@ fn voters_campaign_two_ticks_apart_after_the_leader_disconnects() {
                 Message { from: MemberId(leader), to: MemberId(id), term: Term(1), payload: heartbeat(0) };
             raft.step(message).unwrap();
             run(&mut raft);
-            raft.suspect(MemberId(leader));
+            raft.report_disconnected(MemberId(leader));
             (1..).find(|_| !tick(&mut raft, 1).is_empty()).unwrap()
         });
         assert_eq!(first.collect::<Vec<_>>(), expected, "after leader {leader} disconnected");
@@ -131,7 +131,7 @@ fn voters_campaign_two_ticks_apart_after_the_leader_disconnects() {
 #[test]
 fn heartbeat_after_a_disconnect_restores_stickiness_and_the_timeout() {
     let mut raft = follower_with_leader(1);
-    raft.suspect(MemberId(2));
+    raft.report_disconnected(MemberId(2));
     let request = || pre_vote(9, 8);
     assert_eq!(
         granted(&step(&mut raft, 3, 2, request())),
@@ -150,12 +150,12 @@ fn heartbeat_after_a_disconnect_restores_stickiness_and_the_timeout() {
 #[test]
 fn disconnect_is_ignored_for_other_peers_and_without_pre_vote() {
     let mut raft = follower_with_leader(1);
-    raft.suspect(MemberId(3));
+    raft.report_disconnected(MemberId(3));
     assert_eq!(tick(&mut raft, 9), []);
     // Without pre-vote, a false alarm would depose a running leader.
     let mut raft = member_with(config_without_pre_vote(), 3, 1, &[1]);
     step(&mut raft, 2, 1, heartbeat(0));
-    raft.suspect(MemberId(2));
+    raft.report_disconnected(MemberId(2));
     assert_eq!(tick(&mut raft, 9), []);
 }
 

@@ -3,9 +3,9 @@
 
 pub use bytes::Bytes;
 pub use raft::{
-    AppendOutcome, ConfChange, ConfChangeOp, ConfChangeRefusal, ConfState, Config, Entry, EntryKind,
-    HardState, LogIndex, MemberId, Message, Payload, Promise, ProposeError, Raft, ReadError, ReadRound,
-    Restored, Role, SnapshotMeta, StepError, Term, TransferError, cases,
+    AppendOutcome, ConfChange, ConfChangeError, ConfChangeOp, ConfState, Config, Entry, EntryKind, HardState,
+    LogIndex, MemberId, Message, Payload, ProposeError, Raft, ReadError, ReadRound, RecoveryTarget, Restored,
+    Role, SnapshotMeta, StepError, Term, TransferError, cases,
 };
 
 /// Returns entries with the given terms, starting at index 1.

@@ -69,8 +69,8 @@ fn conf_change(guard: Guard, op: ConfChangeOp, member_id: u64, expected: Result<
     assert_eq!(raft.propose_conf_change(&change).map(|_| ()), expected);
 }
 
-fn invalid(error: ConfChangeRefusal) -> Result<(), ProposeError> {
-    Err(ProposeError::Refused(error))
+fn invalid(error: ConfChangeError) -> Result<(), ProposeError> {
+    Err(ProposeError::InvalidConfChange(error))
 }
 
 cases! {
@@ -95,11 +95,11 @@ cases! {
         may_remove_an_unknown_member: (Guard::Nothing, ConfChangeOp::Remove, 9, Ok(()));
         updates_a_member: (Guard::Nothing, ConfChangeOp::Update, 2, Ok(()));
         cannot_demote_a_voter:
-            (Guard::Nothing, ConfChangeOp::AddLearner, 2, invalid(ConfChangeRefusal::AlreadyVoter));
+            (Guard::Nothing, ConfChangeOp::AddLearner, 2, invalid(ConfChangeError::AlreadyVoter));
         cannot_promote_a_lagging_learner:
-            (Guard::Nothing, ConfChangeOp::AddVoter, 4, invalid(ConfChangeRefusal::LearnerNotReady));
+            (Guard::Nothing, ConfChangeOp::AddVoter, 4, invalid(ConfChangeError::LearnerNotReady));
         cannot_use_member_id_zero:
-            (Guard::Nothing, ConfChangeOp::Remove, 0, invalid(ConfChangeRefusal::ZeroId));
+            (Guard::Nothing, ConfChangeOp::Remove, 0, invalid(ConfChangeError::ZeroId));
     }
 }
 
@@ -107,6 +107,6 @@ cases! {
 fn removing_the_last_voter_is_rejected() {
     let mut raft = leader(1, 2, &[1]);
     let change = ConfChange { op: ConfChangeOp::Remove, member: MemberId(1), context: Bytes::new() };
-    let error = ProposeError::Refused(ConfChangeRefusal::LastVoter);
+    let error = ProposeError::InvalidConfChange(ConfChangeError::LastVoter);
     assert_eq!(raft.propose_conf_change(&change), Err(error));
 }

@@ -9,7 +9,7 @@ fn recovering_member_does_not_vote_read_or_count_until_it_catches_up() {
         hard_state: HardState { term: Term(2), ..HardState::default() },
         conf_state: ConfState::new([1, 2, 3].map(MemberId), []),
         entries: entries(&[1]),
-        recovering: Some(Promise { term: Term(2), index: LogIndex(3) }),
+        recovering: Some(RecoveryTarget { term: Term(2), index: LogIndex(3) }),
         ..Restored::default()
     };
     let mut raft = Raft::new(Config::new(MemberId(1), 3), restored).unwrap();
@@ -47,7 +47,7 @@ fn after_data_loss(term: u64, log: &[u64], target: (u64, u64)) -> Raft {
         hard_state: HardState { term: Term(term), ..HardState::default() },
         conf_state: ConfState::new([1, 2, 3].map(MemberId), []),
         entries: entries(log),
-        recovering: Some(Promise { term: Term(target.0), index: LogIndex(target.1) }),
+        recovering: Some(RecoveryTarget { term: Term(target.0), index: LogIndex(target.1) }),
         ..Restored::default()
     };
     Raft::new(Config { check_quorum: false, ..Config::new(MemberId(1), 3) }, restored).unwrap()

@@ -94,10 +94,10 @@ fn duplicated_forward_is_proposed_once() {
 
 #[test]
 fn forward_sequence_numbers_increase_across_restarts() {
-    let forwarded = |starts: u64| {
+    let forwarded = |incarnation: u64| {
         let conf_state = ConfState::new((1..=3).map(MemberId), []);
         let hard_state = HardState { term: Term(2), ..HardState::default() };
-        let restored = Restored { hard_state, conf_state, starts, ..Restored::default() };
+        let restored = Restored { hard_state, conf_state, incarnation, ..Restored::default() };
         let mut raft = Raft::new(Config::new(MemberId(1), 3), restored).unwrap();
         step(&mut raft, 2, 2, heartbeat(0));
         raft.forward(EntryKind::Normal, vec![Bytes::from_static(b"put")]).unwrap();

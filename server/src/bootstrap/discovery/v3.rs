@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use client::{Client, block_on};
 use net::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
-use net::tls::protocol::{Protocol, Wishes};
+use net::tls::protocol::{Protocol, TlsOptions};
 
 use crate::bootstrap::error::DiscoveryError;
 use crate::bootstrap::initial::InitialCluster;
 use crate::config::V3Discovery;
 use crate::telemetry::logging::Logger;
-use crate::tls::{Files, TlsError};
+use crate::tls::{TlsError, TlsFiles};
 
 /// The interval between two reads of the member list.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,8 +45,8 @@ pub fn join(
 ) -> Result<String, DiscoveryError> {
     // The flags for TLS versions and cipher suites apply only to this member's own ports.
     let (protocol, _) =
-        Protocol::new(&Wishes::default()).map_err(|error| TlsError::Config(error.to_string()))?;
-    let (_, tls_configs) = Files::open(&discovery.security, &protocol, log)?;
+        Protocol::new(&TlsOptions::default()).map_err(|error| TlsError::Config(error.to_string()))?;
+    let (_, tls_configs) = TlsFiles::open(&discovery.tls_info, &protocol, log)?;
     let client = Client {
         tls: Some(tls_configs.client),
         credentials: discovery.credentials.clone(),

@@ -1,7 +1,7 @@
 //! Reads flag values from `ETCD_*` environment variables. The order of the checks and the log messages are
 //! those of etcd's `pkg/flags/flag.go`.
 
-use super::outcome::{DeferredLog, Failure};
+use super::outcome::{DeferredLog, StartupError};
 use super::table;
 use super::values::FlagValues;
 use crate::telemetry::logging::Level;
@@ -19,11 +19,11 @@ pub(super) fn value<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a s
 
 /// Sets the flags that were not on the command line from `env`. Fails if a value is invalid, or if a flag is
 /// set both on the command line and by its variable.
-pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result<(), Failure> {
-    let mut notes = Vec::new();
+pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result<(), StartupError> {
+    let mut deferred_logs = Vec::new();
     if let Some(value) = value(env, VERSION) {
         let entry = DeferredLog::new(Level::Warn, "cannot set special environment variable");
-        notes.push(entry.with("key", VERSION).with("value", value));
+        deferred_logs.push(entry.with("key", VERSION).with("value", value));
     }
     // Go visits the flags in alphabetical order and returns the last error.
     let mut flags: Vec<_> = table::all_flags().filter(|flag| flag.name != "version").collect();
@@ -41,7 +41,7 @@ pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result
         match values.set(flag, value) {
             Ok(()) => {
                 let entry = DeferredLog::new(Level::Info, "recognized and used environment variable");
-                notes.push(entry.with("variable-name", name.as_str()).with("variable-value", value));
+                deferred_logs.push(entry.with("variable-name", name.as_str()).with("variable-value", value));
             }
             Err(reason) => last_error = Some(format!("invalid value {value:?} for {name}: {reason}")),
         }
@@ -49,17 +49,17 @@ pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result
     }
     for (name, value) in env.iter().filter(|(name, _)| name.starts_with(PREFIX) && name != VERSION) {
         if on_command_line.contains(name) {
-            return Err(Failure { notes, last: shadowed(name) });
+            return Err(StartupError { deferred_logs, error_log: shadowed(name) });
         }
         if !used.contains(name) {
             let entry = DeferredLog::new(Level::Warn, "unrecognized environment variable");
-            notes.push(entry.with("environment-variable", format!("{name}={value}")));
+            deferred_logs.push(entry.with("environment-variable", format!("{name}={value}")));
         }
     }
     match last_error {
-        Some(last_error) => Err(Failure::verify(notes, last_error)),
+        Some(last_error) => Err(StartupError::verify(deferred_logs, last_error)),
         None => {
-            values.notes.append(&mut notes);
+            values.deferred_logs.append(&mut deferred_logs);
             Ok(())
         }
     }
@@ -79,15 +79,15 @@ mod tests {
     use crate::config::flags::tests::read_line;
     use crate::config::flags::{LogField, Outcome};
 
-    fn failure(line: &str, env: &[(&str, &str)]) -> Failure {
+    fn failure(line: &str, env: &[(&str, &str)]) -> StartupError {
         match read_line(line, env) {
             Outcome::Failed(failure) => failure,
             other => panic!("{other:?}"),
         }
     }
 
-    fn messages(notes: &[DeferredLog]) -> Vec<(&str, &str)> {
-        notes
+    fn messages(deferred_logs: &[DeferredLog]) -> Vec<(&str, &str)> {
+        deferred_logs
             .iter()
             .map(|entry| match &entry.fields.last().unwrap().1 {
                 LogField::Text(text) => (entry.msg.as_str(), text.as_str()),
@@ -103,7 +103,7 @@ mod tests {
             Outcome::Serve(values) => {
                 assert_eq!((values.text("name"), values.uint("heartbeat-interval")), ("a", 50));
                 assert_eq!(
-                    messages(&values.notes),
+                    messages(&values.deferred_logs),
                     [
                         ("recognized and used environment variable", "50"),
                         ("recognized and used environment variable", "a"),
@@ -119,12 +119,12 @@ mod tests {
         for value in ["foo", ""] {
             let failure = failure("--name=bar", &[("ETCD_NAME", value)]);
             assert_eq!(
-                failure.last.msg,
+                failure.error_log.msg,
                 "conflicting environment variable is shadowed by corresponding command-line flag (either \
                  unset environment variable or disable flag))"
             );
-            assert_eq!(failure.last.level, Level::Fatal);
-            assert_eq!(failure.last.fields, [("environment-variable", "ETCD_NAME".into())]);
+            assert_eq!(failure.error_log.level, Level::Fatal);
+            assert_eq!(failure.error_log.fields, [("environment-variable", "ETCD_NAME".into())]);
         }
     }
 
@@ -135,7 +135,7 @@ mod tests {
             [("ETCD_HEARTBEAT_INTERVAL", "abc"), ("ETCD_ZZZ", "1"), ("ETCD_VERSION", "3"), ("ETCD_CORS", "")];
         let failure = failure("", &env);
         assert_eq!(
-            messages(&failure.notes),
+            messages(&failure.deferred_logs),
             [
                 ("cannot set special environment variable", "3"),
                 ("unrecognized environment variable", "ETCD_ZZZ=1"),

@@ -11,7 +11,7 @@ use serde_norway::{Mapping, Value};
 
 use super::error::FileError;
 use super::kind::ValueKind;
-use super::outcome::{DeferredLog, Failure};
+use super::outcome::{DeferredLog, StartupError};
 use super::table::{self, Flag, Support};
 use super::values::FlagValues;
 use crate::telemetry::logging::Level;
@@ -71,8 +71,8 @@ const NOT_IN_FILES: &[&str] = &[
 pub(super) fn read(
     path: String,
     read_file: &dyn Fn(&str) -> io::Result<Vec<u8>>,
-) -> Result<FlagValues, Failure> {
-    let fail = |error: String| Failure::verify(Vec::new(), error);
+) -> Result<FlagValues, StartupError> {
+    let fail = |error: String| StartupError::verify(Vec::new(), error);
     let bytes = read_file(&path).map_err(|error| {
         let verb = if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" };
         fail(format!("{verb} {path}: {}", os_error::message(&error)))
@@ -80,7 +80,7 @@ pub(super) fn read(
     let mut values = parse(&bytes).map_err(|error| fail(error.to_string()))?;
     let msg = "loaded server configuration, other configuration command line flags and environment \
                variables will be ignored if provided";
-    values.notes.push(DeferredLog::new(Level::Info, msg).with("path", path.as_str()));
+    values.deferred_logs.push(DeferredLog::new(Level::Info, msg).with("path", path.as_str()));
     values.config_file = Some(path);
     Ok(values)
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::outcome::{EarlyExit, Failure};
+use super::outcome::{EarlyExit, StartupError};
 use super::values::FlagValues;
 use super::{args, environment, file, help, table};
 
@@ -28,7 +28,7 @@ pub enum Outcome {
     /// The version or a usage error should be printed.
     EarlyExit(EarlyExit),
     /// A positional argument, an environment variable or the configuration file is invalid.
-    Failed(Failure),
+    Failed(StartupError),
 }
 
 /// Parses the command line, and then reads either the configuration file or the environment.
@@ -38,7 +38,7 @@ pub fn read(invocation: &Invocation<'_>) -> Outcome {
         Ok(args::Parsed::Flags) => {}
         Ok(args::Parsed::Help) => return Outcome::Help,
         Ok(args::Parsed::Positional(arg)) => {
-            return Outcome::Failed(Failure::verify(Vec::new(), format!("{arg:?} is not a valid flag")));
+            return Outcome::Failed(StartupError::verify(Vec::new(), format!("{arg:?} is not a valid flag")));
         }
         Err(error) => return Outcome::EarlyExit(help::usage_error(error)),
     }

@@ -30,7 +30,7 @@ pub use gates::{GATES, Gate, Stage, enabled as gate_enabled};
 pub use help::help_text;
 pub use invocation::{Invocation, Outcome, read};
 pub use kind::ValueKind;
-pub use outcome::{DeferredLog, EarlyExit, Failure, LogField};
+pub use outcome::{DeferredLog, EarlyExit, LogField, StartupError};
 pub use table::{Flag, SECTIONS, Support, all_flags, env_var_name};
 pub use values::FlagValues;
 

@@ -99,29 +99,35 @@ impl DeferredLog {
 ///
 /// The process logs all the messages and exits with status 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct StartupError {
     /// The messages that were collected before the error.
-    pub notes: Vec<DeferredLog>,
+    pub deferred_logs: Vec<DeferredLog>,
     /// The message that reports the error. It is logged last.
-    pub last: DeferredLog,
+    pub error_log: DeferredLog,
 }
 
-impl Failure {
+impl StartupError {
     /// Creates the error for an invalid flag value or combination of values. It is logged as
     /// `failed to verify flags`, as in etcd.
-    pub fn verify(notes: Vec<DeferredLog>, error: impl Into<LogField>) -> Failure {
-        Failure { notes, last: DeferredLog::new(Level::Warn, "failed to verify flags").with("error", error) }
+    pub fn verify(deferred_logs: Vec<DeferredLog>, error: impl Into<LogField>) -> StartupError {
+        StartupError {
+            deferred_logs,
+            error_log: DeferredLog::new(Level::Warn, "failed to verify flags").with("error", error),
+        }
     }
 
     /// Creates the error for a valid configuration with which the server cannot start. As in etcd, it is
     /// logged as `discovery failed`, whatever the cause.
-    pub fn start(notes: Vec<DeferredLog>, error: impl Into<LogField>) -> Failure {
-        Failure { notes, last: DeferredLog::new(Level::Fatal, "discovery failed").with("error", error) }
+    pub fn start(deferred_logs: Vec<DeferredLog>, error: impl Into<LogField>) -> StartupError {
+        StartupError {
+            deferred_logs,
+            error_log: DeferredLog::new(Level::Fatal, "discovery failed").with("error", error),
+        }
     }
 
     /// Returns the `error` field of the last message, or an empty string if there is none.
     pub fn error(&self) -> &str {
-        match self.last.fields.iter().find(|(key, _)| *key == "error") {
+        match self.error_log.fields.iter().find(|(key, _)| *key == "error") {
             Some((_, LogField::Text(text))) => text.as_str(),
             _ => "",
         }
@@ -129,6 +135,6 @@ impl Failure {
 
     /// Logs all the messages. The caller then flushes the log and exits with status 1.
     pub fn log(&self, log: &Logger) {
-        self.notes.iter().chain([&self.last]).for_each(|entry| entry.log(log));
+        self.deferred_logs.iter().chain([&self.error_log]).for_each(|entry| entry.log(log));
     }
 }

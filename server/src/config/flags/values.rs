@@ -25,7 +25,7 @@ pub struct FlagValues {
     /// The path of the configuration file, if the values came from one.
     pub config_file: Option<String>,
     /// Log messages about where the values came from.
-    pub notes: Vec<DeferredLog>,
+    pub deferred_logs: Vec<DeferredLog>,
 }
 
 impl FlagValues {

@@ -134,7 +134,7 @@ impl Event<'_> {
         push_caller(out, self.caller);
         out.push('\t');
         // Newlines are escaped so that a message cannot appear to be several log lines.
-        out.push_str(&cut(self.msg).replace('\n', "\\n"));
+        out.push_str(&truncate(self.msg).replace('\n', "\\n"));
         if self.fields.is_empty() {
             return;
         }
@@ -170,7 +170,7 @@ fn push_caller(out: &mut String, caller: &Location<'_>) {
     };
 }
 
-fn cut(text: &str) -> std::borrow::Cow<'_, str> {
+fn truncate(text: &str) -> std::borrow::Cow<'_, str> {
     if text.len() <= TEXT_BYTES_MAX {
         return text.into();
     }
@@ -186,7 +186,7 @@ pub trait Value {
 impl Value for str {
     fn write_json(&self, out: &mut String) {
         out.push('"');
-        for c in cut(self).chars() {
+        for c in truncate(self).chars() {
             match c {
                 '"' => out.push_str("\\\""),
                 '\\' => out.push_str("\\\\"),

@@ -158,11 +158,11 @@ impl Logger {
         let deadline = Instant::now() + FLUSH_WAIT;
         let (done, wait) = sync_channel(1);
         let mut message = Message::Flush(done);
-        while let Err(TrySendError::Full(back)) = self.queue.try_send(message) {
+        while let Err(TrySendError::Full(rejected)) = self.queue.try_send(message) {
             if Instant::now() > deadline {
                 return;
             }
-            message = back;
+            message = rejected;
             std::thread::sleep(FLUSH_RETRY);
         }
         let _ = wait.recv_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -188,8 +188,8 @@ impl Writer {
                     Message::Line(line) => batch.extend_from_slice(&line),
                     Message::Flush(done) => flushes.push(done),
                 }
-                let has_room = batch.len() < WRITE_BYTES_MAX;
-                next = if has_room { self.lines.try_recv().ok() } else { None };
+                let has_capacity = batch.len() < WRITE_BYTES_MAX;
+                next = if has_capacity { self.lines.try_recv().ok() } else { None };
             }
             self.write(&mut batch);
             for done in flushes {

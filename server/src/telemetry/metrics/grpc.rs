@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use net::api::route::ROUTES;
-use net::grpc::stats::{CODE_COUNT, Counts};
+use net::grpc::stats::{CODE_COUNT, MethodCounts};
 use prometheus::local::LocalHistogram;
 
 use super::registry::Metrics;
@@ -99,7 +99,7 @@ struct MethodSeries {
     /// The values of `grpc_method`, `grpc_service` and `grpc_type`.
     labels: [&'static str; 3],
     /// The counts that this thread has already added to the registry.
-    flushed: Cell<Counts>,
+    flushed: Cell<MethodCounts>,
     /// Created on first use, and only if histograms are enabled.
     durations: OnceCell<LocalHistogram>,
 }
@@ -134,7 +134,7 @@ impl GrpcMetrics {
             for &method in methods {
                 let series = MethodSeries::new(service, method);
                 if service != LOCK && service != ELECTION && method != RANGE_STREAM {
-                    metrics.add_counts(&series, &Counts::default());
+                    metrics.add_counts(&series, &MethodCounts::default());
                 }
                 let path = format!("/{service}/{method}");
                 if let Some(route) = ROUTES.iter().position(|route| route.path == path) {
@@ -164,7 +164,7 @@ impl GrpcMetrics {
     }
 
     /// Makes `totals` this thread's contribution to the counters of `route`.
-    pub fn update_counts(&self, route: usize, totals: &Counts) {
+    pub fn update_counts(&self, route: usize, totals: &MethodCounts) {
         if let Some(Some(series)) = self.by_route.get(route)
             && series.flushed.get() != *totals
         {
@@ -173,7 +173,7 @@ impl GrpcMetrics {
     }
 
     /// Adds the increase since the previous flush to the registry, creating all series of the method.
-    fn add_counts(&self, series: &MethodSeries, totals: &Counts) {
+    fn add_counts(&self, series: &MethodSeries, totals: &MethodCounts) {
         let (shared, labels, before) = (&self.shared, &series.labels, series.flushed.replace(*totals));
         shared.grpc_started.with_label_values(labels).inc_by(totals.started - before.started);
         shared.grpc_received.with_label_values(labels).inc_by(totals.received - before.received);
@@ -229,7 +229,7 @@ mod tests {
     fn calls_are_counted_by_method_and_code_and_summed_over_threads() {
         let shared = Arc::<Metrics>::default();
         let [one, two] = [(); 2].map(|()| GrpcMetrics::new(Arc::clone(&shared), false));
-        let mut counts = Counts { started: 1, ..Counts::default() };
+        let mut counts = MethodCounts { started: 1, ..MethodCounts::default() };
         one.update_counts(route("/v3lockpb.Lock/Lock"), &counts);
         one.update_counts(route("/etcdserverpb.KV/Put"), &counts);
         two.update_counts(route("/etcdserverpb.KV/Put"), &counts);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use engine::request::AlarmKind;
 use net::api::route::{Method, ROUTES};
 use net::grpc::Code;
-use net::service::Front;
+use net::service::Dispatcher;
 use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
 
@@ -98,10 +98,10 @@ impl ThreadMetrics {
     }
 
     /// Adds everything that this thread and its `dispatcher` have counted to the shared registry.
-    pub fn flush(&self, dispatcher: &Front) {
+    pub fn flush(&self, dispatcher: &Dispatcher) {
         self.flush_local();
         let (shared, own) = (&self.shared, &self.dispatcher);
-        for row in dispatcher.versions().rows() {
+        for row in dispatcher.client_versions().rows() {
             for (kind, total) in [("unary", row.unary), ("stream", row.streams)] {
                 let series = own.client_requests.get([row.version.clone(), kind.to_owned()], |labels| {
                     (shared.client_requests.with_label_values(labels), Contribution::default())
@@ -112,15 +112,15 @@ impl ThreadMetrics {
         let (watches, events) = dispatcher.watch_counts();
         own.watch_streams.update_gauge(&shared.watch_streams, watches.streams as u64);
         own.watchers.update_gauge(&shared.watchers, watches.watchers as u64);
-        own.slow_watchers.update_gauge(&shared.slow_watchers, watches.behind as u64);
+        own.slow_watchers.update_gauge(&shared.slow_watchers, watches.unsynced as u64);
         own.pending_events.update_gauge(&shared.pending_events, watches.queued as u64);
         own.events.update_counter(&shared.events, events);
-        let operations = dispatcher.operations();
+        let operations = dispatcher.operation_counts();
         own.ranges.update_counter(&shared.ranges, operations.ranges);
         own.puts.update_counter(&shared.puts, operations.puts);
         own.deletes.update_counter(&shared.deletes, operations.deletes);
         own.txns.update_counter(&shared.txns, operations.txns);
-        let stats = dispatcher.tally();
+        let stats = dispatcher.call_stats();
         let (received, sent) = stats.bytes();
         own.received_bytes.update_counter(&shared.client_received_bytes, received);
         own.sent_bytes.update_counter(&shared.client_sent_bytes, sent);
@@ -143,7 +143,7 @@ impl ThreadMetrics {
     }
 
     /// Returns the body of a `/metrics` response. Only the replica thread may call this.
-    pub fn scrape(&self, status: &ReplicaStatus, dispatcher: &Front) -> String {
+    pub fn scrape(&self, status: &ReplicaStatus, dispatcher: &Dispatcher) -> String {
         self.flush(dispatcher);
         self.set_alarms(&status.alarms);
         self.shared.set_replica_status(status);

@@ -23,11 +23,11 @@ use std::time::Duration;
 use engine::error::ApiError;
 use engine::request::{AlarmAction, AlarmKind};
 
-use crate::auth_checker::Rights;
-use crate::call::{Kv, MEMBER, Op, Reply, Request};
+use crate::auth_checker::AuthChecker;
+use crate::call::{FIRST_MEMBER_ID, Kv, Op, Reply, Request};
 use crate::clock::Clock;
 use crate::dump::Dump;
-use crate::model::{At, Change, Model};
+use crate::model::{Change, Model, RequestContext};
 
 /// A logical timestamp. It increases whenever a call starts, a call ends or a process exits.
 pub type Moment = u64;
@@ -43,54 +43,54 @@ pub struct Call {
     /// The node that received the request.
     node: usize,
     /// Identifies the process that received the request, by the time at which its predecessor exited.
-    born: Moment,
-    begun: Moment,
+    process_start: Moment,
+    started: Moment,
     ended: Moment,
     /// The start on the simulated clock. Lease TTLs are checked against this clock.
-    begun_at: Duration,
+    started_at: Duration,
     ended_at: Duration,
     /// The reply, or `None` if the outcome is unknown.
     reply: Option<Reply>,
 }
 
 /// Indicates that a revision was created by the expiry of a lease, not by a call.
-struct RanOut;
+struct LeaseExpiry;
 
 /// Counts what a run checked. Tests use the counts to confirm that the runs exercised enough cases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct CheckStats {
     /// Calls that ended with a known outcome.
-    pub answered: u64,
+    pub completed: u64,
     /// Calls with an unknown outcome that created a revision.
-    pub resolved: u64,
+    pub unknown_applied: u64,
     /// Calls with an unknown outcome that did not create a revision.
-    pub lost: u64,
+    pub unknown_not_applied: u64,
     /// Dumps that were verified.
     pub dumps: u64,
     /// Records that were absent from dumps because they had been reclaimed legitimately.
-    pub reclaimed: u64,
+    pub reclaimed_records: u64,
     /// Terms in which a leader was elected.
     pub leaders: u64,
     /// Comparisons of a compaction hash between two different members.
-    pub hashes: u64,
+    pub hashes_compared: u64,
     /// Raft snapshots that members installed.
-    pub installed: u64,
+    pub snapshots_installed: u64,
     /// Membership changes that succeeded, and membership changes that returned an error.
-    pub changes: (u64, u64),
+    pub membership_changes: (u64, u64),
     /// Leases that expired after an election that followed their last grant or renewal.
-    pub inherited: u64,
+    pub expired_under_new_leader: u64,
 }
 
 /// Records the calls of one run and verifies them against dumps of the store.
 #[derive(Clone, Debug, Default)]
-pub struct Judge {
+pub struct Checker {
     /// The history that has been verified so far.
     model: Model,
     /// The calls that started after the last dump.
     calls: Vec<Call>,
     moment: Moment,
     /// For each node, the time at which its previous process exited.
-    born: BTreeMap<usize, Moment>,
+    process_start: BTreeMap<usize, Moment>,
     /// The compaction revision in the last dump.
     compacted: Option<i64>,
     /// Whether the NOSPACE alarm was active in the last dump.
@@ -98,31 +98,40 @@ pub struct Judge {
     /// All grants, revocations and renewals from before the last dump.
     lease_calls: Vec<Call>,
     /// The simulated time at which each revision was first published by any member.
-    seen_at: BTreeMap<i64, Duration>,
+    published_at: BTreeMap<i64, Duration>,
     /// The simulated times at which leaders were elected.
     elections: Vec<Duration>,
     /// The current simulated time. The caller keeps it up to date.
     pub now: Duration,
     /// Whether the run has several members. Their clocks may then drift, and a call may take effect after the
     /// member that received it has crashed.
-    pub of_group: bool,
+    pub is_cluster: bool,
     /// Whether a disk may be full, so that a member may raise the NOSPACE alarm without a client request.
     pub full_disk: bool,
     /// The checker for users and roles.
-    pub rights: Rights,
+    pub auth: AuthChecker,
     /// Counts of what has been checked.
-    pub tally: Tally,
+    pub stats: CheckStats,
 }
 
-impl Judge {
+impl Checker {
     /// Records that a client sent `request` to `node`. Returns an index that identifies the call until the
     /// next [`Checker::verify`].
     pub fn begin(&mut self, node: usize, request: Request) -> usize {
         self.moment += 1;
-        let born = self.born.get(&node).copied().unwrap_or(0);
-        let (begun, begun_at) = (self.moment, self.now);
+        let process_start = self.process_start.get(&node).copied().unwrap_or(0);
+        let (started, started_at) = (self.moment, self.now);
         let ended_at = Duration::MAX;
-        self.calls.push(Call { request, node, born, begun, ended: NEVER, begun_at, ended_at, reply: None });
+        self.calls.push(Call {
+            request,
+            node,
+            process_start,
+            started,
+            ended: NEVER,
+            started_at,
+            ended_at,
+            reply: None,
+        });
         self.calls.len() - 1
     }
 
@@ -134,7 +143,7 @@ impl Judge {
     /// Panics if the call has already ended.
     pub fn end(&mut self, call: usize, reply: Reply) {
         self.moment += 1;
-        if matches!(reply, Reply::Refused(error) if says_nothing(error)) {
+        if matches!(reply, Reply::Error(error) if is_outcome_unknown(error)) {
             return;
         }
         let call = &mut self.calls[call];
@@ -143,13 +152,13 @@ impl Judge {
     }
 
     /// Records that a member has published all revisions up to `revision` by the current time.
-    pub fn see(&mut self, revision: i64) {
-        let last = self.seen_at.last_key_value().map_or(1, |(last, _)| *last);
-        self.seen_at.extend((last + 1..=revision).map(|revision| (revision, self.now)));
+    pub fn observe_revision(&mut self, revision: i64) {
+        let last = self.published_at.last_key_value().map_or(1, |(last, _)| *last);
+        self.published_at.extend((last + 1..=revision).map(|revision| (revision, self.now)));
     }
 
     /// Records that a leader was elected at the current time.
-    pub fn elected(&mut self) {
+    pub fn record_election(&mut self) {
         self.elections.push(self.now);
     }
 
@@ -159,11 +168,11 @@ impl Judge {
     /// open, because other members may have its entry and commit it later.
     pub fn crash(&mut self, node: usize) {
         self.moment += 1;
-        if !self.of_group {
+        if !self.is_cluster {
             let open = self.calls.iter_mut().filter(|call| call.ended == NEVER);
             open.for_each(|call| call.ended = self.moment);
         }
-        self.born.insert(node, self.moment);
+        self.process_start.insert(node, self.moment);
     }
 
     /// Returns the request of a call.
@@ -172,14 +181,14 @@ impl Judge {
     }
 
     /// Returns the node that received a call.
-    pub fn asked(&self, call: usize) -> usize {
+    pub fn node_of(&self, call: usize) -> usize {
         self.calls[call].node
     }
 
     /// Returns the highest revision in the last dump or in any reply since then.
     pub fn seen_revision(&self) -> i64 {
-        let told = self.calls.iter().filter_map(|call| call.reply.as_ref()?.revision()).max();
-        told.unwrap_or(0).max(self.model.revision())
+        let reported = self.calls.iter().filter_map(|call| call.reply.as_ref()?.revision()).max();
+        reported.unwrap_or(0).max(self.model.revision())
     }
 
     /// Returns the model, which holds the history up to the last dump.
@@ -199,33 +208,33 @@ impl Judge {
     /// # Errors
     ///
     /// Returns a description of the first violation of the rules in the module documentation.
-    pub fn settle(&mut self, dump: &Dump) -> Result<(), String> {
-        self.compare_known(dump)?;
+    pub fn verify(&mut self, dump: &Dump) -> Result<(), String> {
+        self.check_known_revisions(dump)?;
         let base = self.model.revision();
-        let claims = self.claim(dump)?;
-        let seen = Seen::of(&self.calls, &claims, base);
-        self.check_unchanging(dump, &claims, &seen)?;
+        let writers = self.match_revisions(dump)?;
+        let seen = ObservedRevisions::new(&self.calls, &writers, base);
+        self.check_non_mutating(dump, &writers, &seen)?;
         self.check_renewals()?;
-        self.check_time(&claims, &seen)?;
+        self.check_real_time_order(&writers, &seen)?;
         self.check_compacted(dump)?;
         self.check_alarms(dump)?;
-        self.tally.answered += self.calls.iter().filter(|call| call.reply.is_some()).count() as u64;
-        let resolved = claims.values().filter(|call| self.calls[**call].reply.is_none()).count() as u64;
+        self.stats.completed += self.calls.iter().filter(|call| call.reply.is_some()).count() as u64;
+        let applied = writers.values().filter(|call| self.calls[**call].reply.is_none()).count() as u64;
         let unknown = self.calls.iter().filter(|call| call.reply.is_none()).count() as u64;
-        self.tally.resolved += resolved;
-        self.tally.lost += unknown - resolved;
-        self.tally.dumps += 1;
-        let about_leases = |call: &Call| {
+        self.stats.unknown_applied += applied;
+        self.stats.unknown_not_applied += unknown - applied;
+        self.stats.dumps += 1;
+        let is_lease_call = |call: &Call| {
             matches!(call.request, Request::Grant { .. } | Request::Revoke(_) | Request::Renew(_))
         };
-        self.lease_calls.extend(std::mem::take(&mut self.calls).into_iter().filter(about_leases));
+        self.lease_calls.extend(std::mem::take(&mut self.calls).into_iter().filter(is_lease_call));
         self.compacted = Some(dump.compacted);
-        self.no_space = dump.alarms.contains(&(MEMBER, AlarmKind::NoSpace));
+        self.no_space = dump.alarms.contains(&(FIRST_MEMBER_ID, AlarmKind::NoSpace));
         Ok(())
     }
 
     /// Checks that the revisions of the previous dump are still stored and unchanged.
-    fn compare_known(&self, dump: &Dump) -> Result<(), String> {
+    fn check_known_revisions(&self, dump: &Dump) -> Result<(), String> {
         let known = self.model.revision();
         if dump.revision < known {
             return Err(format!(
@@ -234,9 +243,9 @@ impl Judge {
             ));
         }
         for (&revision, changes) in dump.changes.range(..=known) {
-            let was = self.model.changes(revision);
-            if was != changes {
-                return Err(format!("revision {revision} changed from {was:?} to {changes:?}"));
+            let before = self.model.changes(revision);
+            if before != changes {
+                return Err(format!("revision {revision} changed from {before:?} to {changes:?}"));
             }
         }
         Ok(())
@@ -244,12 +253,12 @@ impl Judge {
 
     /// Finds the cause of each new revision, checks it against the model, and adds the revision to the model.
     /// Returns the index of the call that wrote each revision. Lease expiries have no entry.
-    fn claim(&mut self, dump: &Dump) -> Result<BTreeMap<i64, usize>, String> {
-        let mut claims = BTreeMap::new();
+    fn match_revisions(&mut self, dump: &Dump) -> Result<BTreeMap<i64, usize>, String> {
+        let mut writers = BTreeMap::new();
         for (index, call) in self.calls.iter().enumerate() {
             let Some(reply) = call.reply.as_ref().filter(|reply| reply.is_change()) else { continue };
             let revision = reply.revision().expect("the reply to a write has a revision");
-            if let Some(other) = claims.insert(revision, index) {
+            if let Some(other) = writers.insert(revision, index) {
                 return Err(format!(
                     "two calls were acknowledged with revision {revision}: {:?} and {:?}",
                     self.calls[other].request, call.request
@@ -270,34 +279,45 @@ impl Judge {
         }
         for revision in self.model.revision() + 1..=dump.revision {
             let stored = dump.changes.get(&revision).map_or(&[][..], Vec::as_slice);
-            let claimed = match claims.get(&revision) {
+            let writer = match writers.get(&revision) {
                 Some(&call) => Ok(call),
-                None => match self.behind(revision, stored, &claims) {
+                None => match self.find_cause(revision, stored, &writers) {
                     Ok(found) => found,
-                    Err(nowhere) => {
-                        Ok(self.exchange(revision, dump, &mut claims, &mut BTreeSet::new()).ok_or(nowhere)?)
+                    Err(error) => {
+                        Ok(self.rematch(revision, dump, &mut writers, &mut BTreeSet::new()).ok_or(error)?)
                     }
                 },
             };
-            let Ok(claimed) = claimed else {
-                self.tally.inherited += u64::from(self.is_inherited(revision, stored));
+            let Ok(writer) = writer else {
+                self.stats.expired_under_new_leader +=
+                    u64::from(self.expired_under_new_leader(revision, stored));
                 self.model.push(stored.to_vec());
                 continue;
             };
-            claims.insert(revision, claimed);
-            let call = &self.calls[claimed];
-            let mut compacted = self.compactions(call);
+            writers.insert(revision, writer);
+            let call = &self.calls[writer];
+            let mut compacted = self.possible_compactions(call);
             let matching = compacted.find_map(|compacted| {
-                let lease = self.may_exist(call);
-                let at = At { revision: revision - 1, compacted, no_space: false, lease };
-                let (reply, changes) = self.model.execute(&call.request, &at);
+                let lease = self.lease_may_exist(call);
+                let context = RequestContext {
+                    revision: revision - 1,
+                    compacted,
+                    no_space: false,
+                    lease_exists: lease,
+                };
+                let (reply, changes) = self.model.execute(&call.request, &context);
                 let same = call.reply.as_ref().is_none_or(|given| *given == reply) && changes == stored;
                 same.then_some(changes)
             });
             let Some(changes) = matching else {
-                let (compacted, lease) = (self.compacted(), self.may_exist(call));
-                let at = At { revision: revision - 1, compacted, no_space: false, lease };
-                let (reply, changes) = self.model.execute(&call.request, &at);
+                let (compacted, lease) = (self.compacted(), self.lease_may_exist(call));
+                let context = RequestContext {
+                    revision: revision - 1,
+                    compacted,
+                    no_space: false,
+                    lease_exists: lease,
+                };
+                let (reply, changes) = self.model.execute(&call.request, &context);
                 return Err(format!(
                     "{:?} at revision {revision} returned {:?} and stored {stored:?}, but the model expects \
                      {reply:?} and {changes:?}",
@@ -307,29 +327,29 @@ impl Judge {
             drop(compacted);
             self.model.push(changes);
         }
-        Ok(claims)
+        Ok(writers)
     }
 
     /// Finds the cause of a revision that no reply names: either a call or a lease expiry. If both are
     /// possible, a revocation that was interrupted by a crash is preferred.
-    fn behind(
+    fn find_cause(
         &self,
         revision: i64,
         stored: &[Change],
-        claims: &BTreeMap<i64, usize>,
-    ) -> Result<Result<usize, RanOut>, String> {
-        let Some(lease) = self.run_out(revision, stored)? else {
-            return self.unknown_behind(revision, stored, claims).map(Ok);
+        writers: &BTreeMap<i64, usize>,
+    ) -> Result<Result<usize, LeaseExpiry>, String> {
+        let Some(lease) = self.expired_lease(revision, stored)? else {
+            return self.find_unmatched_writer(revision, stored, writers).map(Ok);
         };
         let is_open_revoke = |call: &Call| {
             call.request == Request::Revoke(lease) && call.reply.is_none() && call.ended != NEVER
         };
         if self.calls.iter().any(is_open_revoke)
-            && let Ok(call) = self.unknown_behind(revision, stored, claims)
+            && let Ok(call) = self.find_unmatched_writer(revision, stored, writers)
         {
             return Ok(Ok(call));
         }
-        Ok(Err(RanOut))
+        Ok(Err(LeaseExpiry))
     }
 
     /// Frees a call for `revision` by changing earlier matches, and returns that call.
@@ -338,32 +358,32 @@ impl Judge {
     /// first choice may leave a later revision without a call. This function takes a call that is matched to
     /// another revision, provided that the other revision can in turn be given a different call. This is an
     /// augmenting path in Kuhn's bipartite matching algorithm. Revisions in `tried` are skipped.
-    fn exchange(
+    fn rematch(
         &self,
         revision: i64,
         dump: &Dump,
-        claims: &mut BTreeMap<i64, usize>,
+        writers: &mut BTreeMap<i64, usize>,
         tried: &mut BTreeSet<i64>,
     ) -> Option<usize> {
         tried.insert(revision);
         let stored = |revision| dump.changes.get(&revision).map_or(&[][..], Vec::as_slice);
         let taken: Vec<(i64, usize)> =
-            claims.iter().map(|(other_revision, call)| (*other_revision, *call)).collect();
+            writers.iter().map(|(other_revision, call)| (*other_revision, *call)).collect();
         for (other_revision, call) in taken {
             if self.calls[call].reply.is_some() || tried.contains(&other_revision) {
                 continue;
             }
-            let mut others = claims.clone();
+            let mut others = writers.clone();
             others.remove(&other_revision);
-            if self.unknown_behind(revision, stored(revision), &others) != Ok(call) {
+            if self.find_unmatched_writer(revision, stored(revision), &others) != Ok(call) {
                 continue;
             }
             others.insert(revision, call);
-            let other = self.unknown_behind(other_revision, stored(other_revision), &others).ok();
-            if let Some(other) = other.or_else(|| self.exchange(other_revision, dump, &mut others, tried)) {
+            let other = self.find_unmatched_writer(other_revision, stored(other_revision), &others).ok();
+            if let Some(other) = other.or_else(|| self.rematch(other_revision, dump, &mut others, tried)) {
                 others.insert(other_revision, other);
                 others.remove(&revision);
-                *claims = others;
+                *writers = others;
                 return Some(call);
             }
         }
@@ -372,42 +392,45 @@ impl Judge {
 
     /// Finds a call that is not matched to a revision yet and that could have written exactly `stored` at
     /// `revision`.
-    fn unknown_behind(
+    fn find_unmatched_writer(
         &self,
         revision: i64,
         stored: &[Change],
-        claims: &BTreeMap<i64, usize>,
+        writers: &BTreeMap<i64, usize>,
     ) -> Result<usize, String> {
         let writes = |call: &Call, compacted| {
-            let lease = self.may_exist(call);
-            let at = At { revision: revision - 1, compacted, no_space: false, lease };
-            let (reply, changes) = self.model.execute(&call.request, &at);
+            let lease = self.lease_may_exist(call);
+            let context =
+                RequestContext { revision: revision - 1, compacted, no_space: false, lease_exists: lease };
+            let (reply, changes) = self.model.execute(&call.request, &context);
             changes == stored && call.reply.as_ref().is_none_or(|given| *given == reply)
         };
         // The reply to a revocation does not show whether it deleted keys, so it is a candidate too.
         let is_open = |call: &Call| call.reply.is_none() || matches!(call.reply, Some(Reply::Revoked { .. }));
         // The call must have started before any later revision was acknowledged, and must not have ended
         // before the writer of an earlier revision started.
-        let earliest_later_end = claims.range(revision + 1..).map(|(_, nth)| self.calls[*nth].ended).min();
-        let asked = claims.range(..revision).map(|(_, nth)| self.calls[*nth].begun).max();
-        let seen_at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
+        let earliest_later_end =
+            writers.range(revision + 1..).map(|(_, index)| self.calls[*index].ended).min();
+        let latest_earlier_start =
+            writers.range(..revision).map(|(_, index)| self.calls[*index].started).max();
+        let published_at = self.published_at.get(&revision).copied().unwrap_or(self.now);
         // A call is also ruled out if a linearizable request started after it had ended (for example by a
         // crash) and observed an older revision.
-        let unseen = |ended: Moment| {
+        let is_contradicted = |ended: Moment| {
             let later =
-                self.calls.iter().filter(|call| call.begun > ended && !call.request.is_serializable());
-            later.filter_map(|call| call.reply.as_ref()?.revision()).any(|saw| saw < revision)
+                self.calls.iter().filter(|call| call.started > ended && !call.request.is_serializable());
+            later.filter_map(|call| call.reply.as_ref()?.revision()).any(|observed| observed < revision)
         };
-        let fits = |(nth, call): &(usize, &Call)| {
+        let fits = |(index, call): &(usize, &Call)| {
             is_open(call)
-                && call.begun_at <= seen_at
-                && earliest_later_end.is_none_or(|end| call.begun <= end)
-                && asked.is_none_or(|start| start <= call.ended)
+                && call.started_at <= published_at
+                && earliest_later_end.is_none_or(|end| call.started <= end)
+                && latest_earlier_start.is_none_or(|start| start <= call.ended)
                 && !matches!(call.request, Request::Renew(_))
-                && !claims.values().any(|claimed| claimed == nth)
+                && !writers.values().any(|writer| writer == index)
                 && !stored.is_empty()
-                && self.compactions(call).any(|compacted| writes(call, compacted))
-                && !unseen(call.ended)
+                && self.possible_compactions(call).any(|compacted| writes(call, compacted))
+                && !is_contradicted(call.ended)
         };
         // Prefer an acknowledged revocation: it found its lease, so no earlier revocation had taken effect.
         // Among other candidates, such as identical deletes, prefer the one that ended first.
@@ -418,24 +441,24 @@ impl Judge {
             .filter(fits)
             .min_by_key(|(_, call)| (call.reply.is_none(), call.ended));
         let no_writer = || format!("revision {revision} was not written by any call: {stored:?}");
-        found.map(|(nth, _)| nth).ok_or_else(no_writer)
+        found.map(|(index, _)| index).ok_or_else(no_writer)
     }
 
     /// Checks the calls that created no revision. A reply must match the model at the revision in its header.
     /// An error has no header, so it must match at some revision that the call could have observed.
-    fn check_unchanging(
+    fn check_non_mutating(
         &self,
         dump: &Dump,
-        claims: &BTreeMap<i64, usize>,
-        seen: &Seen,
+        writers: &BTreeMap<i64, usize>,
+        seen: &ObservedRevisions,
     ) -> Result<(), String> {
-        let changing: BTreeSet<usize> = claims.values().copied().collect();
-        for (nth, call) in self.calls.iter().enumerate() {
-            if changing.contains(&nth) || matches!(call.request, Request::Renew(_)) {
+        let changing: BTreeSet<usize> = writers.values().copied().collect();
+        for (index, call) in self.calls.iter().enumerate() {
+            if changing.contains(&index) || matches!(call.request, Request::Renew(_)) {
                 continue;
             }
             let Some(reply) = call.reply.as_ref().filter(|reply| !reply.is_change()) else { continue };
-            if matches!(reply, Reply::Refused(error) if never_looked(*error)) {
+            if matches!(reply, Reply::Error(error) if is_rejected_before_execution(*error)) {
                 continue;
             }
             let revisions = match reply.revision() {
@@ -446,14 +469,19 @@ impl Judge {
                     ));
                 }
                 Some(revision) => revision..=revision,
-                None => seen.before(call.begun)..=dump.revision,
+                None => seen.before(call.started)..=dump.revision,
             };
-            if !revisions.clone().any(|revision| self.is_right(call, reply, revision)) {
+            if !revisions.clone().any(|revision| self.matches_model(call, reply, revision)) {
                 let (compacted, no_space) = (self.compacted(), self.no_space);
-                let at = At { revision: *revisions.end(), compacted, no_space, lease: self.may_exist(call) };
-                let right = self.model.execute(&call.request, &at).0;
+                let context = RequestContext {
+                    revision: *revisions.end(),
+                    compacted,
+                    no_space,
+                    lease_exists: self.lease_may_exist(call),
+                };
+                let expected = self.model.execute(&call.request, &context).0;
                 return Err(format!(
-                    "{:?} returned {reply:?}, but at revisions {revisions:?} the model expects {right:?}",
+                    "{:?} returned {reply:?}, but at revisions {revisions:?} the model expects {expected:?}",
                     call.request
                 ));
             }
@@ -463,49 +491,49 @@ impl Judge {
 
     /// Returns whether the model gives `reply` at `revision` without changing keys, for some combination of
     /// compaction, alarm and lease state that the call could have encountered.
-    fn is_right(&self, call: &Call, reply: &Reply, revision: i64) -> bool {
-        let leases = [(true, self.may_exist(call)), (false, self.may_be_missing(call))];
+    fn matches_model(&self, call: &Call, reply: &Reply, revision: i64) -> bool {
+        let leases = [(true, self.lease_may_exist(call)), (false, self.lease_may_be_missing(call))];
         let leases = leases.into_iter().filter_map(|(exists, possible)| possible.then_some(exists));
-        let alarms = [false, true].into_iter().filter(|raised| self.may_be_raised(call, *raised));
+        let alarms = [false, true].into_iter().filter(|raised| self.alarm_may_be(call, *raised));
         let cases: Vec<(bool, bool)> =
             alarms.flat_map(|alarm| leases.clone().map(move |lease| (alarm, lease))).collect();
-        self.compactions(call).any(|compacted| {
+        self.possible_compactions(call).any(|compacted| {
             cases.iter().any(|&(no_space, lease)| {
-                let at = At { revision, compacted, no_space, lease };
-                let (right, changes) = self.model.execute(&call.request, &at);
-                right == *reply && changes.is_empty()
+                let context = RequestContext { revision, compacted, no_space, lease_exists: lease };
+                let (expected, changes) = self.model.execute(&call.request, &context);
+                expected == *reply && changes.is_empty()
             })
         })
     }
 
     /// Returns the time until which a successful grant or renewal guarantees that the lease exists. In a
     /// cluster this allows for a leader whose clock runs fast.
-    fn lease_until(&self, call: &Call) -> Option<Duration> {
+    fn lease_guaranteed_until(&self, call: &Call) -> Option<Duration> {
         let seconds = match (&call.request, call.reply.as_ref()?) {
             (Request::Grant { ttl, .. }, Reply::Granted { .. }) => *ttl,
             (_, Reply::Renewed(ttl)) if *ttl > 0 => *ttl,
             _ => return None,
         };
         let time = Duration::from_secs(seconds as u64);
-        Some(call.begun_at + if self.of_group { Clock::shortest(time) } else { time })
+        Some(call.started_at + if self.is_cluster { Clock::shortest_duration(time) } else { time })
     }
 
     /// Returns the calls other than `call` that refer to `lease`: all calls since the last dump, and the
     /// grants, revocations and renewals of the whole run.
-    fn others_about<'a>(&'a self, lease: i64, call: &'a Call) -> impl Iterator<Item = &'a Call> {
+    fn other_lease_calls<'a>(&'a self, lease: i64, call: &'a Call) -> impl Iterator<Item = &'a Call> {
         let all = self.lease_calls.iter().chain(&self.calls);
         all.filter(move |other| !std::ptr::eq(*other, call) && other.request.lease() == Some(lease))
     }
 
     /// Returns whether the lease that `call` refers to may have existed when the call was executed.
-    fn may_exist(&self, call: &Call) -> bool {
+    fn lease_may_exist(&self, call: &Call) -> bool {
         let Some(lease) = call.request.lease() else { return false };
         let mut granted = false;
-        for other in self.others_about(lease, call) {
+        for other in self.other_lease_calls(lease, call) {
             match (&other.request, &other.reply) {
-                (Request::Grant { .. }, Some(Reply::Refused(_))) => {}
-                (Request::Grant { .. }, _) => granted |= other.begun < call.ended,
-                (Request::Revoke(_), Some(Reply::Revoked { .. })) if other.ended < call.begun => {
+                (Request::Grant { .. }, Some(Reply::Error(_))) => {}
+                (Request::Grant { .. }, _) => granted |= other.started < call.ended,
+                (Request::Revoke(_), Some(Reply::Revoked { .. })) if other.ended < call.started => {
                     return false;
                 }
                 _ => {}
@@ -517,38 +545,41 @@ impl Judge {
     /// Returns whether the lease that `call` refers to may have been absent when the call was executed. This
     /// is false only if an earlier reply guaranteed the lease beyond the end of the call, and no revocation
     /// could have taken effect.
-    fn may_be_missing(&self, call: &Call) -> bool {
+    fn lease_may_be_missing(&self, call: &Call) -> bool {
         let Some(lease) = call.request.lease() else { return true };
         let revoked = |other: &Call| {
             matches!(other.request, Request::Revoke(_))
-                && !matches!(other.reply, Some(Reply::Refused(_)))
-                && other.begun < call.ended
+                && !matches!(other.reply, Some(Reply::Error(_)))
+                && other.started < call.ended
         };
-        let promised = |other: &Call| {
-            other.ended < call.begun && self.lease_until(other).is_some_and(|until| until > call.ended_at)
+        let guarantees = |other: &Call| {
+            other.ended < call.started
+                && self.lease_guaranteed_until(other).is_some_and(|until| until > call.ended_at)
         };
-        self.others_about(lease, call).any(revoked) || !self.others_about(lease, call).any(promised)
+        self.other_lease_calls(lease, call).any(revoked)
+            || !self.other_lease_calls(lease, call).any(guarantees)
     }
 
     /// Returns the lease whose expiry explains `revision`, if there is one. The revision must delete all keys
     /// of the lease, in key order. It is an error if that happened while a reply still guaranteed the lease.
-    fn run_out(&self, revision: i64, stored: &[Change]) -> Result<Option<i64>, String> {
+    fn expired_lease(&self, revision: i64, stored: &[Change]) -> Result<Option<i64>, String> {
         let Some(first) = stored.first() else { return Ok(None) };
         let before = self.model.get(&first.key, revision - 1);
         let Some(lease) = before.map(|kv| kv.lease).filter(|lease| *lease != 0) else { return Ok(None) };
-        if stored != self.model.revoked(lease, revision - 1) {
+        if stored != self.model.revocation_changes(lease, revision - 1) {
             return Ok(None);
         }
         let all = self.lease_calls.iter().chain(&self.calls);
-        let about = all.filter(|call| call.request.lease() == Some(lease));
-        if about.clone().any(|call| matches!(call.reply, Some(Reply::Revoked { .. }))) {
+        let lease_calls = all.filter(|call| call.request.lease() == Some(lease));
+        if lease_calls.clone().any(|call| matches!(call.reply, Some(Reply::Revoked { .. }))) {
             return Ok(None);
         }
-        let expired_at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
-        let promised = |call: &&Call| {
-            call.ended_at <= expired_at && self.lease_until(call).is_some_and(|until| until > expired_at)
+        let expired_at = self.published_at.get(&revision).copied().unwrap_or(self.now);
+        let guarantees = |call: &&Call| {
+            call.ended_at <= expired_at
+                && self.lease_guaranteed_until(call).is_some_and(|until| until > expired_at)
         };
-        match about.clone().find(promised) {
+        match lease_calls.clone().find(guarantees) {
             None => Ok(Some(lease)),
             // A delete or revocation with an unknown outcome may have made the same changes.
             Some(_) if self.calls.iter().any(|call| call.reply.is_none()) => Ok(None),
@@ -560,12 +591,14 @@ impl Judge {
 
     /// Returns whether a leader was elected between the last grant or renewal of a lease and its expiry at
     /// `revision`.
-    fn is_inherited(&self, revision: i64, stored: &[Change]) -> bool {
+    fn expired_under_new_leader(&self, revision: i64, stored: &[Change]) -> bool {
         let before = stored.first().and_then(|first| self.model.get(&first.key, revision - 1));
         let lease = before.map(|kv| kv.lease);
-        let about = self.lease_calls.iter().chain(&self.calls).filter(|call| call.request.lease() == lease);
-        let expired_at = self.seen_at.get(&revision).copied().unwrap_or(self.now);
-        let given = about.filter(|call| self.lease_until(call).is_some()).map(|call| call.ended_at);
+        let lease_calls =
+            self.lease_calls.iter().chain(&self.calls).filter(|call| call.request.lease() == lease);
+        let expired_at = self.published_at.get(&revision).copied().unwrap_or(self.now);
+        let given =
+            lease_calls.filter(|call| self.lease_guaranteed_until(call).is_some()).map(|call| call.ended_at);
         let given = given.filter(|given| *given < expired_at).max();
         given
             .is_some_and(|given| self.elections.iter().any(|election| (given..expired_at).contains(election)))
@@ -576,8 +609,8 @@ impl Judge {
     fn check_renewals(&self) -> Result<(), String> {
         for call in &self.calls {
             let is_valid = match &call.reply {
-                Some(Reply::Renewed(0)) => self.may_be_missing(call),
-                Some(Reply::Renewed(_)) => self.may_exist(call),
+                Some(Reply::Renewed(0)) => self.lease_may_be_missing(call),
+                Some(Reply::Renewed(_)) => self.lease_may_exist(call),
                 _ => true,
             };
             if !is_valid {
@@ -589,48 +622,52 @@ impl Judge {
 
     /// Returns the compaction revisions that may have been in effect when `call` was executed: the highest
     /// one that had certainly completed, and every higher one that may have.
-    fn compactions<'a>(&'a self, call: &'a Call) -> impl Iterator<Item = i64> + 'a {
+    fn possible_compactions<'a>(&'a self, call: &'a Call) -> impl Iterator<Item = i64> + 'a {
         let compactions = || {
             let calls = self.calls.iter().filter(move |other| !std::ptr::eq(*other, call));
             calls.filter_map(|other| match (&other.request, &other.reply) {
-                (Request::Compact(_), Some(Reply::Refused(_))) => None,
+                (Request::Compact(_), Some(Reply::Error(_))) => None,
                 (Request::Compact(revision), _) => Some((*revision, other)),
                 _ => None,
             })
         };
-        let done = compactions().filter(|(_, other)| other.reply.is_some() && other.ended < call.begun);
+        let done = compactions().filter(|(_, other)| other.reply.is_some() && other.ended < call.started);
         let least = done.map(|(revision, _)| revision).max().unwrap_or(-1).max(self.compacted());
-        let begun =
-            compactions().filter(move |(revision, other)| other.begun < call.ended && *revision > least);
-        std::iter::once(least).chain(begun.map(|(revision, _)| revision))
+        let started =
+            compactions().filter(move |(revision, other)| other.started < call.ended && *revision > least);
+        std::iter::once(least).chain(started.map(|(revision, _)| revision))
     }
 
     /// Returns whether the NOSPACE alarm may have been in the state `raised` when `call` was executed.
-    fn may_be_raised(&self, call: &Call, raised: bool) -> bool {
+    fn alarm_may_be(&self, call: &Call, raised: bool) -> bool {
         let flips = |to: bool| {
             self.calls.iter().filter(move |other| {
                 let wanted = if to { AlarmAction::Activate } else { AlarmAction::Deactivate };
                 matches!(&other.request, Request::Alarm(action, AlarmKind::NoSpace) if *action == wanted)
-                    && !matches!(other.reply, Some(Reply::Refused(_)))
+                    && !matches!(other.reply, Some(Reply::Error(_)))
             })
         };
         // The state at `since` persists unless an opposite request certainly ran between then and `call`.
         let lasts = |since: Moment| {
             !flips(!raised)
-                .any(|other| other.reply.is_some() && since < other.begun && other.ended < call.begun)
+                .any(|other| other.reply.is_some() && since < other.started && other.ended < call.started)
         };
         (raised && self.full_disk)
             || (self.no_space == raised && lasts(0))
             || flips(raised)
-                .any(|other| other.begun < call.ended && (std::ptr::eq(other, call) || lasts(other.ended)))
+                .any(|other| other.started < call.ended && (std::ptr::eq(other, call) || lasts(other.ended)))
     }
 
     /// Checks that the order of revisions respects real time, and that no reply is stale or from the future.
-    fn check_time(&self, claims: &BTreeMap<i64, usize>, seen: &Seen) -> Result<(), String> {
+    fn check_real_time_order(
+        &self,
+        writers: &BTreeMap<i64, usize>,
+        seen: &ObservedRevisions,
+    ) -> Result<(), String> {
         let mut first_end = (NEVER, 0);
-        for (&revision, &nth) in claims.iter().rev() {
-            let call = &self.calls[nth];
-            if first_end.0 < call.begun {
+        for (&revision, &index) in writers.iter().rev() {
+            let call = &self.calls[index];
+            if first_end.0 < call.started {
                 return Err(format!(
                     "the write of revision {revision} started after revision {} had been \
                      acknowledged: {:?}",
@@ -644,8 +681,8 @@ impl Judge {
         for call in &self.calls {
             let Some(revision) = call.reply.as_ref().and_then(Reply::revision) else { continue };
             let least = match call.request.is_serializable() {
-                true => self.seen_in_life(call),
-                false => seen.before(call.begun),
+                true => self.observed_in_process(call),
+                false => seen.before(call.started),
             };
             if revision < least {
                 return Err(format!(
@@ -654,8 +691,8 @@ impl Judge {
                 ));
             }
             // The writers of this revision and of all earlier ones must have started before the call ended.
-            let written = claims.range(..=revision).map(|(_, nth)| self.calls[*nth].begun).max();
-            if written.is_some_and(|begun| begun > call.ended) {
+            let written = writers.range(..=revision).map(|(_, index)| self.calls[*index].started).max();
+            if written.is_some_and(|started| started > call.ended) {
                 return Err(format!("{:?} observed revision {revision} before it was written", call.request));
             }
         }
@@ -663,48 +700,48 @@ impl Judge {
     }
 
     /// Returns the highest revision that the process serving `call` had returned before the call started.
-    fn seen_in_life(&self, call: &Call) -> i64 {
-        let same = |other: &&Call| (other.node, other.born) == (call.node, call.born);
-        let before = self.calls.iter().filter(same).filter(|other| other.ended < call.begun);
+    fn observed_in_process(&self, call: &Call) -> i64 {
+        let same = |other: &&Call| (other.node, other.process_start) == (call.node, call.process_start);
+        let before = self.calls.iter().filter(same).filter(|other| other.ended < call.started);
         before.filter_map(|other| other.reply.as_ref()?.revision()).max().unwrap_or(0)
     }
 
     /// Checks that the stored compaction revision is one that a call starting now could encounter.
     fn check_compacted(&self, dump: &Dump) -> Result<(), String> {
         let now = Call {
-            begun_at: self.now,
+            started_at: self.now,
             ended_at: Duration::MAX,
-            request: Request::Op(Op::Range(crate::call::Range::of(crate::call::Keys::all(), 0))),
+            request: Request::Op(Op::Range(crate::call::Range::new(crate::call::Keys::all(), 0))),
             node: 0,
-            born: 0,
-            begun: self.moment + 1,
+            process_start: 0,
+            started: self.moment + 1,
             ended: NEVER,
             reply: None,
         };
-        let possible: Vec<i64> = self.compactions(&now).collect();
+        let possible: Vec<i64> = self.possible_compactions(&now).collect();
         let kept = possible.contains(&dump.compacted);
-        let wrong = || format!("the compaction revision is {}; expected one of {possible:?}", dump.compacted);
-        if kept { Ok(()) } else { Err(wrong()) }
+        let error = || format!("the compaction revision is {}; expected one of {possible:?}", dump.compacted);
+        if kept { Ok(()) } else { Err(error()) }
     }
 
     /// Checks that the stored alarm state is one that a call starting now could encounter.
     fn check_alarms(&self, dump: &Dump) -> Result<(), String> {
         let now = Call {
-            begun_at: self.now,
+            started_at: self.now,
             ended_at: Duration::MAX,
             request: Request::Alarm(AlarmAction::Get, AlarmKind::None),
             node: 0,
-            born: 0,
-            begun: self.moment + 1,
+            process_start: 0,
+            started: self.moment + 1,
             ended: NEVER,
             reply: None,
         };
         let raised = match dump.alarms[..] {
             [] => false,
-            [(MEMBER, AlarmKind::NoSpace)] => true,
+            [(FIRST_MEMBER_ID, AlarmKind::NoSpace)] => true,
             ref other => return Err(format!("the store has alarms that no client raised: {other:?}")),
         };
-        let kept = self.may_be_raised(&now, raised);
+        let kept = self.alarm_may_be(&now, raised);
         if kept { Ok(()) } else { Err(format!("an alarm was lost or has reappeared: {:?}", dump.alarms)) }
     }
 
@@ -716,37 +753,37 @@ impl Judge {
     /// Returns both replies if they differ.
     pub fn check_range(&self, range: &crate::call::Range, reply: &Reply) -> Result<(), String> {
         let (revision, compacted) = (self.model.revision(), self.compacted());
-        let at = At { revision, compacted, no_space: false, lease: false };
-        let (right, _) = self.model.execute(&Request::Op(Op::Range(range.clone())), &at);
-        if right == *reply {
+        let context = RequestContext { revision, compacted, no_space: false, lease_exists: false };
+        let (expected, _) = self.model.execute(&Request::Op(Op::Range(range.clone())), &context);
+        if expected == *reply {
             Ok(())
         } else {
-            Err(format!("{range:?} returned {reply:?}, but the model expects {right:?}"))
+            Err(format!("{range:?} returned {reply:?}, but the model expects {expected:?}"))
         }
     }
 }
 
 /// The highest revision known to exist at each point in logical time. A revision is known to exist once a
 /// reply has named it, or once a crash has ended the call that wrote it.
-struct Seen {
+struct ObservedRevisions {
     /// The revision of the previous dump.
     base: i64,
     /// The end time of each call, in ascending order, with the highest revision known by then.
     ended: Vec<(Moment, i64)>,
 }
 
-impl Seen {
-    fn of(calls: &[Call], claims: &BTreeMap<i64, usize>, base: i64) -> Seen {
-        let told = calls.iter().filter_map(|call| Some((call.ended, call.reply.as_ref()?.revision()?)));
-        let written = claims.iter().map(|(revision, nth)| (calls[*nth].ended, *revision));
-        let mut ended: Vec<(Moment, i64)> = told.chain(written).collect();
+impl ObservedRevisions {
+    fn new(calls: &[Call], writers: &BTreeMap<i64, usize>, base: i64) -> ObservedRevisions {
+        let reported = calls.iter().filter_map(|call| Some((call.ended, call.reply.as_ref()?.revision()?)));
+        let written = writers.iter().map(|(revision, index)| (calls[*index].ended, *revision));
+        let mut ended: Vec<(Moment, i64)> = reported.chain(written).collect();
         ended.sort_unstable();
         let mut highest = base;
         for (_, revision) in &mut ended {
             highest = highest.max(*revision);
             *revision = highest;
         }
-        Seen { base, ended }
+        ObservedRevisions { base, ended }
     }
 
     /// Returns the lowest revision that a linearizable call starting at `moment` may observe.
@@ -757,13 +794,13 @@ impl Seen {
 }
 
 /// Returns whether a request that failed with `error` may nevertheless have taken effect, or may still do so.
-pub fn says_nothing(error: ApiError) -> bool {
+pub fn is_outcome_unknown(error: ApiError) -> bool {
     matches!(error, ApiError::Timeout | ApiError::TimeoutLeaderFailed | ApiError::Stopped)
 }
 
 /// Returns whether `error` means that the request was rejected before it reached the store. Such a request
 /// has no effect, and the error implies nothing about the contents of the store.
-pub fn never_looked(error: ApiError) -> bool {
+pub fn is_rejected_before_execution(error: ApiError) -> bool {
     matches!(
         error,
         ApiError::NoLeader
@@ -775,7 +812,7 @@ pub fn never_looked(error: ApiError) -> bool {
 }
 
 /// Copies the fields of a stored record into an owned [`Kv`].
-pub fn kv_of(fields: &engine::mvcc::wire::KeyValue<'_>) -> Kv {
+pub fn to_kv(fields: &engine::mvcc::wire::KeyValue<'_>) -> Kv {
     Kv {
         key: bytes::Bytes::copy_from_slice(fields.key),
         value: bytes::Bytes::copy_from_slice(fields.value),

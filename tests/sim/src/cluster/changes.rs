@@ -15,7 +15,7 @@ use engine::membership::MemberChange;
 use engine::types::Member;
 
 use crate::world::members::member_of;
-use crate::world::{Stop, World};
+use crate::world::{RunError, World};
 
 /// The maximum number of nodes in a run, including removed ones.
 const NODES_MAX: usize = 12;
@@ -24,94 +24,96 @@ const NODES_MAX: usize = 12;
 const VOTERS_MAX: usize = 6;
 
 /// A wait that is long enough for all messages from the previous fault phase to arrive.
-const SILENCE: Duration = Duration::from_secs(10);
+const MESSAGE_DRAIN_TIME: Duration = Duration::from_secs(10);
 
 /// Decides from `seed` whether the run has membership changes, and whether they use etcd's strict
 /// reconfiguration check.
-pub fn settle_whether(world: &mut World, seed: u64) {
+pub fn configure(world: &mut World, seed: u64) {
     let mut pcg = Pcg::new(seed ^ 0xc0de);
-    world.coming.on = pcg.one_in(3);
-    world.coming.strict = pcg.one_in(3);
+    world.membership.enabled = pcg.one_in(3);
+    world.membership.strict = pcg.one_in(3);
 }
 
 /// May destroy or corrupt the disk of one member. This runs before a fault phase, while the cluster is
 /// healthy.
-pub fn before_trouble(world: &mut World) -> Result<(), Stop> {
-    if !world.coming.on {
+pub fn before_fault_phase(world: &mut World) -> Result<(), RunError> {
+    if !world.membership.enabled {
         return Ok(());
     }
-    if is_whole(world) && world.pcg.one_in(2) {
-        world.wait(SILENCE)?;
-        world.agree()?;
-        let roster = world.leading().roster();
-        let voters: Vec<u64> = roster.voters().map(|voter| voter.id).collect();
-        let others: Vec<usize> = world.belonging();
-        let one = others[world.pcg.below(others.len() as u64) as usize];
+    if all_disks_intact(world) && world.pcg.one_in(2) {
+        world.wait(MESSAGE_DRAIN_TIME)?;
+        world.converge()?;
+        let membership = world.leader_replica().members();
+        let voters: Vec<u64> = membership.voters().map(|voter| voter.id).collect();
+        let others: Vec<usize> = world.cluster_nodes();
+        let chosen = others[world.pcg.below(others.len() as u64) as usize];
         // The remaining voters must still form a majority.
         if voters.len() >= 3 {
-            world.lose_disk(one);
+            world.lose_disk(chosen);
         }
     }
     Ok(())
 }
 
 /// Returns whether no member has lost its disk or has corrupt files.
-fn is_whole(world: &World) -> bool {
-    world.coming.lost.is_none() && !world.has_rotten()
+fn all_disks_intact(world: &World) -> bool {
+    world.membership.lost.is_none() && !world.has_corrupt_node()
 }
 
 /// Occasionally requests one or two membership changes. This runs before each event of a fault phase.
-pub fn in_trouble(world: &mut World) -> Result<(), Stop> {
-    if !world.coming.on || !world.pcg.one_in(400) {
+pub fn during_fault_phase(world: &mut World) -> Result<(), RunError> {
+    if !world.membership.enabled || !world.pcg.one_in(400) {
         return Ok(());
     }
     // Use any node that considers itself a member, even if its view of the cluster is outdated.
-    let running: Vec<usize> = world.members_running();
-    let Some(&at) = running.get(world.pcg.below(running.len().max(1) as u64) as usize) else { return Ok(()) };
+    let running: Vec<usize> = world.running_members();
+    let Some(&node_index) = running.get(world.pcg.below(running.len().max(1) as u64) as usize) else {
+        return Ok(());
+    };
     for _ in 0..1 + world.pcg.below(2) {
-        world.stand_at(at);
+        world.select_node(node_index);
         if !world.is_running() {
             return Ok(());
         }
-        let Some(change) = any_change(world) else { continue };
-        world.ask(change)?;
+        let Some(change) = random_change(world) else { continue };
+        world.request_change(change)?;
     }
     Ok(())
 }
 
 /// Returns a random change based on the membership that the selected node knows.
-fn any_change(world: &mut World) -> Option<MemberChange> {
-    let members: Vec<Member> = world.replica().roster().members().cloned().collect();
+fn random_change(world: &mut World) -> Option<MemberChange> {
+    let members: Vec<Member> = world.replica().members().members().cloned().collect();
     let voters = members.iter().filter(|member| !member.is_learner).count();
-    let one = members[world.pcg.below(members.len() as u64) as usize].clone();
-    if let Some(lost) = world.coming.lost
+    let chosen = members[world.pcg.below(members.len() as u64) as usize].clone();
+    if let Some(lost) = world.membership.lost
         && world.pcg.one_in(2)
     {
         return Some(MemberChange::Remove(member_of(lost, false).id));
     }
     let leader = world.replica().raft().leader();
-    match world.pcg.below(if world.settings().rough { 11 } else { 10 }) {
+    match world.pcg.below(if world.settings().disk_faults { 11 } else { 10 }) {
         // Try to add a removed member again. This must fail, because member IDs are never reused.
         10 => {
-            let roster = world.replica().roster();
+            let membership = world.replica().members();
             let mut nodes = (0..world.nodes()).map(|node| member_of(node, false));
-            nodes.find(|node| roster.is_removed(node.id)).map(MemberChange::Add)
+            nodes.find(|node| membership.is_removed(node.id)).map(MemberChange::Add)
         }
         0..=2 if world.nodes() < NODES_MAX => new_member(world, true),
         3 | 4 if world.nodes() < NODES_MAX && voters < VOTERS_MAX => new_member(world, false),
         5 | 6 => {
-            let learner = members.iter().find(|member| member.is_learner).unwrap_or(&one);
+            let learner = members.iter().find(|member| member.is_learner).unwrap_or(&chosen);
             Some(MemberChange::Promote(learner.id))
         }
-        7 | 8 if is_whole(world) && voters >= 3 => {
-            let id = leader.map(|leader| leader.0).filter(|_| world.pcg.one_in(3)).unwrap_or(one.id);
+        7 | 8 if all_disks_intact(world) && voters >= 3 => {
+            let id = leader.map(|leader| leader.0).filter(|_| world.pcg.one_in(3)).unwrap_or(chosen.id);
             Some(MemberChange::Remove(id))
         }
         9 => {
             let other = &members[world.pcg.below(members.len() as u64) as usize];
             let mut peer_urls = vec![format!("http://moved:{}", world.pcg.below(1000))];
             peer_urls.extend(other.peer_urls.iter().cloned());
-            Some(MemberChange::Update { id: one.id, peer_urls })
+            Some(MemberChange::Update { id: chosen.id, peer_urls })
         }
         _ => None,
     }
@@ -119,30 +121,30 @@ fn any_change(world: &mut World) -> Option<MemberChange> {
 
 /// Creates a node and returns the change that adds it. Half of the new nodes start before they are added.
 fn new_member(world: &mut World, is_learner: bool) -> Option<MemberChange> {
-    let at = world.standing_at();
+    let node_index = world.selected_node();
     let node = world.add_node();
     if world.pcg.one_in(2) {
-        world.stand_at(node);
+        world.select_node(node);
         world.open().expect("a node with an empty disk starts");
-        world.stand_at(at);
+        world.select_node(node_index);
     }
     Some(MemberChange::Add(member_of(node, is_learner)))
 }
 
 /// Cleans up after the cluster has converged. Each removed node may be decommissioned, and a lost member that
 /// has been removed no longer blocks other removals.
-pub fn after_peace(world: &mut World) {
-    if !world.coming.on {
+pub fn after_recovery(world: &mut World) {
+    if !world.membership.enabled {
         return;
     }
-    let roster = world.leading().roster().clone();
+    let membership = world.leader_replica().members().clone();
     for node in 0..world.nodes() {
-        if roster.is_removed(member_of(node, false).id) {
-            if world.coming.lost == Some(node) {
-                world.coming.lost = None;
+        if membership.is_removed(member_of(node, false).id) {
+            if world.membership.lost == Some(node) {
+                world.membership.lost = None;
             }
             if world.pcg.one_in(2) {
-                world.take_away(node);
+                world.decommission(node);
             }
         }
     }

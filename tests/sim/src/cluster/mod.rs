@@ -11,18 +11,18 @@ use std::time::Duration;
 use engine::disk::mem::MemDisk;
 use engine::disk::pcg::Pcg;
 
-use crate::checker::Judge;
+use crate::checker::Checker;
 use crate::clock::Clock;
-use crate::network::Weather;
+use crate::network::NetworkProfile;
 use crate::outcome::Outcome;
-use crate::seeds::Passed;
+use crate::seeds::RunReport;
 use crate::settings::Settings;
-use crate::world::{Stop, World};
+use crate::world::{RunError, World};
 
 mod changes;
 
 /// The maximum number of fault phases in one run.
-const STRETCHES_MAX: u64 = 4;
+const FAULT_PHASES_MAX: u64 = 4;
 
 /// The maximum number of client calls in one fault phase.
 const CALLS_MAX: u64 = 150;
@@ -30,27 +30,27 @@ const CALLS_MAX: u64 = 150;
 /// Creates the cluster for `seed` without starting its members.
 ///
 /// With `disk_faults`, disks also fill up, fail and suffer bit rot, and clients may give up on slow calls.
-pub fn world(seed: u64, rough: bool) -> World {
+pub fn world(seed: u64, disk_faults: bool) -> World {
     let mut pcg = Pcg::new(seed ^ 0xc105);
-    let settings = Settings::of_group(&mut pcg, rough);
+    let settings = Settings::for_cluster(&mut pcg, disk_faults);
     let members = if pcg.one_in(3) { 5 } else { 3 };
-    let mut world = group(settings, seed, members, || Clock::any(&mut pcg));
-    changes::settle_whether(&mut world, seed);
+    let mut world = new_cluster(settings, seed, members, || Clock::random(&mut pcg));
+    changes::configure(&mut world, seed);
     world
 }
 
 /// Creates three members with exact clocks, without starting them. Scripted tests use this cluster and inject
 /// their own faults.
-pub fn calm(seed: u64) -> World {
-    group(Settings::new(&mut Pcg::new(seed)), seed, 3, Clock::default)
+pub fn without_faults(seed: u64) -> World {
+    new_cluster(Settings::new(&mut Pcg::new(seed)), seed, 3, Clock::default)
 }
 
-fn group(settings: Settings, seed: u64, members: u64, mut clock: impl FnMut() -> Clock) -> World {
+fn new_cluster(settings: Settings, seed: u64, members: u64, mut clock: impl FnMut() -> Clock) -> World {
     let nodes = (0..members).map(|_| (MemDisk::new(), clock())).collect();
-    let mut judge = Judge::default();
-    judge.of_group = true;
-    let mut world = World::of_nodes(settings, seed, nodes, judge);
-    world.consensus.founders = members;
+    let mut checker = Checker::default();
+    checker.is_cluster = true;
+    let mut world = World::with_nodes(settings, seed, nodes, checker);
+    world.consensus.initial_member_count = members;
     world
 }
 
@@ -59,8 +59,8 @@ fn group(settings: Settings, seed: u64, members: u64, mut clock: impl FnMut() ->
 /// # Errors
 ///
 /// Returns the failure message if a check fails, a replica reports an unexpected error, or the code panics.
-pub fn run(seed: u64) -> Result<Passed, String> {
-    run_of(world(seed, false))
+pub fn run(seed: u64) -> Result<RunReport, String> {
+    run_world(world(seed, false))
 }
 
 /// Runs the cluster scenario for `seed` with disk faults enabled.
@@ -68,13 +68,13 @@ pub fn run(seed: u64) -> Result<Passed, String> {
 /// # Errors
 ///
 /// Returns the failure message if a check fails, a replica reports an unexpected error, or the code panics.
-pub fn run_rough(seed: u64) -> Result<Passed, String> {
-    run_of(world(seed, true))
+pub fn run_with_disk_faults(seed: u64) -> Result<RunReport, String> {
+    run_world(world(seed, true))
 }
 
-fn run_of(mut world: World) -> Result<Passed, String> {
-    Outcome::of_sound(|| run_in(&mut world)).into_result()?;
-    Ok(Passed::of(&world))
+fn run_world(mut world: World) -> Result<RunReport, String> {
+    Outcome::run_strict(|| run_in(&mut world)).into_result()?;
+    Ok(RunReport::from_world(&world))
 }
 
 /// Runs the cluster scenario in `world`, so that the caller can examine the trace afterwards.
@@ -82,47 +82,47 @@ fn run_of(mut world: World) -> Result<Passed, String> {
 /// # Errors
 ///
 /// Returns the first violation or unexpected replica error.
-pub fn run_in(world: &mut World) -> Result<(), Stop> {
-    world.make_peace()?;
-    for _ in 0..1 + world.pcg.below(STRETCHES_MAX) {
-        world.network.weather = Weather::any(&mut world.pcg);
-        changes::before_trouble(world)?;
+pub fn run_in(world: &mut World) -> Result<(), RunError> {
+    world.heal_all()?;
+    for _ in 0..1 + world.pcg.below(FAULT_PHASES_MAX) {
+        world.network.profile = NetworkProfile::random(&mut world.pcg);
+        changes::before_fault_phase(world)?;
         let calls = 1 + world.pcg.below(CALLS_MAX);
-        world.let_clients(calls);
-        trouble(world, calls)?;
-        world.make_peace()?;
+        world.allow_calls(calls);
+        run_fault_phase(world, calls)?;
+        world.heal_all()?;
         world.inspect_all()?;
-        changes::after_peace(world);
-        world.replace_rotten();
+        changes::after_recovery(world);
+        world.decommission_corrupt_nodes();
     }
-    world.judge.tally.changes = world.coming.counts();
-    world.judge.tally.leaders = world.consensus.leaders();
-    world.judge.tally.hashes = world.hashes.compared;
+    world.checker.stats.membership_changes = world.membership.counts();
+    world.checker.stats.leaders = world.consensus.leaders();
+    world.checker.stats.hashes_compared = world.hashes.compared;
     Ok(())
 }
 
 /// Runs a random number of events and injects a fault from time to time.
-fn trouble(world: &mut World, calls: u64) -> Result<(), Stop> {
-    let blows_every = 50 + world.pcg.below(2_000);
+fn run_fault_phase(world: &mut World, calls: u64) -> Result<(), RunError> {
+    let fault_one_in = 50 + world.pcg.below(2_000);
     for _ in 0..world.pcg.below(120 * calls) {
-        if world.pcg.one_in(blows_every) {
-            blow(world)?;
+        if world.pcg.one_in(fault_one_in) {
+            inject_fault(world)?;
         }
-        changes::in_trouble(world)?;
+        changes::during_fault_phase(world)?;
         world.step()?;
     }
     Ok(())
 }
 
 /// Injects a random fault on a random node, or repairs one by restarting the node or healing the network.
-fn blow(world: &mut World) -> Result<(), Stop> {
+fn inject_fault(world: &mut World) -> Result<(), RunError> {
     let members = world.nodes() as u64;
-    let one = world.pcg.below(members) as usize;
-    world.stand_at(one);
-    if world.is_gone() {
+    let node = world.pcg.below(members) as usize;
+    world.select_node(node);
+    if world.is_decommissioned() {
         return Ok(());
     }
-    match world.pcg.below(if world.settings().rough { 13 } else { 9 }) {
+    match world.pcg.below(if world.settings().disk_faults { 13 } else { 9 }) {
         0 | 1 if world.is_running() => world.kill(),
         2 | 3 if world.is_running() => world.cut_power(),
         0..=4 if !world.is_running() => world.start()?,
@@ -130,48 +130,50 @@ fn blow(world: &mut World) -> Result<(), Stop> {
             let millis = 1 + world.pcg.below(6_000);
             world.pause(Duration::from_millis(millis));
         }
-        5 => isolate(world, one),
+        5 => isolate(world, node),
         6 => {
             let other = world.pcg.below(members) as usize;
-            world.network.cut(one, other);
+            world.network.cut(node, other);
         }
-        7 => split(world),
+        7 => partition(world),
         8 => {
             let millis = 1 + world.pcg.below(6_000);
             world.stall_disk(Duration::from_millis(millis));
         }
         // The disk of node 0 never fills up, because clients use its member ID for their own alarms.
-        9 if one > 0 => {
-            let room = world.pcg.below(200 << 10);
-            world.fill_disk(room);
+        9 if node > 0 => {
+            let free_bytes = world.pcg.below(200 << 10);
+            world.fill_disk(free_bytes);
         }
         10 => {
             let one_in = 1 + world.pcg.below(200);
-            world.break_disk(one_in);
+            world.fail_disk_operations(one_in);
         }
         // A cluster correctly becomes unavailable if two WALs are corrupt, or if one is corrupt and a member
         // is removed. Both cases are avoided here.
-        11 if !world.is_running() && !world.coming.on && !world.has_rotten() => world.rot_log(),
-        _ => world.network.mend(),
+        11 if !world.is_running() && !world.membership.enabled && !world.has_corrupt_node() => {
+            world.corrupt_wal()
+        }
+        _ => world.network.heal(),
     }
     Ok(())
 }
 
 /// Cuts the incoming links of `node`, its outgoing links, or both.
-fn isolate(world: &mut World, one: usize) {
-    let how = world.pcg.below(3);
+fn isolate(world: &mut World, node: usize) {
+    let direction = world.pcg.below(3);
     for other in 0..world.nodes() {
-        if how != 0 {
-            world.network.cut(one, other);
+        if direction != 0 {
+            world.network.cut(node, other);
         }
-        if how != 1 {
-            world.network.cut(other, one);
+        if direction != 1 {
+            world.network.cut(other, node);
         }
     }
 }
 
 /// Splits the nodes into two random sides that cannot communicate.
-fn split(world: &mut World) {
+fn partition(world: &mut World) {
     let side: Vec<bool> = (0..world.nodes()).map(|_| world.pcg.one_in(2)).collect();
     for from in 0..side.len() {
         for to in 0..side.len() {

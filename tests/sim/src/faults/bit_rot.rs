@@ -10,15 +10,15 @@ use engine::pager::page::{PAGE_SIZE, PageNo};
 use engine::wal::inspect;
 use engine::wal::layout::{HEADER_BYTES, Header};
 
-use super::{is_loss, rest};
-use crate::outcome::{Outcome, Row};
+use super::{is_tail_loss, populate_and_kill};
+use crate::outcome::{Outcome, Summary};
 use crate::world::World;
 
 /// A kind of file, or a part of a file, in which bits are flipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Zone {
+pub enum Region {
     /// The WAL segments.
-    Log,
+    Wal,
     /// The history files.
     History,
     /// The pages of the index, excluding the meta pages.
@@ -27,73 +27,73 @@ pub enum Zone {
     Meta,
 }
 
-impl Zone {
+impl Region {
     /// All regions.
-    pub const ALL: [Zone; 4] = [Zone::Log, Zone::History, Zone::Index, Zone::Meta];
+    pub const ALL: [Region; 4] = [Region::Wal, Region::History, Region::Index, Region::Meta];
 
     fn name(self) -> &'static str {
         match self {
-            Zone::Log => "bit flip in the WAL",
-            Zone::History => "bit flip in the history",
-            Zone::Index => "bit flip in the index",
-            Zone::Meta => "bit flip in a meta page",
+            Region::Wal => "bit flip in the WAL",
+            Region::History => "bit flip in the history",
+            Region::Index => "bit flip in the index",
+            Region::Meta => "bit flip in a meta page",
         }
     }
 
-    fn holds(self, file: FileName) -> bool {
+    fn contains(self, file: FileName) -> bool {
         match file {
-            FileName::Log(_) => self == Zone::Log,
-            FileName::History(_) => self == Zone::History,
-            FileName::Index => matches!(self, Zone::Index | Zone::Meta),
-            FileName::LogSpare(_) | FileName::Reserve | FileName::Incoming => false,
+            FileName::Wal(_) => self == Region::Wal,
+            FileName::History(_) => self == Region::History,
+            FileName::Index => matches!(self, Region::Index | Region::Meta),
+            FileName::WalSpare(_) | FileName::Reserve | FileName::Incoming => false,
         }
     }
 }
 
 /// Runs `flips` cases in each region, spread over about ten seeds. Returns one summary per region.
-pub fn bit_flips(flips: u64) -> Vec<Row> {
-    Zone::ALL.iter().map(|zone| bit_flips_in(*zone, flips)).collect()
+pub fn bit_flips(flips: u64) -> Vec<Summary> {
+    Region::ALL.iter().map(|region| flip_bits_in_region(*region, flips)).collect()
 }
 
-fn bit_flips_in(zone: Zone, flips: u64) -> Row {
-    let mut sum = Row::new(zone.name());
+fn flip_bits_in_region(region: Region, flips: u64) -> Summary {
+    let mut total = Summary::new(region.name());
     for seed in 0.. {
-        let left = flips - sum.cases.min(flips);
-        if left == 0 {
+        let remaining = flips - total.cases.min(flips);
+        if remaining == 0 {
             break;
         }
-        sum.merge(bit_flips_of(zone, seed, left.min(flips.div_ceil(10))));
+        total.merge(bit_flips_for_seed(region, seed, remaining.min(flips.div_ceil(10))));
     }
-    sum
+    total
 }
 
 /// Populates a disk from `seed` and runs up to `flips` cases, each of which flips one bit in a new copy of
 /// the disk.
-pub fn bit_flips_of(zone: Zone, seed: u64, flips: u64) -> Row {
-    let mut row = Row::new(zone.name());
+pub fn bit_flips_for_seed(region: Region, seed: u64, flips: u64) -> Summary {
+    let mut summary = Summary::new(region.name());
     let mut world = World::new(seed);
-    let ready = Outcome::of_sound(|| rest(&mut world));
-    if ready != Outcome::Right {
-        row.add(format!("seed {seed}"), ready);
-        return row;
+    let ready = Outcome::run_strict(|| populate_and_kill(&mut world));
+    if ready != Outcome::Passed {
+        summary.add(format!("seed {seed}"), ready);
+        return summary;
     }
     for flip in 0..flips {
-        let Some((file, offset, bit)) = pick_bit(&mut world, zone, flip) else { break };
+        let Some((file, offset, bit)) = pick_bit(&mut world, region, flip) else { break };
         let mut disk = world.disk().clone();
-        let unprotected = is_in_window(&mut disk, file, offset);
-        let has_other = zone == Zone::Meta && has_two_metas(&disk);
+        let unprotected = is_in_unprotected_tail(&mut disk, file, offset);
+        let has_other_meta = region == Region::Meta && has_two_metas(&disk);
         disk.flip_bit(file, offset, bit);
         let mut world = world.fork(disk, flip);
-        let outcome = match Outcome::of(|| world.open().and_then(|()| world.inspect())) {
-            Outcome::Wrong(what) if unprotected && is_loss(&what) => Outcome::Blind,
-            Outcome::Detected(what) if has_other => {
-                Outcome::Wrong(format!("recovery failed although the other meta page is intact: {what}"))
+        let outcome = match Outcome::run(|| world.open().and_then(|()| world.inspect())) {
+            Outcome::Failed(message) if unprotected && is_tail_loss(&message) => Outcome::Undetectable,
+            Outcome::Detected(message) if has_other_meta => {
+                Outcome::Failed(format!("recovery failed although the other meta page is intact: {message}"))
             }
             outcome => outcome,
         };
-        row.add(format!("seed {seed} bit {bit} of byte {offset} of {file}"), outcome);
+        summary.add(format!("seed {seed} bit {bit} of byte {offset} of {file}"), outcome);
     }
-    row
+    summary
 }
 
 /// Picks a random bit in a non-zero 4 KiB block of `region` on the selected node's disk.
@@ -104,19 +104,19 @@ pub fn bit_flips_of(zone: Zone, seed: u64, flips: u64) -> Row {
 /// # Panics
 ///
 /// Panics if the simulated disk cannot list its files.
-pub fn pick_bit(world: &mut World, zone: Zone, nth: u64) -> Option<(FileName, u64, u8)> {
+pub fn pick_bit(world: &mut World, region: Region, index: u64) -> Option<(FileName, u64, u8)> {
     let files = world
         .disk_mut()
         .list()
         .expect("the simulated disk can list its files")
         .into_iter()
-        .filter(|(file, _)| zone.holds(*file));
+        .filter(|(file, _)| region.contains(*file));
     let files: Vec<(FileName, u64)> = files.collect();
     for _ in 0..1000 {
         let (file, len) = *files.get(world.pcg.below(files.len().max(1) as u64) as usize)?;
-        let (from, len) = match zone {
-            Zone::Meta => (0, len.min(8192)),
-            Zone::Index => (8192, len.saturating_sub(8192)),
+        let (from, len) = match region {
+            Region::Meta => (0, len.min(8192)),
+            Region::Index => (8192, len.saturating_sub(8192)),
             _ => (0, len),
         };
         if len == 0 {
@@ -124,7 +124,7 @@ pub fn pick_bit(world: &mut World, zone: Zone, nth: u64) -> Option<(FileName, u6
         }
         let block = from + world.pcg.below(len.div_ceil(4096)) * 4096;
         // Hit the header and the bytes after it more often than the rest of the block.
-        let within = if nth.is_multiple_of(2) { world.pcg.below(160) } else { world.pcg.below(4096) };
+        let within = if index.is_multiple_of(2) { world.pcg.below(160) } else { world.pcg.below(4096) };
         let offset = block + within;
         let content = world.disk().content(file).expect("a listed file exists");
         let block = &content[block as usize..content.len().min(block as usize + 4096)];
@@ -150,9 +150,9 @@ fn has_two_metas(disk: &MemDisk) -> bool {
 /// # Panics
 ///
 /// Panics if `file` is a WAL segment that does not exist.
-pub fn is_in_window(disk: &mut MemDisk, file: FileName, offset: u64) -> bool {
-    let FileName::Log(_) = file else { return false };
-    let proven = inspect::check(disk, 0).map_or(0, |report| report.proven);
+pub fn is_in_unprotected_tail(disk: &mut MemDisk, file: FileName, offset: u64) -> bool {
+    let FileName::Wal(_) = file else { return false };
+    let durable_watermark = inspect::check(disk, 0).map_or(0, |report| report.durable_watermark);
     let content = disk.content(file).expect("the WAL segment exists");
     let mut at = 0;
     while at < content.len() {
@@ -162,7 +162,7 @@ pub fn is_in_window(disk: &mut MemDisk, file: FileName, offset: u64) -> bool {
         };
         let len = (HEADER_BYTES + header.body_length as usize).next_multiple_of(4096);
         if (at..at + len).contains(&(offset as usize)) {
-            return header.number > proven;
+            return header.number > durable_watermark;
         }
         at += len;
     }

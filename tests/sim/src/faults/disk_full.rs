@@ -4,24 +4,24 @@ use std::time::Duration;
 
 use engine::disk::Disk;
 
-use crate::outcome::{Outcome, Row};
+use crate::outcome::{Outcome, Summary};
 use crate::world::World;
 
 /// The simulated time after which every call that can complete on a full disk has completed.
-const FULL_TIME: Duration = Duration::from_secs(60);
+const FULL_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `cases` seeds, each on a disk with less than 400 KiB of free space.
 ///
 /// The process must keep running while the disk is full. Once space is available again, with or without a
 /// crash in between, it must serve requests and have every acknowledged write.
-pub fn full_disk(cases: u64) -> Vec<Row> {
-    let mut row = Row::new("disk full");
+pub fn full_disk(cases: u64) -> Vec<Summary> {
+    let mut summary = Summary::new("disk full");
     for seed in 0..cases {
-        let outcome = Outcome::of_sound(|| {
+        let outcome = Outcome::run_strict(|| {
             let mut world = World::new(seed);
-            world.judge.full_disk = true;
+            world.checker.full_disk = true;
             world.open()?;
-            let room = world.pcg.below(400 << 10);
+            let free_bytes = world.pcg.below(400 << 10);
             let used: u64 = world
                 .disk_mut()
                 .list()
@@ -29,16 +29,16 @@ pub fn full_disk(cases: u64) -> Vec<Row> {
                 .iter()
                 .map(|(_, len)| len)
                 .sum();
-            world.disk_mut().set_capacity(Some(used + room));
-            world.let_clients(200);
-            world.run_until_quiet_or(FULL_TIME)?;
+            world.disk_mut().set_capacity(Some(used + free_bytes));
+            world.allow_calls(200);
+            world.run_until_idle_or_timeout(FULL_DISK_TIMEOUT)?;
             if seed.is_multiple_of(2) {
                 world.disk_mut().set_capacity(None);
-                world.let_clients(50);
-                world.run_until_quiet()?;
+                world.allow_calls(50);
+                world.run_until_idle()?;
                 world.inspect()?;
                 world.wait_for_reclaim()?;
-            } else if world.is_quiet() {
+            } else if world.is_idle() {
                 world.inspect()?;
             }
             world.cut_power();
@@ -46,7 +46,7 @@ pub fn full_disk(cases: u64) -> Vec<Row> {
             world.open()?;
             world.inspect()
         });
-        row.add(format!("seed {seed}"), outcome);
+        summary.add(format!("seed {seed}"), outcome);
     }
-    vec![row]
+    vec![summary]
 }

@@ -6,41 +6,42 @@ use engine::disk::mem::Fault;
 use engine::disk::{FileName, Op};
 
 use super::CALLS;
-use crate::outcome::{Outcome, Row};
-use crate::world::{Stop, World};
+use crate::outcome::{Outcome, Summary};
+use crate::world::{RunError, World};
 
 /// Fails each disk operation of a few workloads in turn, up to a total of `cases` operations.
 ///
 /// The process normally exits. Each operation is tested with four different continuations, and the result has
 /// one summary for each.
-pub fn failing_operations(cases: u64) -> Vec<Row> {
+pub fn failing_operations(cases: u64) -> Vec<Summary> {
     let names = [
         "I/O error, restart",
         "I/O error, power cut",
         "I/O error, restart, later power cut",
         "I/O error, frequent checkpoints, later power cut",
     ];
-    let mut rows = names.map(Row::new);
-    let mut left = cases;
+    let mut summaries = names.map(Summary::new);
+    let mut remaining = cases;
     for seed in 0.. {
         for at in 0.. {
-            if left == 0 {
-                return rows.into();
+            if remaining == 0 {
+                return summaries.into();
             }
             let mut reached = false;
-            for (cut, row) in rows.iter_mut().enumerate() {
-                let mut ended = None;
-                let mut came = true;
-                let outcome =
-                    Outcome::of(|| fail_once(seed, at, cut, &mut ended).map(|reached| came = reached));
-                reached |= came;
-                let outcome = match (outcome, ended) {
-                    (Outcome::Right, Some(stop)) => Outcome::Detected(stop),
+            for (scenario, summary) in summaries.iter_mut().enumerate() {
+                let mut exit_error = None;
+                let mut was_reached = true;
+                let outcome = Outcome::run(|| {
+                    fail_once(seed, at, scenario, &mut exit_error).map(|reached| was_reached = reached)
+                });
+                reached |= was_reached;
+                let outcome = match (outcome, exit_error) {
+                    (Outcome::Passed, Some(error)) => Outcome::Detected(error),
                     (outcome, _) => outcome,
                 };
-                row.add(format!("seed {seed} operation {at}"), outcome);
+                summary.add(format!("seed {seed} operation {at}"), outcome);
             }
-            left -= 1;
+            remaining -= 1;
             if !reached {
                 break;
             }
@@ -53,47 +54,48 @@ pub fn failing_operations(cases: u64) -> Vec<Row> {
 ///
 /// Returns whether the workload reached that operation. If the process exited, its error is stored in
 /// `exit_error`.
-fn fail_once(seed: u64, at: u64, cut: usize, ended: &mut Option<String>) -> Result<bool, Stop> {
+fn fail_once(seed: u64, at: u64, scenario: usize, exit_error: &mut Option<String>) -> Result<bool, RunError> {
     let mut world = World::new(seed);
-    if cut == 3 {
+    if scenario == 3 {
         // With a checkpoint after every entry, the next process reuses the page slots that the failed
         // checkpoint refers to.
-        world.settings_mut().checkpoint_at_once();
+        world.settings_mut().checkpoint_every_entry();
     }
     world.inject(at, Fault::Fail(ErrorKind::Other));
-    let mut life = || {
+    let mut run_workload = || {
         world.open()?;
-        world.let_clients(CALLS);
-        world.run_until_quiet()?;
+        world.allow_calls(CALLS);
+        world.run_until_idle()?;
         world.inspect()
     };
-    match life() {
+    match run_workload() {
         Ok(()) if world.disk().operations() <= at => return Ok(false),
         // The process tolerated the failure.
         Ok(()) => {}
-        Err(Stop::Violation(what)) => return Err(Stop::Violation(what)),
-        Err(stop) => *ended = Some(stop.to_string()),
+        Err(RunError::Violation(message)) => return Err(RunError::Violation(message)),
+        Err(error) => *exit_error = Some(error.to_string()),
     }
     let failed = world.injected().map(Op::to_string).unwrap_or_default();
-    let sound = |stop: Stop| Stop::Violation(format!("after the failure of {failed}: {stop}"));
-    if cut == 1 {
+    let to_violation =
+        |error: RunError| RunError::Violation(format!("after the failure of {failed}: {error}"));
+    if scenario == 1 {
         world.cut_power();
     } else {
         world.kill();
     }
-    world.open().map_err(sound)?;
+    world.open().map_err(to_violation)?;
     // The real WAL bypasses the page cache, so a failed sync cannot leave blocks that are marked clean but
     // were never written, and the next sync is reliable. The simulated disk does not model this, so the later
     // power cut is skipped after a failed WAL sync.
-    let log_sync = matches!(world.injected(), Some(Op::Sync { file: FileName::Log(_) }));
-    if cut >= 2 && !log_sync {
-        world.let_clients(12);
+    let is_wal_sync = matches!(world.injected(), Some(Op::Sync { file: FileName::Wal(_) }));
+    if scenario >= 2 && !is_wal_sync {
+        world.allow_calls(12);
         for _ in 0..world.pcg.below(80) {
-            world.step().map_err(sound)?;
+            world.step().map_err(to_violation)?;
         }
         world.cut_power();
-        world.open().map_err(sound)?;
+        world.open().map_err(to_violation)?;
     }
-    world.inspect().map_err(sound)?;
+    world.inspect().map_err(to_violation)?;
     Ok(true)
 }

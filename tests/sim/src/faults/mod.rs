@@ -12,14 +12,14 @@ pub mod disk_full;
 pub mod io_error;
 pub mod lost_writes;
 
-use crate::outcome::Row;
-use crate::world::{Stop, World};
+use crate::outcome::Summary;
+use crate::world::{RunError, World};
 
 /// Runs a campaign with about the given number of injection points, and returns one summary per scenario.
-pub type Faults = fn(u64) -> Vec<Row>;
+pub type Campaign = fn(u64) -> Vec<Summary>;
 
 /// All campaigns, each with the default number of injection points, which CI uses.
-pub const ROWS: &[(u64, Faults)] = &[
+pub const CAMPAIGNS: &[(u64, Campaign)] = &[
     (2_000, crash::crash_points),
     (200, bit_rot::bit_flips),
     (200, lost_writes::lost_and_misdirected),
@@ -31,10 +31,10 @@ pub const ROWS: &[(u64, Faults)] = &[
 const CALLS: u64 = 60;
 
 /// Runs a workload to put data on the disk, verifies the store, and kills the process.
-fn rest(world: &mut World) -> Result<(), Stop> {
+fn populate_and_kill(world: &mut World) -> Result<(), RunError> {
     world.open()?;
-    world.let_clients(150);
-    world.run_until_quiet()?;
+    world.allow_calls(150);
+    world.run_until_idle()?;
     world.inspect()?;
     for _ in 0..world.pcg.below(40) {
         world.step()?;
@@ -45,7 +45,7 @@ fn rest(world: &mut World) -> Result<(), Stop> {
 
 /// Returns whether a failure message reports only that the most recent writes are missing. The phrases must
 /// match the messages of the checkers.
-fn is_loss(what: &str) -> bool {
+fn is_tail_loss(message: &str) -> bool {
     [
         "acknowledged write was lost",
         "the store ends at",
@@ -56,5 +56,5 @@ fn is_loss(what: &str) -> bool {
         "are committed",
     ]
     .iter()
-    .any(|phrase| what.contains(phrase))
+    .any(|phrase| message.contains(phrase))
 }

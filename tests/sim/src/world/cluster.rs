@@ -9,26 +9,30 @@ use engine::lease::lessor::Renewal;
 use engine::types::LeaseId;
 use raft::{ConfState, MemberId};
 
-use super::{Event, Stop, World};
-use crate::consensus::holds;
-use crate::network::Weather;
+use super::{Event, RunError, World};
+use crate::consensus::has_committed_entry;
+use crate::network::NetworkProfile;
 
 /// The simulated time within which a healthy cluster must converge. It allows for several elections and for
 /// every request deadline.
-const PEACE_MAX: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
 
 impl World {
     /// Checks the selected node's outgoing messages and sends them over the network.
-    pub(super) fn post(&mut self) -> Result<(), Stop> {
-        while let Some(message) = self.member().replica.poll_message() {
-            self.consensus.sent(self.at, &message).map_err(Stop::Violation)?;
-            self.loyalty.sent(self.at, &message).map_err(Stop::Violation)?;
-            self.trace.note(format_args!("{} node {} sends {message:?}\n", self.now.as_micros(), self.at));
+    pub(super) fn send_messages(&mut self) -> Result<(), RunError> {
+        while let Some(message) = self.process().replica.poll_message() {
+            self.consensus.on_send(self.selected, &message).map_err(RunError::Violation)?;
+            self.stickiness.on_send(self.selected, &message).map_err(RunError::Violation)?;
+            self.trace.record(format_args!(
+                "{} node {} sends {message:?}\n",
+                self.now.as_micros(),
+                self.selected
+            ));
             let Some(to) = self.nodes.iter().position(|node| node.id == message.to()) else { continue };
-            let arrivals = self.network.post(&mut self.pcg, self.now, self.at, to, message.clone());
-            self.look_at_sent(&message, arrivals.is_empty());
+            let arrivals = self.network.send(&mut self.pcg, self.now, self.selected, to, message.clone());
+            self.probe_send(&message, arrivals.is_empty());
             for (number, after) in arrivals {
-                self.schedule(after, Event::Mail(number));
+                self.schedule(after, Event::Message(number));
             }
         }
         Ok(())
@@ -36,31 +40,31 @@ impl World {
 
     /// Delivers a message to the selected node. Returns `false` if no process is running there.
     pub(super) fn deliver(&mut self, number: u64) -> bool {
-        let Some(message) = self.network.arrive(number) else { return false };
+        let Some(message) = self.network.deliver(number) else { return false };
         if !self.is_running() {
             return false;
         }
-        self.look_at_heard(&message);
-        let (now, shown) = (self.now(), self.shown());
-        let World { loyalty, nodes, at, .. } = self;
-        let raft = nodes[*at].member.as_ref().expect("the process runs").replica.raft();
-        loyalty.heard(*at, shown, &message, raft);
+        self.probe_receive(&message);
+        let (now, local_time) = (self.now(), self.local_time());
+        let World { stickiness, nodes, selected, .. } = self;
+        let raft = nodes[*selected].process.as_ref().expect("the process runs").replica.raft();
+        stickiness.on_receive(*selected, local_time, &message, raft);
         // The replica may reject a message that the network has delayed or duplicated. That is not a failure.
-        let _ = self.member().replica.step(now, message);
+        let _ = self.process().replica.step(now, message);
         true
     }
 
     /// Pauses the selected node for `time`, as `SIGSTOP` would. Its clock keeps running.
     pub fn pause(&mut self, time: Duration) {
         let until = self.now + time;
-        self.trace.note(format_args!("node {} is paused until {}\n", self.at, until.as_micros()));
-        self.loyalty.paused(self.at, self.nodes[self.at].clock.show(until));
-        self.nodes[self.at].paused_until = until;
+        self.trace.record(format_args!("node {} is paused until {}\n", self.selected, until.as_micros()));
+        self.stickiness.on_pause(self.selected, self.nodes[self.selected].clock.local_time(until));
+        self.nodes[self.selected].paused_until = until;
     }
 
     /// Returns the reading of the selected node's clock.
-    fn shown(&self) -> Duration {
-        self.nodes[self.at].clock.show(self.now)
+    fn local_time(&self) -> Duration {
+        self.nodes[self.selected].clock.local_time(self.now)
     }
 
     /// Checks that a majority stores the entry that the selected node, which is the leader, has just
@@ -68,29 +72,33 @@ impl World {
     pub(super) fn check_majority(&self, before: &ConfState) -> Result<(), String> {
         let leader = self.replica().raft();
         // A stopped node cannot be examined, so it is assumed to have the entry.
-        let has = |node: &&super::Node| {
-            node.member.as_ref().is_none_or(|member| holds(member.replica.raft(), leader))
+        let has_entry = |node: &&super::Node| {
+            node.process.as_ref().is_none_or(|process| has_committed_entry(process.replica.raft(), leader))
         };
         let is_majority = |conf: &ConfState| {
             let nodes = self.nodes.iter().filter(|node| conf.is_voter(MemberId(node.id)));
-            nodes.filter(has).count() > conf.voters.len() / 2
+            nodes.filter(has_entry).count() > conf.voters.len() / 2
         };
         if is_majority(before) || is_majority(leader.conf_state()) {
             return Ok(());
         }
         Err(format!(
             "node {} committed index {} in term {}, which no majority of {:?} has on disk",
-            self.at,
+            self.selected,
             leader.commit_index(),
             leader.term(),
             leader.conf_state()
         ))
     }
 
-    pub(super) fn check_loyalty(&mut self) -> Result<(), String> {
-        let shown = self.shown();
-        let World { loyalty, nodes, at, .. } = self;
-        loyalty.check(*at, shown, nodes[*at].member.as_ref().expect("the process runs").replica.raft())
+    pub(super) fn check_stickiness(&mut self) -> Result<(), String> {
+        let local_time = self.local_time();
+        let World { stickiness, nodes, selected, .. } = self;
+        stickiness.check(
+            *selected,
+            local_time,
+            nodes[*selected].process.as_ref().expect("the process runs").replica.raft(),
+        )
     }
 
     /// Renews a lease directly on the selected node, without processing any pending event first.
@@ -100,13 +108,13 @@ impl World {
     /// Panics if no process is running on the node.
     pub fn renew(&mut self, id: LeaseId) -> Renewal {
         let now = self.now();
-        self.member().replica.lease_renew(now, id)
+        self.process().replica.lease_renew(now, id)
     }
 
     /// Returns the node with the highest term among those that consider themselves the leader.
     pub fn leader(&self) -> Option<usize> {
-        let leads = |n: &usize| self.nodes[*n].member.as_ref().is_some_and(|m| m.replica.raft().is_leader());
-        let term = |n: &usize| self.nodes[*n].member.as_ref().map(|member| member.replica.raft().term());
+        let leads = |n: &usize| self.nodes[*n].process.as_ref().is_some_and(|m| m.replica.raft().is_leader());
+        let term = |n: &usize| self.nodes[*n].process.as_ref().map(|process| process.replica.raft().term());
         (0..self.nodes.len()).filter(leads).max_by_key(term)
     }
 
@@ -116,12 +124,12 @@ impl World {
     /// # Errors
     ///
     /// Returns the errors of [`World::start`].
-    pub fn make_peace(&mut self) -> Result<(), Stop> {
-        self.network.mend();
-        self.network.weather = Weather::fair();
-        self.mend_disks();
+    pub fn heal_all(&mut self) -> Result<(), RunError> {
+        self.network.heal();
+        self.network.profile = NetworkProfile::reliable();
+        self.repair_disks();
         for node in 0..self.nodes.len() {
-            self.stand_at(node);
+            self.select_node(node);
             self.nodes[node].paused_until = Duration::ZERO;
             self.start()?;
         }
@@ -133,11 +141,11 @@ impl World {
     /// # Errors
     ///
     /// Returns the errors of [`World::open`], except those that an injected disk fault explains.
-    pub fn start(&mut self) -> Result<(), Stop> {
-        if self.is_running() || self.is_gone() {
+    pub fn start(&mut self) -> Result<(), RunError> {
+        if self.is_running() || self.is_decommissioned() {
             return Ok(());
         }
-        self.open().or_else(|stop| self.excuse(stop))
+        self.open().or_else(|error| self.accept_if_injected(error))
     }
 
     /// Processes events until all calls have ended, no forwarded write is in flight, and all members have
@@ -146,36 +154,36 @@ impl World {
     /// # Errors
     ///
     /// Returns the errors of [`World::step`], or a violation if this takes more than 60 simulated seconds.
-    pub fn agree(&mut self) -> Result<(), Stop> {
-        let until = self.now + PEACE_MAX;
+    pub fn converge(&mut self) -> Result<(), RunError> {
+        let until = self.now + CONVERGENCE_TIME_MAX;
         loop {
-            let is_quiet = self.is_quiet() && !self.network.brings_writes();
-            if is_quiet && self.is_agreed() && self.quarrel().is_none() {
+            let is_idle = self.is_idle() && !self.network.has_writes_in_flight();
+            if is_idle && self.is_converged() && self.membership_disagreement().is_none() {
                 return Ok(());
             }
             if self.now > until {
                 let state = |node: &super::Node| {
-                    node.member.as_ref().map(|member| {
-                        let raft = member.replica.raft();
+                    node.process.as_ref().map(|process| {
+                        let raft = process.replica.raft();
                         (
                             raft.role(),
                             raft.term(),
                             raft.commit_index(),
                             raft.applied_index(),
                             raft.last_index(),
-                            (raft.is_recovering(), member.replica.has_more()),
+                            (raft.is_recovering(), process.replica.has_more_work()),
                         )
                     })
                 };
                 let states: Vec<_> = self.nodes.iter().map(state).collect();
-                let (quarrel, open) = (self.quarrel(), self.open_calls());
-                return Err(Stop::Violation(format!(
-                    "the cluster did not converge within {PEACE_MAX:?}: {quarrel:?} \
+                let (disagreement, open) = (self.membership_disagreement(), self.open_calls());
+                return Err(RunError::Violation(format!(
+                    "the cluster did not converge within {CONVERGENCE_TIME_MAX:?}: {disagreement:?} \
                      {states:?}, open calls: {open:?}"
                 )));
             }
             if !self.step()? {
-                return Err(Stop::Violation(
+                return Err(RunError::Violation(
                     "the cluster did not converge, and the event queue is empty".into(),
                 ));
             }
@@ -183,20 +191,20 @@ impl World {
     }
 
     /// Returns whether every member has published the leader's whole log and has no work left.
-    fn is_agreed(&self) -> bool {
+    fn is_converged(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
-        let leader = self.nodes[leader].member.as_ref().expect("the leader is running").replica.raft();
+        let leader = self.nodes[leader].process.as_ref().expect("the leader is running").replica.raft();
         let agrees = |node: &super::Node| {
-            node.member.as_ref().is_some_and(|member| {
-                let raft = member.replica.raft();
+            node.process.as_ref().is_some_and(|process| {
+                let raft = process.replica.raft();
                 raft.term() == leader.term()
                     && raft.last_index() == leader.last_index()
-                    && member.replica.published().index == leader.last_index().0
+                    && process.replica.published().index == leader.last_index().0
                     && !raft.is_recovering()
-                    && !member.replica.has_more()
+                    && !process.replica.has_more_work()
             })
         };
-        let members = self.belonging();
+        let members = self.cluster_nodes();
         members.iter().all(|node| agrees(&self.nodes[*node]))
     }
 
@@ -206,22 +214,22 @@ impl World {
     /// # Errors
     ///
     /// Returns a violation if the cluster does not converge or a check fails, or an unexpected replica error.
-    pub fn inspect_all(&mut self) -> Result<(), Stop> {
-        self.agree()?;
-        self.lower_alarms()?;
-        for node in self.belonging() {
-            self.stand_at(node);
+    pub fn inspect_all(&mut self) -> Result<(), RunError> {
+        self.converge()?;
+        self.clear_disk_full_alarms()?;
+        for node in self.cluster_nodes() {
+            self.select_node(node);
             // The node may have detected its corruption while other nodes were being inspected.
-            if self.is_gone() {
+            if self.is_decommissioned() {
                 continue;
             }
             match self.inspect_node() {
                 // The node detected its corruption and exited during its own inspection.
-                Err(_) if self.nodes[node].gone => {}
-                Err(stop) => self.excuse(stop)?,
+                Err(_) if self.nodes[node].decommissioned => {}
+                Err(error) => self.accept_if_injected(error)?,
                 Ok(()) => {}
             }
         }
-        self.agree()
+        self.converge()
     }
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::replica::message::{HashBody, Message, TransferBody};
-use engine::snapshot::transfer::Piece;
+use engine::replica::message::{HashBody, Message, SnapshotBody};
+use engine::snapshot::transfer::SnapshotChunk;
 use engine::types::Seq;
 use raft::{LogIndex, MemberId, Payload, Raft, ReadRound, Role, Term};
 
 use super::World;
-use crate::call::{MEMBER, Reply};
+use crate::call::{FIRST_MEMBER_ID, Reply};
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::sometimes;
 
@@ -23,105 +23,106 @@ const READ_RETRY: Duration = Duration::from_millis(500);
 
 /// The state of one node after its last event.
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct NodeState {
     role: Option<Role>,
     term: Term,
     commit: LogIndex,
     last: (LogIndex, Term),
     /// The round and send time of the node's newest read index request that has no response yet.
-    asked: Option<(ReadRound, Duration)>,
+    pending_read: Option<(ReadRound, Duration)>,
     /// Whether the node was the leader when it lost power.
-    lost_leading: bool,
+    lost_power_as_leader: bool,
     /// Whether the node is recovering entries or votes that it had acknowledged and then lost.
     recovering: bool,
 }
 
 /// The coverage counts of a run, and the observations needed to detect further coverage points.
 #[derive(Clone, Debug, Default)]
-pub struct Sights {
+pub struct CoverageProbes {
     /// How often each coverage point was reached.
     pub coverage: Coverage,
-    nodes: BTreeMap<usize, Seen>,
+    nodes: BTreeMap<usize, NodeState>,
     /// The first candidate of each term.
     candidates: BTreeMap<Term, usize>,
     /// The snapshot chunks that were sent, identified by transfer number and first sequence number.
-    pieces: BTreeSet<(u64, Seq)>,
+    sent_chunks: BTreeSet<(u64, Seq)>,
     /// Members that have started since the first chunk of a snapshot was last sent to them.
     reopened: BTreeSet<MemberId>,
     /// Forwarded proposals that reached a leader, identified by term, sender and proposal number.
     forwards: BTreeSet<(Term, MemberId, u64)>,
     /// The first write of each forwarding message, with the term in which it was last forwarded.
-    passed_on: BTreeMap<Bytes, Term>,
+    forwarded_writes: BTreeMap<Bytes, Term>,
 }
 
-impl Sights {
-    fn sent(&mut self, node: usize, now: Duration, message: &Message, is_lost: bool) {
+impl CoverageProbes {
+    fn on_send(&mut self, node: usize, now: Duration, message: &Message, is_lost: bool) {
         match message {
             Message::Raft(raft::Message { payload: Payload::Propose { data, .. }, term, .. }) => {
                 sometimes!(self.coverage, ForwardLost, is_lost);
                 // Each request contains a unique ID, so its bytes identify it.
-                let before = data.first().and_then(|first| self.passed_on.insert(first.clone(), *term));
+                let before =
+                    data.first().and_then(|first| self.forwarded_writes.insert(first.clone(), *term));
                 sometimes!(self.coverage, ForwardedAgain, before.is_some_and(|before| before < *term));
             }
             Message::Raft(raft::Message { payload: Payload::ReadIndex { round }, .. }) => {
-                let asked = &mut self.nodes.entry(node).or_default().asked;
+                let pending_read = &mut self.nodes.entry(node).or_default().pending_read;
                 sometimes!(
                     self.coverage,
                     ReadIndexRetried,
-                    asked.is_some_and(|(_, sent_at)| now >= sent_at + READ_RETRY)
+                    pending_read.is_some_and(|(_, sent_at)| now >= sent_at + READ_RETRY)
                 );
-                *asked = Some((*round, now));
+                *pending_read = Some((*round, now));
             }
-            Message::Transfer { number, to, body: TransferBody::Piece { bytes, .. }, .. } => {
-                let start = Piece::decode(bytes).map_or(Seq(0), |piece| piece.at());
-                let again = !self.pieces.insert((*number, start));
-                sometimes!(self.coverage, SnapshotChunkResent, again);
-                let anew = start == Seq(0) && self.reopened.remove(&MemberId(*to)) && again;
-                sometimes!(self.coverage, SnapshotRestarted, anew);
+            Message::Snapshot { request_id: number, to, body: SnapshotBody::Chunk { bytes, .. }, .. } => {
+                let start = SnapshotChunk::decode(bytes).map_or(Seq(0), |chunk| chunk.start());
+                let is_repeated = !self.sent_chunks.insert((*number, start));
+                sometimes!(self.coverage, SnapshotChunkResent, is_repeated);
+                let is_restart = start == Seq(0) && self.reopened.remove(&MemberId(*to)) && is_repeated;
+                sometimes!(self.coverage, SnapshotRestarted, is_restart);
             }
-            Message::Hash { body: HashBody::Answer(Some(_)), .. } => {
+            Message::Hash { body: HashBody::Response(Some(_)), .. } => {
                 sometimes!(self.coverage, HashSent, !is_lost);
             }
             _ => {}
         }
     }
 
-    fn heard(&mut self, node: usize, message: &Message, raft: &Raft) {
+    fn on_receive(&mut self, node: usize, message: &Message, raft: &Raft) {
         let Message::Raft(message) = message else { return };
         match message.payload {
             Payload::Propose { number, .. } if raft.is_leader() && message.term == raft.term() => {
-                let is_news = self.forwards.insert((message.term, message.from, number));
-                sometimes!(self.coverage, ForwardRepeated, !is_news);
+                let is_first = self.forwards.insert((message.term, message.from, number));
+                sometimes!(self.coverage, ForwardRepeated, !is_first);
             }
             Payload::ReadIndexReply { round, .. } => {
-                let asked = &mut self.nodes.entry(node).or_default().asked;
-                *asked = asked.filter(|(newest, _)| round < *newest);
+                let pending_read = &mut self.nodes.entry(node).or_default().pending_read;
+                *pending_read = pending_read.filter(|(newest, _)| round < *newest);
             }
             _ => {}
         }
     }
 
-    fn opened(&mut self, node: usize, raft: &Raft) {
-        let seen = self.nodes.entry(node).or_default();
-        sometimes!(self.coverage, TailLost, raft.last_index() < seen.last.0);
-        sometimes!(self.coverage, TermLost, raft.term() < seen.term);
-        sometimes!(self.coverage, LeaderLostPower, seen.lost_leading);
-        *seen = Seen { term: raft.term(), recovering: raft.is_recovering(), ..Seen::default() };
-        self.reopened.insert(MemberId(MEMBER + node as u64));
+    fn on_start(&mut self, node: usize, raft: &Raft) {
+        let state = self.nodes.entry(node).or_default();
+        sometimes!(self.coverage, TailLost, raft.last_index() < state.last.0);
+        sometimes!(self.coverage, TermLost, raft.term() < state.term);
+        sometimes!(self.coverage, LeaderLostPower, state.lost_power_as_leader);
+        *state = NodeState { term: raft.term(), recovering: raft.is_recovering(), ..NodeState::default() };
+        self.reopened.insert(MemberId(FIRST_MEMBER_ID + node as u64));
     }
 
     /// Observes a node after one of its events, and returns whether it has just become the leader.
     /// `other_leads` is called only in that case.
-    fn look(&mut self, node: usize, raft: &Raft, other_leads: impl Fn() -> bool) -> bool {
-        let seen = self.nodes.entry(node).or_default();
+    fn on_event(&mut self, node: usize, raft: &Raft, other_leads: impl Fn() -> bool) -> bool {
+        let state = self.nodes.entry(node).or_default();
         let (role, term, commit) = (raft.role(), raft.term(), raft.commit_index());
-        let is_new = (seen.role, seen.term) != (Some(role), term);
+        let is_new = (state.role, state.term) != (Some(role), term);
         let elected = is_new && role == Role::Leader;
         sometimes!(self.coverage, ConcurrentLeaders, elected && other_leads());
         sometimes!(
             self.coverage,
             SteppedDown,
-            seen.role == Some(Role::Leader) && role == Role::Follower && seen.term == term
+            state.role == Some(Role::Leader) && role == Role::Follower && state.term == term
         );
         if is_new && role == Role::Candidate {
             let first = *self.candidates.entry(term).or_insert(node);
@@ -130,11 +131,11 @@ impl Sights {
         sometimes!(
             self.coverage,
             CommitBeforeOwnDisk,
-            commit > seen.commit && role == Role::Leader && raft.status().stable_index < commit
+            commit > state.commit && role == Role::Leader && raft.status().stable_index < commit
         );
-        sometimes!(self.coverage, LogRepaired, seen.recovering && !raft.is_recovering());
-        seen.recovering = raft.is_recovering();
-        let (index, before) = seen.last;
+        sometimes!(self.coverage, LogRepaired, state.recovering && !raft.is_recovering());
+        state.recovering = raft.is_recovering();
+        let (index, before) = state.last;
         sometimes!(
             self.coverage,
             TailReplaced,
@@ -142,7 +143,7 @@ impl Sights {
         );
         let last = raft.last_index();
         let last = (last, raft.term_at(last).unwrap_or_default());
-        (seen.role, seen.term, seen.commit, seen.last) = (Some(role), term, commit, last);
+        (state.role, state.term, state.commit, state.last) = (Some(role), term, commit, last);
         elected
     }
 }
@@ -150,55 +151,58 @@ impl Sights {
 impl World {
     /// Returns how often the run has reached each coverage point.
     pub fn coverage(&self) -> Coverage {
-        let mut coverage = self.sights.coverage;
-        let tally = &self.judge.tally;
-        sometimes!(coverage, SnapshotInstalled, tally.installed > 0);
-        sometimes!(coverage, UnknownOutcomeApplied, tally.resolved > 0);
-        sometimes!(coverage, ExpiredUnderNewLeader, tally.inherited > 0);
+        let mut coverage = self.coverage_probes.coverage;
+        let stats = &self.checker.stats;
+        sometimes!(coverage, SnapshotInstalled, stats.snapshots_installed > 0);
+        sometimes!(coverage, UnknownOutcomeApplied, stats.unknown_applied > 0);
+        sometimes!(coverage, ExpiredUnderNewLeader, stats.expired_under_new_leader > 0);
         coverage
     }
 
-    pub(super) fn note_goal(&mut self, point: CoveragePoint) {
-        self.sights.coverage.record(point, true);
+    pub(super) fn record_coverage(&mut self, point: CoveragePoint) {
+        self.coverage_probes.coverage.record(point, true);
     }
 
-    pub(super) fn look(&mut self) {
-        let World { sights, nodes, at, judge, .. } = self;
-        let raft = |node: &super::Node| node.member.as_ref().is_some_and(|m| m.replica.raft().is_leader());
-        let other_leads = || nodes.iter().enumerate().any(|(nth, node)| nth != *at && raft(node));
-        let own = nodes[*at].member.as_ref().expect("the process runs").replica.raft();
-        if sights.look(*at, own, other_leads) {
-            judge.elected();
+    pub(super) fn probe_event(&mut self) {
+        let World { coverage_probes, nodes, selected, checker, .. } = self;
+        let raft = |node: &super::Node| node.process.as_ref().is_some_and(|m| m.replica.raft().is_leader());
+        let other_leads = || nodes.iter().enumerate().any(|(index, node)| index != *selected && raft(node));
+        let own = nodes[*selected].process.as_ref().expect("the process runs").replica.raft();
+        if coverage_probes.on_event(*selected, own, other_leads) {
+            checker.record_election();
         }
     }
 
-    pub(super) fn look_at_opened(&mut self) {
-        let World { sights, nodes, at, .. } = self;
-        sights.opened(*at, nodes[*at].member.as_ref().expect("the process was just started").replica.raft());
-    }
-
-    pub(super) fn look_at_sent(&mut self, message: &Message, is_lost: bool) {
-        self.sights.sent(self.at, self.now, message, is_lost);
-    }
-
-    pub(super) fn look_at_heard(&mut self, message: &Message) {
-        let World { sights, nodes, at, .. } = self;
-        sights.heard(
-            *at,
-            message,
-            nodes[*at].member.as_ref().expect("the receiver is running").replica.raft(),
+    pub(super) fn probe_start(&mut self) {
+        let World { coverage_probes, nodes, selected, .. } = self;
+        coverage_probes.on_start(
+            *selected,
+            nodes[*selected].process.as_ref().expect("the process was just started").replica.raft(),
         );
     }
 
-    pub(super) fn look_at_reply(&mut self, reply: &Reply) {
-        let coverage = &mut self.sights.coverage;
-        sometimes!(coverage, TimeoutLeaderFailed, *reply == Reply::Refused(ApiError::TimeoutLeaderFailed));
+    pub(super) fn probe_send(&mut self, message: &Message, is_lost: bool) {
+        self.coverage_probes.on_send(self.selected, self.now, message, is_lost);
+    }
+
+    pub(super) fn probe_receive(&mut self, message: &Message) {
+        let World { coverage_probes, nodes, selected, .. } = self;
+        coverage_probes.on_receive(
+            *selected,
+            message,
+            nodes[*selected].process.as_ref().expect("the receiver is running").replica.raft(),
+        );
+    }
+
+    pub(super) fn probe_reply(&mut self, reply: &Reply) {
+        let coverage = &mut self.coverage_probes.coverage;
+        sometimes!(coverage, TimeoutLeaderFailed, *reply == Reply::Error(ApiError::TimeoutLeaderFailed));
     }
 
     /// Observes the selected node just before its process exits.
-    pub(super) fn look_at_death(&mut self, of_power: bool) {
-        let Some(member) = &self.nodes[self.at].member else { return };
-        let seen = self.sights.nodes.entry(self.at).or_default();
-        seen.lost_leading = of_power && member.replica.raft().is_leader();
+    pub(super) fn probe_exit(&mut self, is_power_cut: bool) {
+        let Some(process) = &self.nodes[self.selected].process else { return };
+        let state = self.coverage_probes.nodes.entry(self.selected).or_default();
+        state.lost_power_as_leader = is_power_cut && process.replica.raft().is_leader();
     }
 }

@@ -42,30 +42,30 @@ use engine::seeded::{self, Bug};
 use engine::types::Revision;
 use raft::MemberId;
 
-use crate::call::{MEMBER, Request};
-use crate::checker::Judge;
+use crate::call::{FIRST_MEMBER_ID, Request};
+use crate::checker::Checker;
 use crate::clock::Clock;
-use crate::compaction_hashes::Hashes;
-use crate::consensus::Consensus;
-use crate::leader_stickiness::Loyalty;
+use crate::compaction_hashes::CompactionHashChecker;
+use crate::consensus::ConsensusChecker;
+use crate::leader_stickiness::StickinessChecker;
 use crate::network::Network;
-use crate::serve::{PROBE, Serving};
+use crate::serve::{CallTable, INSPECTION_CALL};
 use crate::settings::Settings;
 use crate::trace::Trace;
-use crate::watching::{self, Watching};
+use crate::watching::{self, WatchClients};
 use crate::workload::Workload;
 use administrator::Administrator;
-use frontend::Elsewhere;
+use frontend::Frontend;
 
 /// An error that ends a run, unless an injected fault explains it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Stop {
+pub enum RunError {
     /// The replica exited with a fatal error. This is acceptable only after a disk fault.
     #[error("the process exited: {0}")]
     Fatal(#[from] Fatal),
     /// The data directory could not be opened. This is acceptable only after a disk fault.
     #[error("cannot open the data directory: {0}")]
-    Refused(replica::open::Error),
+    Open(replica::open::Error),
     /// A check failed. This is never acceptable.
     #[error("{0}")]
     Violation(String),
@@ -75,51 +75,51 @@ pub enum Stop {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// An event inside a process. It is dropped if the process has exited.
-    Process(Life, Inside),
+    Process(ProcessId, ProcessEvent),
     /// The client with this index starts its next call.
     Client(usize),
     /// The timeout of a call expires. The fields are the client and the call.
-    Impatience(usize, usize),
+    ClientTimeout(usize, usize),
     /// The message with this delivery number arrives.
-    Mail(u64),
+    Message(u64),
 }
 
 /// Identifies a process by its node and by the number of times that the node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Life {
+struct ProcessId {
     node: usize,
-    nth: u64,
+    incarnation: u64,
 }
 
 /// An event inside a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Inside {
+enum ProcessEvent {
     /// A disk operation completes.
     Disk(Token),
     /// The replica continues with work that did not fit into its last iteration.
-    Turn,
+    Iteration,
     /// The replica's timer fires.
     Timer,
     /// The read with this call ID continues with a new budget.
-    Slice(u64),
+    ResumeRead(u64),
     /// The frontend thread runs one iteration.
-    Elsewhere,
+    Frontend,
 }
 
 /// The in-memory state of a running server process.
-struct Member {
+struct Process {
     replica: Replica,
-    serving: Serving,
+    calls: CallTable,
     /// The watch streams, or `None` if the frontend thread serves them.
-    watches: Option<watching::Serving>,
-    elsewhere: Option<Elsewhere>,
-    job: Option<CheckpointJob>,
+    watches: Option<watching::WatchServer>,
+    frontend: Option<Frontend>,
+    checkpoint_job: Option<CheckpointJob>,
     /// For each client, the call that it is waiting for on this process.
     clients: Vec<Option<usize>>,
     /// Calls that are still in flight although their clients have timed out.
-    left: BTreeSet<usize>,
+    abandoned: BTreeSet<usize>,
     /// Whether a `ProcessEvent::Iteration` is in the queue.
-    turning: bool,
+    iteration_scheduled: bool,
     /// The time for which the timer is scheduled.
     timer: Option<Instant>,
 }
@@ -129,38 +129,38 @@ struct Node {
     id: u64,
     disk: MemDisk,
     clock: Clock,
-    watching: Watching,
-    member: Option<Member>,
+    watch_clients: WatchClients,
+    process: Option<Process>,
     /// The number of processes that have started on this node.
-    lives: u64,
+    incarnation: u64,
     /// Whether the node is an initial member of the cluster. Other nodes join later.
-    founds: bool,
+    is_initial_member: bool,
     /// Whether the node has been taken out of service permanently.
-    gone: bool,
+    decommissioned: bool,
     /// Until this time the node's events are postponed. The process then continues without noticing the
     /// pause.
     paused_until: Duration,
-    trouble: disks::Trouble,
+    disk_state: disks::DiskState,
     /// The last create or rename, which a power cut undoes. Only the seeded bug `SkipDirectorySync` sets it.
     unsynced_name: Option<Op>,
 }
 
 impl Node {
-    fn new(id: u64, disk: MemDisk, clock: Clock, watching: Watching) -> Node {
+    fn new(id: u64, disk: MemDisk, clock: Clock, watch_clients: WatchClients) -> Node {
         let paused_until = Duration::ZERO;
-        let (founds, gone, unsynced_name) = (true, false, None);
-        let trouble = disks::Trouble::default();
+        let (is_initial_member, decommissioned, unsynced_name) = (true, false, None);
+        let disk_state = disks::DiskState::default();
         Node {
             id,
             disk,
             clock,
-            watching,
-            member: None,
-            lives: 0,
-            founds,
-            gone,
+            watch_clients,
+            process: None,
+            incarnation: 0,
+            is_initial_member,
+            decommissioned,
             paused_until,
-            trouble,
+            disk_state,
             unsynced_name,
         }
     }
@@ -170,28 +170,28 @@ impl Node {
 pub struct World {
     nodes: Vec<Node>,
     /// The settings and the record of membership changes.
-    pub coming: members::Coming,
+    pub membership: members::MembershipPlan,
     /// The index of the selected node.
-    at: usize,
+    selected: usize,
     /// The network between the nodes.
     pub network: Network,
     /// Checks Raft's safety invariants.
-    pub consensus: Consensus,
+    pub consensus: ConsensusChecker,
     /// Checks that members compute the same compaction hashes.
-    pub hashes: Hashes,
-    loyalty: Loyalty,
-    sights: coverage_probes::Sights,
+    pub hashes: CompactionHashChecker,
+    stickiness: StickinessChecker,
+    coverage_probes: coverage_probes::CoverageProbes,
     /// Checks the replies to clients against the stored history.
-    pub judge: Judge,
+    pub checker: Checker,
     /// The trace of the run.
     pub trace: Trace,
     /// The main random number generator. Changing the order of its draws changes the run of every seed.
     pub pcg: Pcg,
     /// A separate generator for the scheduling of frontend threads.
-    elsewhere: Pcg,
+    frontend_pcg: Pcg,
     administrator: Administrator,
     /// The numbers of the disk operations that wrote WAL blocks.
-    pub blocks: Vec<u64>,
+    pub wal_writes: Vec<u64>,
     settings: Settings,
     workload: Workload,
     /// The `Instant` that corresponds to a clock reading of zero.
@@ -203,11 +203,11 @@ pub struct World {
     /// The number of calls that clients may still start.
     calls_left: u64,
     /// For each client that will retry: the node to avoid, and the request to send again.
-    again: BTreeMap<usize, (usize, Request)>,
+    retries: BTreeMap<usize, (usize, Request)>,
     /// The number of the disk operation given to [`World::inject`], and the operation once it is submitted.
-    watched: Option<(u64, Option<Op>)>,
+    injected: Option<(u64, Option<Op>)>,
     /// Copies of the disk at each disk event, if [`World::record_disk_images`] has enabled them.
-    probes: Option<Vec<MemDisk>>,
+    disk_images: Option<Vec<MemDisk>>,
 }
 
 impl World {
@@ -215,39 +215,44 @@ impl World {
     pub fn new(seed: u64) -> World {
         let mut pcg = Pcg::new(seed);
         let settings = Settings::new(&mut pcg);
-        World::with(settings, seed, MemDisk::new(), Judge::default())
+        World::with_disk(settings, seed, MemDisk::new(), Checker::default())
     }
 
     /// Creates a single node with an existing `disk`. `checker` must hold the calls that produced its
     /// contents.
-    pub fn with(settings: Settings, seed: u64, disk: MemDisk, judge: Judge) -> World {
-        World::of_nodes(settings, seed, vec![(disk, Clock::default())], judge)
+    pub fn with_disk(settings: Settings, seed: u64, disk: MemDisk, checker: Checker) -> World {
+        World::with_nodes(settings, seed, vec![(disk, Clock::default())], checker)
     }
 
     /// Creates one node for each disk and clock in `nodes`. No process is running yet.
-    pub fn of_nodes(settings: Settings, seed: u64, nodes: Vec<(MemDisk, Clock)>, judge: Judge) -> World {
+    pub fn with_nodes(
+        settings: Settings,
+        seed: u64,
+        nodes: Vec<(MemDisk, Clock)>,
+        checker: Checker,
+    ) -> World {
         let mut pcg = Pcg::new(seed ^ 0x5eed);
         let workload = Workload::new(&mut pcg);
-        let now = judge.now;
-        let node = |(nth, (disk, clock)): (usize, (MemDisk, Clock))| {
-            let nth = nth as u64;
-            Node::new(MEMBER + nth, disk, clock, Watching::new(seed ^ nth << 32))
+        let now = checker.now;
+        let node = |(index, (disk, clock)): (usize, (MemDisk, Clock))| {
+            let index = index as u64;
+            Node::new(FIRST_MEMBER_ID + index, disk, clock, WatchClients::new(seed ^ index << 32))
         };
         World {
             nodes: nodes.into_iter().enumerate().map(node).collect(),
-            coming: members::Coming::default(),
-            at: 0,
+            membership: members::MembershipPlan::default(),
+            selected: 0,
             network: Network::default(),
-            consensus: Consensus::default(),
-            hashes: Hashes::default(),
-            loyalty: Loyalty::default(),
-            sights: coverage_probes::Sights::default(),
-            judge,
+            consensus: ConsensusChecker::default(),
+            hashes: CompactionHashChecker::default(),
+            stickiness: StickinessChecker::default(),
+            coverage_probes: coverage_probes::CoverageProbes::default(),
+            checker,
             trace: Trace::default(),
             pcg,
-            elsewhere: Pcg::new(seed ^ 0xe15e),
+            frontend_pcg: Pcg::new(seed ^ 0xe15e),
             administrator: Administrator::new(seed),
-            blocks: Vec::new(),
+            wal_writes: Vec::new(),
             workload,
             settings,
             #[allow(
@@ -259,16 +264,16 @@ impl World {
             events: BinaryHeap::new(),
             scheduled: 0,
             calls_left: 0,
-            again: BTreeMap::new(),
-            watched: None,
-            probes: None,
+            retries: BTreeMap::new(),
+            injected: None,
+            disk_images: None,
         }
     }
 
     /// Creates an independent single-node world that has `disk` and copies of this world's settings and
     /// checker. No process is running in it.
     pub fn fork(&self, disk: MemDisk, seed: u64) -> World {
-        World::with(self.settings.clone(), seed, disk, self.judge.clone())
+        World::with_disk(self.settings.clone(), seed, disk, self.checker.clone())
     }
 
     /// Returns the number of nodes, including stopped and decommissioned ones.
@@ -277,18 +282,18 @@ impl World {
     }
 
     /// Selects the node that later calls act on, until an event selects another one.
-    pub fn stand_at(&mut self, node: usize) {
-        self.at = node;
+    pub fn select_node(&mut self, node: usize) {
+        self.selected = node;
     }
 
     /// Returns the disk of the selected node.
     pub fn disk(&self) -> &MemDisk {
-        &self.nodes[self.at].disk
+        &self.nodes[self.selected].disk
     }
 
     /// Returns the disk of the selected node, for example to inject a fault.
     pub fn disk_mut(&mut self) -> &mut MemDisk {
-        &mut self.nodes[self.at].disk
+        &mut self.nodes[self.selected].disk
     }
 
     /// Returns the settings of the run.
@@ -304,7 +309,7 @@ impl World {
 
     /// Returns the current time on the selected node's clock.
     fn now(&self) -> Instant {
-        self.origin + self.nodes[self.at].clock.show(self.now)
+        self.origin + self.nodes[self.selected].clock.local_time(self.now)
     }
 
     fn schedule(&mut self, after: Duration, event: Event) {
@@ -312,9 +317,10 @@ impl World {
         self.events.push(Reverse((self.now + after, self.scheduled, event)));
     }
 
-    fn schedule_inside(&mut self, after: Duration, inside: Inside) {
-        let life = Life { node: self.at, nth: self.nodes[self.at].lives };
-        self.schedule(after, Event::Process(life, inside));
+    fn schedule_in_process(&mut self, after: Duration, process_event: ProcessEvent) {
+        let process_id =
+            ProcessId { node: self.selected, incarnation: self.nodes[self.selected].incarnation };
+        self.schedule(after, Event::Process(process_id, process_event));
     }
 
     /// Starts a process on the selected node by opening its data directory.
@@ -327,57 +333,58 @@ impl World {
     /// # Panics
     ///
     /// Panics if a process is already running on the node.
-    pub fn open(&mut self) -> Result<(), Stop> {
+    pub fn open(&mut self) -> Result<(), RunError> {
         assert!(!self.is_running(), "a process is already running on this node");
-        let mut config = self.settings.replica();
-        self.introduce(&mut config);
-        let node = &self.nodes[self.at];
-        config.raft = raft::Config { id: MemberId(node.id), seed: node.id + node.lives, ..config.raft };
+        let mut config = self.settings.replica_config();
+        self.configure_member(&mut config);
+        let node = &self.nodes[self.selected];
+        config.raft = raft::Config { id: MemberId(node.id), seed: node.id + node.incarnation, ..config.raft };
         // Request IDs count up from the nonce. A random value keeps the IDs of different processes apart.
         let nonce = self.pcg.next_u64() >> 1;
         let now = self.now();
-        let opened = replica::open::open(config, self.disk_mut(), None, nonce, now).map_err(Stop::Refused)?;
+        let opened =
+            replica::open::open(config, self.disk_mut(), None, nonce, now).map_err(RunError::Open)?;
         if let Some(error) = opened.discarded {
             // A real server would request the snapshot again. In the simulator a discarded snapshot indicates
             // a bug.
-            return Err(Stop::Refused(replica::open::Error::Transfer(error)));
+            return Err(RunError::Open(replica::open::Error::Snapshot(error)));
         }
-        self.trace.note(format_args!("open: {} replayed, {:?}\n", opened.replayed, opened.warnings));
+        self.trace.record(format_args!("open: {} replayed, {:?}\n", opened.replayed, opened.warnings));
         let clients = vec![None; self.settings.clients];
         let mut replica = opened.replica;
-        let serves_elsewhere = self.settings.elsewhere;
-        let node = &mut self.nodes[self.at];
-        node.lives += 1;
-        let (watches, elsewhere) = if serves_elsewhere {
-            let mut outpost = replica.add_outpost()?.expect("a new replica has no apply in progress");
-            let watches = node.watching.serve(now, &outpost.visit());
-            (None, Some(Elsewhere::new(outpost, watches)))
+        let has_frontend = self.settings.has_frontend;
+        let node = &mut self.nodes[self.selected];
+        node.incarnation += 1;
+        let (watches, frontend) = if has_frontend {
+            let mut read_view = replica.add_read_view()?.expect("a new replica has no apply in progress");
+            let watches = node.watch_clients.connect(now, &read_view.pin());
+            (None, Some(Frontend::new(read_view, watches)))
         } else {
-            (Some(node.watching.serve(now, &replica)), None)
+            (Some(node.watch_clients.connect(now, &replica)), None)
         };
-        node.member = Some(Member {
+        node.process = Some(Process {
             watches,
-            elsewhere,
+            frontend,
             replica,
-            serving: Serving::default(),
-            job: None,
+            calls: CallTable::default(),
+            checkpoint_job: None,
             clients,
-            left: BTreeSet::new(),
-            turning: false,
+            abandoned: BTreeSet::new(),
+            iteration_scheduled: false,
             timer: None,
         });
-        let World { consensus, nodes, at, .. } = self;
-        let raft = nodes[*at].member.as_ref().expect("the process was just started").replica.raft();
-        consensus.opened(*at, raft).map_err(Stop::Violation)?;
-        self.loyalty.opened(self.at);
-        self.look_at_opened();
-        self.schedule_inside(Duration::ZERO, Inside::Timer);
-        self.pump()
+        let World { consensus, nodes, selected, .. } = self;
+        let raft = nodes[*selected].process.as_ref().expect("the process was just started").replica.raft();
+        consensus.on_start(*selected, raft).map_err(RunError::Violation)?;
+        self.stickiness.on_start(self.selected);
+        self.probe_start();
+        self.schedule_in_process(Duration::ZERO, ProcessEvent::Timer);
+        self.run_once()
     }
 
     /// Returns whether a process is running on the selected node.
     pub fn is_running(&self) -> bool {
-        self.nodes[self.at].member.is_some()
+        self.nodes[self.selected].process.is_some()
     }
 
     /// Processes the next event. Returns `false` if the queue is empty.
@@ -385,29 +392,31 @@ impl World {
     /// # Errors
     ///
     /// Returns a violation, or a replica error that no injected disk fault of a cluster member explains.
-    pub fn step(&mut self) -> Result<bool, Stop> {
-        self.advance().or_else(|stop| self.excuse(stop).map(|()| true))
+    pub fn step(&mut self) -> Result<bool, RunError> {
+        self.advance().or_else(|error| self.accept_if_injected(error).map(|()| true))
     }
 
-    fn advance(&mut self) -> Result<bool, Stop> {
+    fn advance(&mut self) -> Result<bool, RunError> {
         let Some(Reverse((time, _, event))) = self.events.pop() else { return Ok(false) };
         self.now = time;
-        self.judge.now = time;
+        self.checker.now = time;
         match event {
-            Event::Process(life, inside) => {
-                self.at = life.node;
-                if self.nodes[self.at].lives != life.nth || !self.is_running() {
+            Event::Process(process_id, process_event) => {
+                self.selected = process_id.node;
+                if self.nodes[self.selected].incarnation != process_id.incarnation || !self.is_running() {
                     return Ok(true);
                 }
-                if self.is_put_off(event) || (matches!(inside, Inside::Disk(_)) && self.is_stalled(event)) {
+                if self.postpone_if_paused(event)
+                    || (matches!(process_event, ProcessEvent::Disk(_)) && self.postpone_if_stalled(event))
+                {
                     return Ok(true);
                 }
-                match inside {
-                    Inside::Disk(token) => self.complete(token)?,
-                    Inside::Turn => self.member().turning = false,
-                    Inside::Timer => self.on_timer(),
-                    Inside::Slice(call) => self.slice(call)?,
-                    Inside::Elsewhere => self.turn_elsewhere()?,
+                match process_event {
+                    ProcessEvent::Disk(token) => self.complete(token)?,
+                    ProcessEvent::Iteration => self.process().iteration_scheduled = false,
+                    ProcessEvent::Timer => self.on_timer(),
+                    ProcessEvent::ResumeRead(call) => self.resume_read(call)?,
+                    ProcessEvent::Frontend => self.run_frontend_once()?,
                 }
             }
             Event::Client(client) => {
@@ -415,45 +424,45 @@ impl World {
                     return Ok(true);
                 }
             }
-            Event::Impatience(client, call) => {
-                self.lose_patience(client, call);
+            Event::ClientTimeout(client, call) => {
+                self.on_client_timeout(client, call);
                 return Ok(true);
             }
-            Event::Mail(number) => {
+            Event::Message(number) => {
                 let Some(to) = self.network.receiver(number) else { return Ok(true) };
-                self.at = to;
-                if self.is_put_off(event) || !self.deliver(number) {
+                self.selected = to;
+                if self.postpone_if_paused(event) || !self.deliver(number) {
                     return Ok(true);
                 }
             }
         }
-        self.pump()?;
+        self.run_once()?;
         Ok(true)
     }
 
     /// Postpones `event` if the selected node is paused, and returns whether it did.
-    fn is_put_off(&mut self, event: Event) -> bool {
-        self.waits_until(self.nodes[self.at].paused_until, event)
+    fn postpone_if_paused(&mut self, event: Event) -> bool {
+        self.postpone_until(self.nodes[self.selected].paused_until, event)
     }
 
     /// Postpones `event` if the selected node's disk is stalled, and returns whether it did.
-    fn is_stalled(&mut self, event: Event) -> bool {
-        self.waits_until(self.nodes[self.at].trouble.stalls_until, event)
+    fn postpone_if_stalled(&mut self, event: Event) -> bool {
+        self.postpone_until(self.nodes[self.selected].disk_state.stalls_until, event)
     }
 
-    fn waits_until(&mut self, until: Duration, event: Event) -> bool {
-        let waits = until > self.now;
-        if waits {
+    fn postpone_until(&mut self, until: Duration, event: Event) -> bool {
+        let is_postponed = until > self.now;
+        if is_postponed {
             self.schedule(until - self.now, event);
         }
-        waits
+        is_postponed
     }
 
-    fn slice(&mut self, call: u64) -> Result<(), Stop> {
-        let request = self.judge.request(call as usize).clone();
-        let Member { serving, replica, .. } = self.member();
-        let served = serving.advance(call, &request, replica)?;
-        self.on_served(call, served);
+    fn resume_read(&mut self, call: u64) -> Result<(), RunError> {
+        let request = self.checker.request(call as usize).clone();
+        let Process { calls, replica, .. } = self.process();
+        let status = calls.advance(call, &request, replica)?;
+        self.on_call_status(call, status);
         Ok(())
     }
 
@@ -462,8 +471,8 @@ impl World {
     /// # Errors
     ///
     /// Returns the errors of [`World::run_until`].
-    pub fn run_until_quiet(&mut self) -> Result<(), Stop> {
-        self.run_until(World::is_quiet)
+    pub fn run_until_idle(&mut self) -> Result<(), RunError> {
+        self.run_until(World::is_idle)
     }
 
     /// Processes events until all calls have ended, or for at most `time`.
@@ -474,9 +483,9 @@ impl World {
     /// # Errors
     ///
     /// Returns the errors of [`World::run_until`].
-    pub fn run_until_quiet_or(&mut self, time: Duration) -> Result<(), Stop> {
+    pub fn run_until_idle_or_timeout(&mut self, time: Duration) -> Result<(), RunError> {
         let until = self.now + time;
-        self.run_until(|world| world.is_quiet() || world.now >= until)
+        self.run_until(|world| world.is_idle() || world.now >= until)
     }
 
     /// Processes events until `is_done` returns true.
@@ -484,10 +493,10 @@ impl World {
     /// # Errors
     ///
     /// Returns the errors of [`World::step`], or a violation if the event queue becomes empty first.
-    pub fn run_until(&mut self, is_done: impl Fn(&World) -> bool) -> Result<(), Stop> {
+    pub fn run_until(&mut self, is_done: impl Fn(&World) -> bool) -> Result<(), RunError> {
         while !is_done(self) {
             if !self.step()? {
-                return Err(Stop::Violation(
+                return Err(RunError::Violation(
                     "the event queue is empty, but the awaited condition does not hold".into(),
                 ));
             }
@@ -495,8 +504,8 @@ impl World {
         Ok(())
     }
 
-    fn member(&mut self) -> &mut Member {
-        self.nodes[self.at].member.as_mut().expect("the process runs")
+    fn process(&mut self) -> &mut Process {
+        self.nodes[self.selected].process.as_mut().expect("the process runs")
     }
 
     /// Returns the replica of the selected node.
@@ -505,104 +514,106 @@ impl World {
     ///
     /// Panics if no process is running on the node.
     pub fn replica(&self) -> &Replica {
-        &self.nodes[self.at].member.as_ref().expect("the process runs").replica
+        &self.nodes[self.selected].process.as_ref().expect("the process runs").replica
     }
 
     fn on_timer(&mut self) {
         let now = self.now();
-        let member = self.member();
-        if member.timer.take().is_some_and(|timer| timer > now) {
+        let process = self.process();
+        if process.timer.take().is_some_and(|timer| timer > now) {
             // An earlier timer was scheduled in the meantime and has replaced this one.
             return;
         }
-        let next = member.replica.handle_timeout(now);
-        let after = self.nodes[self.at].clock.spell(next.saturating_duration_since(now));
-        self.schedule_inside(after.max(Duration::from_micros(1)), Inside::Timer);
+        let next = process.replica.handle_timeout(now);
+        let after = self.nodes[self.selected].clock.simulated_duration(next.saturating_duration_since(now));
+        self.schedule_in_process(after.max(Duration::from_micros(1)), ProcessEvent::Timer);
     }
 
     /// Runs one event-loop iteration of the selected node after it has received an input.
     ///
     /// This advances the replica and the watchers, starts disk work, dispatches the replica's events and
     /// sends its messages. It then checks the invariants that must hold after every event.
-    fn pump(&mut self) -> Result<(), Stop> {
+    fn run_once(&mut self) -> Result<(), RunError> {
         let now = self.now();
         // Pin the last verified revision, so that no record is reclaimed before a dump has contained it.
-        let judged = Revision(self.judge.model().revision());
-        let member = self.member();
-        let watched = member.watches.as_mut().and_then(|watches| watches.oldest(now));
-        let pins = [member.serving.oldest_pin(), watched, Some(judged)];
-        member.replica.pin(pins.into_iter().flatten().min());
-        member.replica.turn(now)?;
+        let verified = Revision(self.checker.model().revision());
+        let process = self.process();
+        let watched = process.watches.as_mut().and_then(|watches| watches.oldest_pin(now));
+        let pins = [process.calls.oldest_pin(), watched, Some(verified)];
+        process.replica.set_oldest_pin(pins.into_iter().flatten().min());
+        process.replica.advance(now)?;
         let published = self.replica().store().published().1.revision;
-        self.judge.see(published.0);
-        let Node { watching, member, .. } = &mut self.nodes[self.at];
-        let Member { watches, replica, .. } = member.as_mut().expect("the process runs");
+        self.checker.observe_revision(published.0);
+        let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
+        let Process { watches, replica, .. } = process.as_mut().expect("the process runs");
         if let Some(watches) = watches {
-            watching.turn(now, watches, replica)?.map_err(Stop::Violation)?;
+            watch_clients.run_once(now, watches, replica)?.map_err(RunError::Violation)?;
         } else {
             // Wake the frontend thread after every iteration, as if it had subscribed to all publications.
-            self.wake_elsewhere();
+            self.wake_frontend();
         }
         self.start_work()?;
-        while let Some(event) = self.member().replica.poll_event() {
-            if matches!(event, replica::Event::Go { call: watching::COLD }) {
+        while let Some(event) = self.process().replica.poll_event() {
+            if matches!(event, replica::Event::Resume { call: watching::WATCH_LOAD_CALL }) {
                 continue;
             }
-            if let replica::Event::Answer { call, answer, .. } = &event
-                && (self.on_change_answer(*call, answer) || self.on_rights_answer(*call, answer)?)
+            if let replica::Event::Applied { call, result: response, .. } = &event
+                && (self.on_change_response(*call, response) || self.on_auth_response(*call, response)?)
             {
                 continue;
             }
-            let judge = &self.judge;
-            let member = self.nodes[self.at].member.as_mut().expect("the process runs");
-            let request = |call: u64| judge.request(call as usize).clone();
-            let (call, served) = member.serving.on_event(now, event, request, &mut member.replica)?;
-            if call != PROBE.0 {
-                self.on_served(call, served);
+            let checker = &self.checker;
+            let process = self.nodes[self.selected].process.as_mut().expect("the process runs");
+            let request = |call: u64| checker.request(call as usize).clone();
+            let (call, status) = process.calls.on_event(now, event, request, &mut process.replica)?;
+            if call != INSPECTION_CALL.0 {
+                self.on_call_status(call, status);
             }
         }
         // Handling the events may have requested more work.
         self.start_work()?;
-        self.post()?;
-        let World { consensus, hashes, nodes, at, .. } = self;
-        let replica = &nodes[*at].member.as_ref().expect("the process runs").replica;
-        let committed = consensus.check(*at, replica.raft()).map_err(Stop::Violation)?;
-        consensus.configured(*at, replica.conf_index(), replica.raft()).map_err(Stop::Violation)?;
-        hashes.check(*at, replica).map_err(Stop::Violation)?;
+        self.send_messages()?;
+        let World { consensus, hashes, nodes, selected, .. } = self;
+        let replica = &nodes[*selected].process.as_ref().expect("the process runs").replica;
+        let committed = consensus.check(*selected, replica.raft()).map_err(RunError::Violation)?;
+        consensus
+            .check_configuration(*selected, replica.conf_index(), replica.raft())
+            .map_err(RunError::Violation)?;
+        hashes.check(*selected, replica).map_err(RunError::Violation)?;
         if let Some(before) = committed {
-            self.check_majority(&before).map_err(Stop::Violation)?;
+            self.check_majority(&before).map_err(RunError::Violation)?;
         }
-        self.check_loyalty().map_err(Stop::Violation)?;
-        self.look();
-        if self.replica().wants_reopening() {
-            self.nodes[self.at].disk.kill(&mut self.pcg);
-            self.die("restarts to install a snapshot");
-            self.judge.tally.installed += 1;
+        self.check_stickiness().map_err(RunError::Violation)?;
+        self.probe_event();
+        if self.replica().needs_reopen() {
+            self.nodes[self.selected].disk.kill(&mut self.pcg);
+            self.end_process("restarts to install a snapshot");
+            self.checker.stats.snapshots_installed += 1;
             return self.open();
         }
-        if self.member().replica.has_more() && !self.member().turning {
-            self.member().turning = true;
-            self.schedule_inside(Duration::from_micros(5), Inside::Turn);
+        if self.process().replica.has_more_work() && !self.process().iteration_scheduled {
+            self.process().iteration_scheduled = true;
+            self.schedule_in_process(Duration::from_micros(5), ProcessEvent::Iteration);
         }
         Ok(())
     }
 
-    fn start_work(&mut self) -> Result<(), Stop> {
-        while let Some(work) = self.member().replica.poll_work() {
+    fn start_work(&mut self) -> Result<(), RunError> {
+        while let Some(work) = self.process().replica.poll_work() {
             match work {
                 Work::Disk(token, op) => self.submit(token, op),
-                Work::Checkpoint(job) => {
-                    assert!(self.member().job.is_none(), "a checkpoint is already in progress");
-                    self.member().job = Some(job);
-                    self.advance_job();
+                Work::Checkpoint(checkpoint_job) => {
+                    assert!(self.process().checkpoint_job.is_none(), "a checkpoint is already in progress");
+                    self.process().checkpoint_job = Some(checkpoint_job);
+                    self.advance_checkpoint();
                 }
                 Work::Prefault(prefault) => {
                     let done = prefault.run().expect("the host has enough memory for the simulation");
-                    self.member().replica.on_prefaulted(done);
+                    self.process().replica.on_prefaulted(done);
                 }
                 Work::Populate(populate) => {
                     let done = populate.run();
-                    self.member().replica.on_populated(done)?;
+                    self.process().replica.on_populated(done)?;
                 }
             }
         }
@@ -611,116 +622,118 @@ impl World {
 
     fn submit(&mut self, token: Token, op: Op) {
         let after = self.settings.latency(&mut self.pcg, &op);
-        self.trace.note(format_args!("{} {token:?} {op}\n", self.now.as_micros()));
-        if let Some((number, watched)) = &mut self.watched
-            && *number == self.nodes[self.at].disk.operations()
+        self.trace.record(format_args!("{} {token:?} {op}\n", self.now.as_micros()));
+        if let Some((number, watched)) = &mut self.injected
+            && *number == self.nodes[self.selected].disk.operations()
         {
             *watched = Some(op.clone());
         }
-        if let Op::Write { file: FileName::Log(_), .. } = &op {
+        if let Op::Write { file: FileName::Wal(_), .. } = &op {
             let number = self.disk().operations();
-            self.blocks.push(number);
+            self.wal_writes.push(number);
         }
-        self.perhaps_fails(&op);
+        self.maybe_fail(&op);
         self.disk_mut().submit(token, op);
-        self.schedule_inside(after, Inside::Disk(token));
-        self.probe();
+        self.schedule_in_process(after, ProcessEvent::Disk(token));
+        self.save_disk_image();
     }
 
     /// Injects `fault` into the selected node's disk operation with the number `operation`.
     pub fn inject(&mut self, operation: u64, fault: Fault) {
         self.disk_mut().inject(operation, fault);
-        self.watched = Some((operation, None));
+        self.injected = Some((operation, None));
     }
 
     /// Returns the operation that [`World::inject`] targeted, if the running process has submitted it.
     pub fn injected(&self) -> Option<&Op> {
-        self.watched.as_ref().and_then(|(_, op)| op.as_ref())
+        self.injected.as_ref().and_then(|(_, op)| op.as_ref())
     }
 
-    fn probe(&mut self) {
-        if let Some(probes) = &mut self.probes {
-            probes.push(self.nodes[self.at].disk.clone());
+    fn save_disk_image(&mut self) {
+        if let Some(disk_images) = &mut self.disk_images {
+            disk_images.push(self.nodes[self.selected].disk.clone());
         }
     }
 
     /// Starts keeping a copy of the disk whenever an operation is submitted or completed. See
     /// [`World::take_disk_images`].
-    pub fn probe_disk(&mut self) {
-        self.probes = Some(Vec::new());
+    pub fn record_disk_images(&mut self) {
+        self.disk_images = Some(Vec::new());
     }
 
     /// Returns the copies of the disk that were made since the last call.
-    pub fn take_probes(&mut self) -> Vec<MemDisk> {
-        self.probes.as_mut().map(std::mem::take).unwrap_or_default()
+    pub fn take_disk_images(&mut self) -> Vec<MemDisk> {
+        self.disk_images.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    fn complete(&mut self, token: Token) -> Result<(), Stop> {
-        let Some(nth) = self.disk().in_flight().iter().position(|op| op.token == token) else {
+    fn complete(&mut self, token: Token) -> Result<(), RunError> {
+        let Some(index) = self.disk().in_flight().iter().position(|op| op.token == token) else {
             // The operation belonged to a process that has exited.
             return Ok(());
         };
-        let op = self.disk().in_flight()[nth].op.clone();
-        let (token, outcome) = self.disk_mut().complete(nth);
+        let op = self.disk().in_flight()[index].op.clone();
+        let (token, outcome) = self.disk_mut().complete(index);
         if seeded::is(Bug::SkipDirectorySync) && matches!(op, Op::Create { .. } | Op::Rename { .. }) {
-            self.nodes[self.at].unsynced_name = Some(op);
+            self.nodes[self.selected].unsynced_name = Some(op);
         }
-        self.probe();
+        self.save_disk_image();
         if let Err(error) = &outcome {
-            self.trace.note(format_args!("{} {error}\n", self.now.as_micros()));
+            self.trace.record(format_args!("{} {error}\n", self.now.as_micros()));
         }
         if token.owner != Owner::Checkpoint {
-            return Ok(self.member().replica.on_disk(token, outcome)?);
+            return Ok(self.process().replica.on_disk(token, outcome)?);
         }
-        let mut job = self.member().job.take().expect("a checkpoint is in progress");
-        if let Err(error) = job.checkpoint.on_completed(token, outcome) {
-            return Ok(self.member().replica.on_checkpoint(job, Err(error))?);
+        let mut checkpoint_job = self.process().checkpoint_job.take().expect("a checkpoint is in progress");
+        if let Err(error) = checkpoint_job.checkpoint.on_completed(token, outcome) {
+            return Ok(self.process().replica.on_checkpoint(checkpoint_job, Err(error))?);
         }
-        if job.checkpoint.is_durable() {
-            let outcome = job.checkpoint.settle();
-            return Ok(self.member().replica.on_checkpoint(job, outcome)?);
+        if checkpoint_job.checkpoint.is_durable() {
+            let outcome = checkpoint_job.checkpoint.map_pages();
+            return Ok(self.process().replica.on_checkpoint(checkpoint_job, outcome)?);
         }
-        if job.checkpoint.is_full() {
-            return Ok(self.member().replica.on_checkpoint(job, Ok(()))?);
+        if checkpoint_job.checkpoint.is_disk_full() {
+            return Ok(self.process().replica.on_checkpoint(checkpoint_job, Ok(()))?);
         }
-        self.member().job = Some(job);
-        self.advance_job();
+        self.process().checkpoint_job = Some(checkpoint_job);
+        self.advance_checkpoint();
         Ok(())
     }
 
     /// Submits the disk operations that the current checkpoint has ready.
-    fn advance_job(&mut self) {
-        while let Some((token, op)) = self.member().job.as_mut().and_then(|job| job.checkpoint.poll()) {
+    fn advance_checkpoint(&mut self) {
+        while let Some((token, op)) =
+            self.process().checkpoint_job.as_mut().and_then(|checkpoint_job| checkpoint_job.checkpoint.poll())
+        {
             self.submit(token, op);
         }
     }
 
     /// Discards the selected node's process and notifies the checkers and clients. `how` is written to the
     /// trace.
-    fn die(&mut self, how: &str) {
-        self.trace.note(format_args!("{} node {} {how}\n", self.now.as_micros(), self.at));
-        self.look_at_death(how == "power cut");
-        let member = self.nodes[self.at].member.take();
-        self.judge.crash(self.at);
-        self.administrator.lose(self.at);
-        self.hashes.died(self.at);
+    fn end_process(&mut self, how: &str) {
+        self.trace.record(format_args!("{} node {} {how}\n", self.now.as_micros(), self.selected));
+        self.probe_exit(how == "power cut");
+        let process = self.nodes[self.selected].process.take();
+        self.checker.crash(self.selected);
+        self.administrator.on_exit(self.selected);
+        self.hashes.on_exit(self.selected);
         if self.nodes.len() == 1 {
             self.events.clear();
             self.calls_left = 0;
             return;
         }
         // Clients that were waiting for this process continue on other members.
-        let waited = member.iter().flat_map(|member| &member.clients).enumerate();
-        let waited: Vec<_> = waited.filter_map(|(client, call)| Some((client, (*call)?))).collect();
-        for (client, call) in waited {
-            self.perhaps_again(client, call);
-            self.rest(client);
+        let waiting = process.iter().flat_map(|process| &process.clients).enumerate();
+        let waiting: Vec<_> = waiting.filter_map(|(client, call)| Some((client, (*call)?))).collect();
+        for (client, call) in waiting {
+            self.maybe_retry(client, call);
+            self.schedule_next_call(client);
         }
     }
 
     /// Cuts the power of the selected node. Any part of the data that was not durable may be lost.
     pub fn cut_power(&mut self) {
-        let Node { disk, unsynced_name, .. } = &mut self.nodes[self.at];
+        let Node { disk, unsynced_name, .. } = &mut self.nodes[self.selected];
         disk.crash(&mut self.pcg);
         // Without a directory sync, the most recent create or rename is lost.
         match unsynced_name.take() {
@@ -728,13 +741,13 @@ impl World {
             Some(Op::Rename { from, to }) => drop(disk.run(Op::Rename { from: to, to: from })),
             _ => {}
         }
-        self.die("power cut");
+        self.end_process("power cut");
     }
 
     /// Kills the process on the selected node. The machine keeps running, so completed writes are not lost.
     pub fn kill(&mut self) {
-        self.nodes[self.at].disk.kill(&mut self.pcg);
-        self.die("kill");
+        self.nodes[self.selected].disk.kill(&mut self.pcg);
+        self.end_process("kill");
     }
 
     /// Waits for all calls to end and then shuts the selected node's process down gracefully.
@@ -746,21 +759,21 @@ impl World {
     /// # Panics
     ///
     /// Panics if no process is running on the node.
-    pub fn stop(&mut self) -> Result<(), Stop> {
-        self.run_until_quiet()?;
-        self.member().replica.stop();
-        self.pump()?;
+    pub fn shut_down(&mut self) -> Result<(), RunError> {
+        self.run_until_idle()?;
+        self.process().replica.stop();
+        self.run_once()?;
         while !self.replica().is_stopped() {
             if !self.step()? {
-                return Err(Stop::Violation("the graceful shutdown did not complete".into()));
+                return Err(RunError::Violation("the graceful shutdown did not complete".into()));
             }
         }
         // A read may still be in flight for a caller that no longer needs it.
-        let Node { disk, .. } = &mut self.nodes[self.at];
+        let Node { disk, .. } = &mut self.nodes[self.selected];
         if !disk.in_flight().is_empty() {
             disk.kill(&mut self.pcg);
         }
-        self.die("stopped");
+        self.end_process("stopped");
         Ok(())
     }
 }

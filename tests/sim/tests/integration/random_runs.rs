@@ -3,45 +3,49 @@
 
 use sim::cluster;
 use sim::faults;
-use sim::outcome::Row;
+use sim::outcome::Summary;
 use sim::seeds;
 
 #[test]
 fn single_member_runs_pass_and_are_deterministic() {
-    let (mut resolved, mut lost) = (0, 0);
+    let (mut applied, mut not_applied) = (0, 0);
     for seed in 0..200 {
-        let passed = seeds::run_twice(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        (resolved, lost) = (resolved + passed.tally.resolved, lost + passed.tally.lost);
+        let report = seeds::run_twice(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        (applied, not_applied) =
+            (applied + report.stats.unknown_applied, not_applied + report.stats.unknown_not_applied);
     }
-    assert!(resolved > 20 && lost > 20, "too few unknown outcomes: {resolved} took effect, {lost} did not");
+    assert!(
+        applied > 20 && not_applied > 20,
+        "too few unknown outcomes: {applied} took effect, {not_applied} did not"
+    );
 }
 
 #[test]
 fn cluster_runs_converge_and_are_deterministic() {
-    let (mut leaders, mut installed, mut lost, mut hashes, mut changes) = (0, 0, 0, 0, 0);
+    let (mut leaders, mut installed, mut not_applied, mut hashes, mut changes) = (0, 0, 0, 0, 0);
     for seed in 0..135 {
-        let passed =
-            seeds::twice(seed, cluster::run).unwrap_or_else(|error| panic!("cluster {seed}: {error}"));
-        leaders += passed.tally.leaders;
-        installed += passed.tally.installed;
-        lost += passed.tally.lost;
-        hashes += passed.tally.hashes;
-        changes += passed.tally.changes.0;
+        let report = seeds::check_deterministic(seed, cluster::run)
+            .unwrap_or_else(|error| panic!("cluster {seed}: {error}"));
+        leaders += report.stats.leaders;
+        installed += report.stats.snapshots_installed;
+        not_applied += report.stats.unknown_not_applied;
+        hashes += report.stats.hashes_compared;
+        changes += report.stats.membership_changes.0;
     }
     // Lower counts would mean that the injected faults had too little effect to test much.
     assert!(
-        leaders > 300 && installed > 20 && lost > 100 && hashes > 400 && changes > 100,
-        "too little coverage: {leaders} leaders, {installed} snapshots installed, {lost} calls not \
+        leaders > 300 && installed > 20 && not_applied > 100 && hashes > 400 && changes > 100,
+        "too little coverage: {leaders} leaders, {installed} snapshots installed, {not_applied} calls not \
          applied, {hashes} hashes compared, {changes} membership changes"
     );
 }
 
 /// Runs a campaign with about `points` injection points, and asserts that no case fails. `detected` says
 /// whether each scenario must report some detected faults or none.
-fn check(places: u64, run: fn(u64) -> Vec<Row>, detected: bool) {
-    for row in run(places) {
-        assert!(row.wrong.is_empty(), "{row}\n{:#?}", row.wrong);
-        assert_eq!(row.detected > 0, detected, "{row}");
+fn check(points: u64, run: fn(u64) -> Vec<Summary>, detected: bool) {
+    for summary in run(points) {
+        assert!(summary.failures.is_empty(), "{summary}\n{:#?}", summary.failures);
+        assert_eq!(summary.detected > 0, detected, "{summary}");
     }
 }
 

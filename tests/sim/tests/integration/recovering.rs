@@ -11,38 +11,38 @@ use sim::cluster;
 use sim::world::World;
 
 /// The number of runs. Each corrupts the WAL at a different place.
-const PLACES: u64 = 60;
+const SEEDS: u64 = 60;
 
 /// Returns a converged three-member cluster that has served 80 calls.
-fn busy(seed: u64) -> World {
-    let mut world = cluster::calm(seed);
-    world.make_peace().unwrap();
-    world.let_clients(80);
-    world.agree().unwrap();
+fn populated_cluster(seed: u64) -> World {
+    let mut world = cluster::without_faults(seed);
+    world.heal_all().unwrap();
+    world.allow_calls(80);
+    world.converge().unwrap();
     world
 }
 
 #[test]
 fn follower_with_a_corrupt_wal_is_repaired_by_the_leader() {
     let (mut recovering, mut harmless) = (0, 0);
-    for seed in 0..PLACES {
-        let mut world = busy(seed);
+    for seed in 0..SEEDS {
+        let mut world = populated_cluster(seed);
         let leader = world.leader().unwrap();
-        let one = (leader + 1) % 3;
-        world.stand_at(one);
+        let follower = (leader + 1) % 3;
+        world.select_node(follower);
         world.kill();
-        world.rot_log();
+        world.corrupt_wal();
         // The other members continue to serve before the follower restarts.
-        world.let_clients(10);
-        world.run_until_quiet().unwrap();
-        world.stand_at(one);
-        world.open().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
+        world.allow_calls(10);
+        world.run_until_idle().unwrap();
+        world.select_node(follower);
+        world.open().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         if world.replica().raft().is_recovering() {
             recovering += 1;
         } else {
             harmless += 1;
         }
-        world.inspect_all().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
+        world.inspect_all().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
     assert!(recovering > 5 && harmless > 5, "{recovering} runs needed recovery, and {harmless} did not");
 }
@@ -51,18 +51,18 @@ fn follower_with_a_corrupt_wal_is_repaired_by_the_leader() {
 fn cluster_with_two_corrupt_wals_elects_no_leader() {
     let mut stopped = 0;
     for seed in 0..60 {
-        let mut world = busy(seed);
+        let mut world = populated_cluster(seed);
         for node in 0..3 {
-            world.stand_at(node);
+            world.select_node(node);
             world.kill();
         }
         let mut recovering = 0;
         for node in 0..3 {
-            world.stand_at(node);
+            world.select_node(node);
             if node > 0 {
-                world.rot_log();
+                world.corrupt_wal();
             }
-            world.open().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
+            world.open().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             recovering += u32::from(world.replica().raft().is_recovering());
         }
         if recovering < 2 {
@@ -70,7 +70,7 @@ fn cluster_with_two_corrupt_wals_elects_no_leader() {
         }
         stopped += 1;
         // The intact member alone cannot know which entries were committed.
-        world.let_clients(20);
+        world.allow_calls(20);
         world.wait(Duration::from_secs(30)).unwrap();
         assert_eq!(world.leader(), None, "seed {seed}");
     }
@@ -82,18 +82,18 @@ fn cluster_with_two_corrupt_wals_elects_no_leader() {
 #[test]
 fn initial_member_with_corrupt_first_entries_does_not_bootstrap_again() {
     let mut recovering = 0;
-    for seed in 0..PLACES {
-        let mut world = cluster::calm(seed);
-        world.make_peace().unwrap();
-        world.agree().unwrap();
-        world.stand_at(1);
+    for seed in 0..SEEDS {
+        let mut world = cluster::without_faults(seed);
+        world.heal_all().unwrap();
+        world.converge().unwrap();
+        world.select_node(1);
         world.kill();
-        world.rot_log();
-        world.open().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
+        world.corrupt_wal();
+        world.open().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let raft = world.replica().raft();
         assert!(raft.is_recovering() || raft.term() > Term(1), "seed {seed}: the member bootstrapped again");
         recovering += u32::from(raft.is_recovering());
-        world.inspect_all().unwrap_or_else(|stop| panic!("seed {seed}: {stop}"));
+        world.inspect_all().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
     assert!(recovering > 5, "only {recovering} runs needed recovery");
 }

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use engine::disk::pcg::Pcg;
 use engine::request::CompareResult;
-use sim::call::{Compare, Keys, Kv, Op, Range, Reply, Request, Target, Txn};
-use sim::checker::Judge;
+use sim::call::{Compare, CompareTarget, Keys, Kv, Op, Range, Reply, Request, Txn};
+use sim::checker::Checker;
 use sim::dump::Dump;
 use sim::model::Change;
 
@@ -40,7 +40,7 @@ impl Store {
         let Op::Txn(txn) = op else { return self.op(op) };
         let succeeded = txn.compare.iter().all(|compare| {
             let created = self.kvs.get(&compare.keys.key).map_or(0, |kv| kv.created);
-            compare.target == Target::Create(created)
+            compare.target == CompareTarget::Create(created)
         });
         let branch = if succeeded { &txn.success } else { &txn.failure };
         let reply = self.op(&branch[0]);
@@ -61,10 +61,10 @@ impl Store {
             }
             Op::Delete { keys, prev_kv } => {
                 let found = self.kvs.remove(&keys.key);
-                let gone = found.iter().map(|kv| Change { key: kv.key.clone(), kv: None });
-                let gone: Vec<Change> = gone.collect();
-                let deleted = gone.len() as i64;
-                self.changes.extend(found.is_some().then_some(gone));
+                let deletions = found.iter().map(|kv| Change { key: kv.key.clone(), kv: None });
+                let deletions: Vec<Change> = deletions.collect();
+                let deleted = deletions.len() as i64;
+                self.changes.extend(found.is_some().then_some(deletions));
                 let prev = found.into_iter().filter(|_| *prev_kv).collect();
                 Reply::Delete { revision: self.revision(), deleted, prev }
             }
@@ -99,30 +99,30 @@ struct History {
     events: Vec<Event>,
     dump: Dump,
     /// Whether the history is from a cluster, where a call may still take effect after a crash.
-    of_group: bool,
+    is_cluster: bool,
 }
 
-fn any_request(pcg: &mut Pcg, nth: usize) -> Request {
+fn random_request(pcg: &mut Pcg, index: usize) -> Request {
     let key = Bytes::from_static([b"a", b"b"][pcg.below(2) as usize]);
-    let value = Bytes::from(nth.to_string());
+    let value = Bytes::from(index.to_string());
     let put = Op::Put { key: key.clone(), value, prev_kv: pcg.one_in(2), ignore_value: false, lease: 0 };
-    let get = Op::Range(Range::of(Keys::one(key.clone()), 0));
+    let get = Op::Range(Range::new(Keys::one(key.clone()), 0));
     Request::Op(match pcg.below(8) {
         0..=2 => put,
         3 => Op::Delete { keys: Keys::one(key), prev_kv: pcg.one_in(2) },
         4 => get,
-        5 | 6 => Op::Range(Range::of(Keys::all(), 0)),
+        5 | 6 => Op::Range(Range::new(Keys::all(), 0)),
         _ => {
             let (keys, result) = (Keys::one(key), CompareResult::Equal);
-            let compare = vec![Compare { keys, result, target: Target::Create(0) }];
+            let compare = vec![Compare { keys, result, target: CompareTarget::Create(0) }];
             Op::Txn(Txn { compare, success: vec![put], failure: vec![get] })
         }
     })
 }
 
 /// Generates a valid history by running concurrent clients against a correct store.
-fn right(pcg: &mut Pcg) -> History {
-    let mut history = History { of_group: pcg.one_in(2), ..History::default() };
+fn valid_history(pcg: &mut Pcg) -> History {
+    let mut history = History { is_cluster: pcg.one_in(2), ..History::default() };
     let mut store = Store::default();
     // The calls in flight. A call has a reply once it has been executed.
     let mut open: Vec<(usize, Option<Reply>)> = Vec::new();
@@ -130,15 +130,15 @@ fn right(pcg: &mut Pcg) -> History {
     while (history.requests.len() as u64) < calls || (!open.is_empty() && !pcg.one_in(8)) {
         let more = (history.requests.len() as u64) < calls && (open.len() as u64) < CLIENTS;
         if more && (open.is_empty() || pcg.one_in(3)) {
-            let nth = history.requests.len();
-            history.requests.push(any_request(pcg, nth));
-            history.events.push(Event::Begin(nth));
-            open.push((nth, None));
+            let index = history.requests.len();
+            history.requests.push(random_request(pcg, index));
+            history.events.push(Event::Begin(index));
+            open.push((index, None));
             continue;
         }
         if pcg.one_in(16) {
             history.events.push(Event::Crash);
-            match history.of_group {
+            match history.is_cluster {
                 // Only one call is interrupted. Other members may still complete the rest.
                 true => drop(open.pop()),
                 false => open.clear(),
@@ -156,18 +156,18 @@ fn right(pcg: &mut Pcg) -> History {
 }
 
 /// Applies one random mutation to `history`, if it has anything to mutate.
-fn spoil(pcg: &mut Pcg, history: &mut History) {
+fn mutate(pcg: &mut Pcg, history: &mut History) {
     let ends: Vec<usize> =
         (0..history.events.len()).filter(|at| matches!(history.events[*at], Event::End(..))).collect();
     if ends.is_empty() {
         return;
     }
-    let some = |pcg: &mut Pcg, ends: &[usize]| ends[pcg.below(ends.len() as u64) as usize];
-    let at = some(pcg, &ends);
+    let pick = |pcg: &mut Pcg, ends: &[usize]| ends[pcg.below(ends.len() as u64) as usize];
+    let at = pick(pcg, &ends);
     match pcg.below(7) {
         // Replace a reply with the reply to another call.
         0 => {
-            let Event::End(_, other) = history.events[some(pcg, &ends)].clone() else { unreachable!() };
+            let Event::End(_, other) = history.events[pick(pcg, &ends)].clone() else { unreachable!() };
             let Event::End(_, reply) = &mut history.events[at] else { unreachable!() };
             *reply = other;
         }
@@ -187,16 +187,20 @@ fn spoil(pcg: &mut Pcg, history: &mut History) {
         }
         // Move a call to another time. This is skipped if a single member crashes, because a crash ends all
         // open calls.
-        3 | 4 if history.of_group || !history.events.iter().any(|event| matches!(event, Event::Crash)) => {
+        3 | 4 if history.is_cluster || !history.events.iter().any(|event| matches!(event, Event::Crash)) => {
             let to = pcg.below(history.events.len() as u64) as usize;
             let event = history.events.remove(at);
             history.events.insert(to, event);
             let Event::End(call, _) = history.events[to] else { unreachable!() };
-            let begin =
-                history.events.iter().position(|event| matches!(event, Event::Begin(nth) if *nth == call));
+            let begin = history
+                .events
+                .iter()
+                .position(|event| matches!(event, Event::Begin(index) if *index == call));
             let begin = history.events.remove(begin.expect("the call has a Begin event"));
-            let end =
-                history.events.iter().position(|event| matches!(event, Event::End(nth, _) if *nth == call));
+            let end = history
+                .events
+                .iter()
+                .position(|event| matches!(event, Event::End(index, _) if *index == call));
             let end = end.expect("the call has an End event");
             history.events.insert(pcg.below(end as u64 + 1) as usize, begin);
         }
@@ -220,24 +224,24 @@ fn spoil(pcg: &mut Pcg, history: &mut History) {
 
 /// Returns the checker's verdict on `history`.
 fn run_checker(history: &History) -> Result<(), String> {
-    let mut judge = Judge::default();
-    judge.of_group = history.of_group;
+    let mut checker = Checker::default();
+    checker.is_cluster = history.is_cluster;
     let mut calls = vec![0; history.requests.len()];
     for event in &history.events {
         match event {
-            Event::Begin(call) => calls[*call] = judge.begin(0, history.requests[*call].clone()),
-            Event::End(call, reply) => judge.end(calls[*call], reply.clone()),
-            Event::Crash => judge.crash(0),
+            Event::Begin(call) => calls[*call] = checker.begin(0, history.requests[*call].clone()),
+            Event::End(call, reply) => checker.end(calls[*call], reply.clone()),
+            Event::Crash => checker.crash(0),
         }
     }
-    judge.crash(0);
-    judge.settle(&history.dump)
+    checker.crash(0);
+    checker.verify(&history.dump)
 }
 
 /// A call whose start and end are positions in the list of events.
 struct Call<'a> {
     request: &'a Request,
-    begun: usize,
+    started: usize,
     ended: usize,
     reply: Option<&'a Reply>,
 }
@@ -245,48 +249,53 @@ struct Call<'a> {
 /// Returns whether some sequential order of the calls explains all replies and the dump.
 fn search(history: &History) -> bool {
     let mut calls: Vec<Call> = Vec::new();
-    let nth = |call: usize| {
-        history.events.iter().position(|event| matches!(event, Event::Begin(nth) if *nth == call)).unwrap()
+    let index = |call: usize| {
+        history
+            .events
+            .iter()
+            .position(|event| matches!(event, Event::Begin(index) if *index == call))
+            .unwrap()
     };
     for (call, request) in history.requests.iter().enumerate() {
-        let begun = nth(call);
-        let mut found = Call { request, begun, ended: usize::MAX, reply: None };
-        for (at, event) in history.events.iter().enumerate().skip(begun) {
+        let started = index(call);
+        let mut found = Call { request, started, ended: usize::MAX, reply: None };
+        for (at, event) in history.events.iter().enumerate().skip(started) {
             match event {
-                Event::End(nth, reply) if *nth == call => (found.ended, found.reply) = (at, Some(reply)),
-                Event::Crash if !history.of_group && found.ended == usize::MAX => found.ended = at,
+                Event::End(index, reply) if *index == call => (found.ended, found.reply) = (at, Some(reply)),
+                Event::Crash if !history.is_cluster && found.ended == usize::MAX => found.ended = at,
                 _ => {}
             }
         }
         calls.push(found);
     }
-    go_on(&calls, 0, &Store::default(), &history.dump)
+    can_extend(&calls, 0, &Store::default(), &history.dump)
 }
 
 /// Returns whether the calls in the bit set `done`, which produced `store`, can be extended to a valid order.
 /// Every call with a reply must be included. Calls without a reply are optional.
-fn go_on(calls: &[Call], done: u32, store: &Store, dump: &Dump) -> bool {
-    let is_done = |nth: usize| done & 1 << nth != 0;
-    let all_there = calls.iter().enumerate().all(|(nth, call)| is_done(nth) || call.reply.is_none());
-    if all_there && store.dump().changes == dump.changes {
+fn can_extend(calls: &[Call], done: u32, store: &Store, dump: &Dump) -> bool {
+    let is_done = |index: usize| done & 1 << index != 0;
+    let all_replies_explained =
+        calls.iter().enumerate().all(|(index, call)| is_done(index) || call.reply.is_none());
+    if all_replies_explained && store.dump().changes == dump.changes {
         return true;
     }
-    (0..calls.len()).filter(|nth| !is_done(*nth)).any(|nth| {
-        let call = &calls[nth];
+    (0..calls.len()).filter(|index| !is_done(*index)).any(|index| {
+        let call = &calls[index];
         // The call cannot precede one that ended before it started, or follow one that started after it
         // ended.
-        let in_time = calls.iter().enumerate().all(|(other, earlier)| match is_done(other) {
-            true => earlier.begun < call.ended,
-            false => other == nth || earlier.reply.is_none() || call.begun < earlier.ended,
+        let respects_real_time = calls.iter().enumerate().all(|(other, earlier)| match is_done(other) {
+            true => earlier.started < call.ended,
+            false => other == index || earlier.reply.is_none() || call.started < earlier.ended,
         });
         let mut store = store.clone();
-        in_time
-            && call.reply.is_none_or(|told| store.clone().execute(call.request) == *told)
+        respects_real_time
+            && call.reply.is_none_or(|reported| store.clone().execute(call.request) == *reported)
             && {
                 store.execute(call.request);
                 store.changes.iter().zip(2..).all(|(changes, at)| dump.changes.get(&at) == Some(changes))
             }
-            && go_on(calls, done | 1 << nth, &store, dump)
+            && can_extend(calls, done | 1 << index, &store, dump)
     })
 }
 
@@ -295,17 +304,17 @@ fn checker_agrees_with_exhaustive_search() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES {
         let mut pcg = Pcg::new(seed);
-        let mut history = right(&mut pcg);
+        let mut history = valid_history(&mut pcg);
         if pcg.one_in(3) {
             assert!(search(&history), "seed {seed}: the search rejected a valid history: {history:?}");
         } else {
-            spoil(&mut pcg, &mut history);
+            mutate(&mut pcg, &mut history);
         }
-        let (found, judged) = (search(&history), run_checker(&history));
+        let (found, verdict) = (search(&history), run_checker(&history));
         assert_eq!(
             found,
-            judged.is_ok(),
-            "seed {seed}: the search disagrees with the checker's {judged:?} on {history:?}"
+            verdict.is_ok(),
+            "seed {seed}: the search disagrees with the checker's {verdict:?} on {history:?}"
         );
         if found { good += 1 } else { bad += 1 }
     }

@@ -6,7 +6,7 @@ use crate::harness::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, S
 use super::super::build::{compact, del, del_range, get, op, put, txn};
 use super::super::call::OWN_ID;
 use super::http::sort_lines;
-use super::{Case, DATA_LOSS, EXHAUSTED, INVALID};
+use super::{Case, DATA_LOSS, INVALID_ARGUMENT, RESOURCE_EXHAUSTED};
 
 const FULL: &str = "etcdserver: mvcc: database space exceeded";
 const CORRUPT: &str = "etcdserver: corrupt cluster";
@@ -38,14 +38,14 @@ pub const CASES: &[Case] = &[
         run: |p| {
             p.succeeds(put("gate", "1"));
             p.succeeds(alarm(AlarmAction::Activate, OWN_ID, AlarmType::Nospace));
-            p.fails(put("gate", "2"), EXHAUSTED, FULL);
-            p.fails(txn([], [op(put("gate", "2"))], []), EXHAUSTED, FULL);
-            p.fails(txn([], [op(get("gate"))], [op(put("gate", "2"))]), EXHAUSTED, FULL);
+            p.fails(put("gate", "2"), RESOURCE_EXHAUSTED, FULL);
+            p.fails(txn([], [op(put("gate", "2"))], []), RESOURCE_EXHAUSTED, FULL);
+            p.fails(txn([], [op(get("gate"))], [op(put("gate", "2"))]), RESOURCE_EXHAUSTED, FULL);
             p.succeeds(get("gate"));
             p.succeeds(txn([], [op(get("gate"))], []));
             p.succeeds(txn([], [op(del("gate/none"))], []));
             p.succeeds(del("gate"));
-            p.fails(put("", ""), INVALID, "etcdserver: key is not provided");
+            p.fails(put("", ""), INVALID_ARGUMENT, "etcdserver: key is not provided");
             let now = p.revision();
             p.succeeds(compact(now));
             p.succeeds(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace));
@@ -63,7 +63,7 @@ pub const CASES: &[Case] = &[
             p.fails(txn([], [op(put("corrupt", "2"))], []), DATA_LOSS, CORRUPT);
             p.fails(txn([], [op(del("corrupt"))], []), DATA_LOSS, CORRUPT);
             p.fails(compact(3), DATA_LOSS, CORRUPT);
-            p.fails(put("", ""), INVALID, "etcdserver: key is not provided");
+            p.fails(put("", ""), INVALID_ARGUMENT, "etcdserver: key is not provided");
             p.succeeds(get("corrupt"));
             p.succeeds(txn([], [op(get("corrupt"))], []));
             // With two active alarms, etcd's health response may name either one.
@@ -81,7 +81,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(alarm(AlarmAction::Activate, OWN_ID, AlarmType::Nospace));
             p.restart();
             p.succeeds(alarm(AlarmAction::Get, 0, AlarmType::None));
-            p.fails(put("after", "restart"), EXHAUSTED, FULL);
+            p.fails(put("after", "restart"), RESOURCE_EXHAUSTED, FULL);
             for path in
                 ["/health", "/health?exclude=NOSPACE", "/health?serializable=true", "/readyz", "/livez"]
             {
@@ -99,28 +99,30 @@ pub const QUOTA: &[Case] = &[Case {
     rows: &["kv/9/over-quota", "kv/9/life-cycle", "kv/9/delete-when-full", "errors/9/quota-before-shape"],
     run: |p| {
         p.succeeds(get("x"));
-        p.wait_until(put("quota/fill", vec![b'v'; 20_000]), |outcome| outcome.is_error(EXHAUSTED, FULL));
-        p.fails(put("quota/more", "1"), EXHAUSTED, FULL);
+        p.wait_until(put("quota/fill", vec![b'v'; 20_000]), |outcome| {
+            outcome.is_error(RESOURCE_EXHAUSTED, FULL)
+        });
+        p.fails(put("quota/more", "1"), RESOURCE_EXHAUSTED, FULL);
         // The quota check precedes validation, but only if even an empty put exceeds the quota. The large put
         // may have been rejected just below the quota, so fill the remaining space with small values.
         p.retry("fill the remaining space", |send| {
-            let is_full = send(put("", "").into()).is_error(EXHAUSTED, FULL);
+            let is_full = send(put("", "").into()).is_error(RESOURCE_EXHAUSTED, FULL);
             if !is_full {
                 send(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace).into());
                 send(put("quota/fill", vec![b'v'; 200]).into());
             }
             is_full
         });
-        p.fails(put("", ""), EXHAUSTED, FULL);
-        p.fails(txn([], [op(put("quota/more", "1"))], []), EXHAUSTED, FULL);
-        p.succeeds_loosely(alarm(AlarmAction::Get, 0, AlarmType::None));
-        p.succeeds_loosely(get("quota/fill"));
-        p.succeeds_loosely(del_range("\0", "\0"));
-        p.fails(PutRequest { prev_kv: true, ..put("quota/more", "1") }, EXHAUSTED, FULL);
-        p.succeeds_loosely(compact(2));
-        p.fails(put("quota/more", "1"), EXHAUSTED, FULL);
-        p.succeeds_loosely(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace));
-        p.succeeds_loosely(alarm(AlarmAction::Get, 0, AlarmType::None));
+        p.fails(put("", ""), RESOURCE_EXHAUSTED, FULL);
+        p.fails(txn([], [op(put("quota/more", "1"))], []), RESOURCE_EXHAUSTED, FULL);
+        p.succeeds_uncompared(alarm(AlarmAction::Get, 0, AlarmType::None));
+        p.succeeds_uncompared(get("quota/fill"));
+        p.succeeds_uncompared(del_range("\0", "\0"));
+        p.fails(PutRequest { prev_kv: true, ..put("quota/more", "1") }, RESOURCE_EXHAUSTED, FULL);
+        p.succeeds_uncompared(compact(2));
+        p.fails(put("quota/more", "1"), RESOURCE_EXHAUSTED, FULL);
+        p.succeeds_uncompared(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace));
+        p.succeeds_uncompared(alarm(AlarmAction::Get, 0, AlarmType::None));
     },
 }];
 

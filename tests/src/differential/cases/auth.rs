@@ -17,13 +17,13 @@ use crate::harness::proto::etcdserverpb::{
 
 use super::super::build::{compact, compare, del, get, hash_kv, op, put, range, txn};
 use super::super::pair::Pair;
-use super::{Case, INVALID, PRECONDITION, UNAUTHENTICATED, UNKNOWN};
+use super::{Case, FAILED_PRECONDITION, INVALID_ARGUMENT, UNAUTHENTICATED, UNKNOWN};
 use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-const NOBODY: &str = "etcdserver: user name is empty";
+const EMPTY_USER: &str = "etcdserver: user name is empty";
 const NO_USER: &str = "etcdserver: user name not found";
 const NO_ROLE: &str = "etcdserver: role name not found";
-const BAD_CHANGE: &str = "etcdserver: invalid auth management";
+const INVALID_AUTH_MANAGEMENT: &str = "etcdserver: invalid auth management";
 const BAD_TOKEN: &str = "etcdserver: invalid auth token";
 const BAD_PASSWORD: &str = "etcdserver: authentication failed, invalid user ID or password";
 
@@ -32,27 +32,35 @@ pub const CASES: &[Case] = &[
         rows: &["auth/2/users"],
         run: |p| {
             p.succeeds(AuthStatusRequest {});
-            p.fails(AuthEnableRequest {}, PRECONDITION, "etcdserver: root user does not exist");
-            p.fails(add_user("", "x"), INVALID, NOBODY);
+            p.fails(AuthEnableRequest {}, FAILED_PRECONDITION, "etcdserver: root user does not exist");
+            p.fails(add_user("", "x"), INVALID_ARGUMENT, EMPTY_USER);
             p.succeeds(add_user("root", "secret"));
-            p.fails(add_user("root", "other"), PRECONDITION, "etcdserver: user name already exists");
-            p.fails(AuthEnableRequest {}, PRECONDITION, "etcdserver: root user does not have root role");
+            p.fails(add_user("root", "other"), FAILED_PRECONDITION, "etcdserver: user name already exists");
+            p.fails(
+                AuthEnableRequest {},
+                FAILED_PRECONDITION,
+                "etcdserver: root user does not have root role",
+            );
             p.succeeds(add_user("bob", ""));
             let options = Some(UserAddOptions { no_password: true });
             p.succeeds(AuthUserAddRequest { options, ..add_user("cert", "ignored") });
             let long = "x".repeat(73);
             p.fails(add_user("long", &long), UNKNOWN, "bcrypt: password length exceeds 72 bytes");
             p.succeeds(grant_role("root", "root"));
-            p.fails(grant_role("root", "some"), PRECONDITION, NO_ROLE);
-            p.fails(grant_role("who", "root"), PRECONDITION, NO_USER);
-            p.fails(revoke_role("bob", "root"), PRECONDITION, "etcdserver: role is not granted to the user");
+            p.fails(grant_role("root", "some"), FAILED_PRECONDITION, NO_ROLE);
+            p.fails(grant_role("who", "root"), FAILED_PRECONDITION, NO_USER);
+            p.fails(
+                revoke_role("bob", "root"),
+                FAILED_PRECONDITION,
+                "etcdserver: role is not granted to the user",
+            );
             p.succeeds(grant_role("bob", "root"));
             p.succeeds(grant_role("bob", "root"));
             p.succeeds(get_user("bob"));
             p.succeeds(revoke_role("bob", "root"));
-            p.fails(get_user("who"), PRECONDITION, NO_USER);
-            p.fails(delete_user("who"), PRECONDITION, NO_USER);
-            p.fails(change_password("who", "x"), PRECONDITION, NO_USER);
+            p.fails(get_user("who"), FAILED_PRECONDITION, NO_USER);
+            p.fails(delete_user("who"), FAILED_PRECONDITION, NO_USER);
+            p.fails(change_password("who", "x"), FAILED_PRECONDITION, NO_USER);
             p.succeeds(AuthUserListRequest {});
             p.succeeds(AuthStatusRequest {});
         },
@@ -60,17 +68,21 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["auth/3/roles"],
         run: |p| {
-            p.fails(add_role(""), INVALID, "etcdserver: role name is empty");
-            p.fails(get_role("root"), PRECONDITION, NO_ROLE);
+            p.fails(add_role(""), INVALID_ARGUMENT, "etcdserver: role name is empty");
+            p.fails(get_role("root"), FAILED_PRECONDITION, NO_ROLE);
             p.succeeds(add_role("some"));
-            p.fails(add_role("some"), PRECONDITION, "etcdserver: role name already exists");
-            p.fails(get_role("who"), PRECONDITION, NO_ROLE);
-            p.fails(delete_role("who"), PRECONDITION, NO_ROLE);
-            p.fails(may("who", Type::Read, "a", ""), PRECONDITION, NO_ROLE);
+            p.fails(add_role("some"), FAILED_PRECONDITION, "etcdserver: role name already exists");
+            p.fails(get_role("who"), FAILED_PRECONDITION, NO_ROLE);
+            p.fails(delete_role("who"), FAILED_PRECONDITION, NO_ROLE);
+            p.fails(grant_permission("who", Type::Read, "a", ""), FAILED_PRECONDITION, NO_ROLE);
             let none = AuthRoleGrantPermissionRequest { name: "some".into(), perm: None };
-            p.fails(none, INVALID, "etcdserver: permission not given");
+            p.fails(none, INVALID_ARGUMENT, "etcdserver: permission not given");
             for (key, end) in [("", ""), ("b", "a"), ("b", "b"), ("", "\0")] {
-                p.fails(may("some", Type::Read, key, end), INVALID, BAD_CHANGE);
+                p.fails(
+                    grant_permission("some", Type::Read, key, end),
+                    INVALID_ARGUMENT,
+                    INVALID_AUTH_MANAGEMENT,
+                );
             }
             for (access, key, end) in [
                 (Type::Read, "a", "b"),
@@ -81,20 +93,20 @@ pub const CASES: &[Case] = &[
                 (Type::Read, "a", "a\0"),
                 (Type::Write, "a", "a\0"),
             ] {
-                p.succeeds(may("some", access, key, end));
+                p.succeeds(grant_permission("some", access, key, end));
                 p.succeeds(get_role("some"));
                 p.succeeds(AuthStatusRequest {});
             }
-            p.succeeds(take("some", "a", "a\0"));
+            p.succeeds(revoke_permission("some", "a", "a\0"));
             p.succeeds(get_role("some"));
             p.fails(
-                take("some", "a", "a\0"),
-                PRECONDITION,
+                revoke_permission("some", "a", "a\0"),
+                FAILED_PRECONDITION,
                 "etcdserver: permission is not granted to the role",
             );
-            p.fails(take("who", "a", "b"), PRECONDITION, NO_ROLE);
+            p.fails(revoke_permission("who", "a", "b"), FAILED_PRECONDITION, NO_ROLE);
             p.succeeds(add_role("rest"));
-            p.succeeds(may("rest", Type::Readwrite, "x", "\0"));
+            p.succeeds(grant_permission("rest", Type::Readwrite, "x", "\0"));
             p.succeeds(add_role("gone"));
             p.succeeds(add_role("root"));
             p.succeeds(get_role("root"));
@@ -112,40 +124,44 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["auth/1/lifecycle", "auth/5/tokens", "errors/5/auth", "errors/8/token"],
         run: |p| {
-            p.fails(log_in("root", "secret"), PRECONDITION, "etcdserver: authentication is not enabled");
+            p.fails(
+                log_in("root", "secret"),
+                FAILED_PRECONDITION,
+                "etcdserver: authentication is not enabled",
+            );
             p.succeeds(AuthEnableRequest {});
-            p.fails(log_in("root", "wrong"), INVALID, BAD_PASSWORD);
-            p.fails(log_in("who", "x"), INVALID, BAD_PASSWORD);
+            p.fails(log_in("root", "wrong"), INVALID_ARGUMENT, BAD_PASSWORD);
+            p.fails(log_in("who", "x"), INVALID_ARGUMENT, BAD_PASSWORD);
             p.fails(
                 log_in("cert", "ignored"),
                 UNKNOWN,
                 "auth: authentication failed, password was given for no password user",
             );
             p.succeeds(log_in("bob", ""));
-            p.fails(AuthStatusRequest {}, INVALID, NOBODY);
-            p.fails(AuthEnableRequest {}, INVALID, NOBODY);
-            p.speak_as(Some("never-authenticated"));
+            p.fails(AuthStatusRequest {}, INVALID_ARGUMENT, EMPTY_USER);
+            p.fails(AuthEnableRequest {}, INVALID_ARGUMENT, EMPTY_USER);
+            p.set_user(Some("never-authenticated"));
             p.fails(get("b"), UNAUTHENTICATED, BAD_TOKEN);
             p.fails(put("b", "1"), UNAUTHENTICATED, BAD_TOKEN);
             p.succeeds(log_in("root", "secret"));
             p.succeeds(log_in("ann", "pass"));
-            p.speak_as(Some("root"));
+            p.set_user(Some("root"));
             p.succeeds(AuthStatusRequest {});
             p.succeeds(AuthEnableRequest {});
-            p.fails(delete_user("root"), INVALID, BAD_CHANGE);
-            p.fails(delete_role("root"), INVALID, BAD_CHANGE);
-            p.fails(revoke_role("root", "root"), INVALID, BAD_CHANGE);
+            p.fails(delete_user("root"), INVALID_ARGUMENT, INVALID_AUTH_MANAGEMENT);
+            p.fails(delete_role("root"), INVALID_ARGUMENT, INVALID_AUTH_MANAGEMENT);
+            p.fails(revoke_role("root", "root"), INVALID_ARGUMENT, INVALID_AUTH_MANAGEMENT);
             p.succeeds(change_password("ann", "new"));
-            p.speak_as(Some("ann"));
+            p.set_user(Some("ann"));
             p.fails(get("b"), UNAUTHENTICATED, BAD_TOKEN);
-            p.fails(log_in("ann", "pass"), INVALID, BAD_PASSWORD);
+            p.fails(log_in("ann", "pass"), INVALID_ARGUMENT, BAD_PASSWORD);
             p.succeeds(log_in("ann", "new"));
             p.succeeds(get("b"));
-            p.speak_as(Some("root"));
+            p.set_user(Some("root"));
             p.succeeds(AuthDisableRequest {});
             p.succeeds(AuthStatusRequest {});
             p.succeeds(AuthDisableRequest {});
-            p.speak_as(None);
+            p.set_user(None);
             p.succeeds(AuthStatusRequest {});
         },
     },
@@ -160,21 +176,21 @@ pub const CASES: &[Case] = &[
             }
             p.succeeds(PutRequest { lease: 8, ..put("c", "1") });
             p.succeeds(AuthEnableRequest {});
-            rights(p, None);
+            compare_permissions(p, None);
             p.succeeds(log_in("root", "secret"));
             p.succeeds(log_in("ann", "new"));
-            rights(p, Some("ann"));
-            rights(p, Some("root"));
+            compare_permissions(p, Some("ann"));
+            compare_permissions(p, Some("root"));
             p.succeeds(AuthDisableRequest {});
-            p.speak_as(None);
+            p.set_user(None);
         },
     },
 ];
 
 /// Makes a sample of calls from the KV, lease, maintenance, cluster, auth and health services as `user`, to
 /// compare which of them are permitted.
-fn rights(p: &mut Pair, user: Option<&str>) {
-    p.speak_as(user);
+fn compare_permissions(p: &mut Pair, user: Option<&str>) {
+    p.set_user(user);
     p.call(get("a"));
     p.call(get("c"));
     p.call(get(""));
@@ -261,13 +277,13 @@ fn delete_role(role: &str) -> AuthRoleDeleteRequest {
     AuthRoleDeleteRequest { role: role.into() }
 }
 
-fn may(name: &str, access: Type, key: &str, end: &str) -> AuthRoleGrantPermissionRequest {
+fn grant_permission(name: &str, access: Type, key: &str, end: &str) -> AuthRoleGrantPermissionRequest {
     let (key, range_end) = (key.as_bytes().to_vec().into(), end.as_bytes().to_vec().into());
     let perm = Some(Permission { perm_type: access as i32, key, range_end });
     AuthRoleGrantPermissionRequest { name: name.into(), perm }
 }
 
-fn take(role: &str, key: &str, end: &str) -> AuthRoleRevokePermissionRequest {
+fn revoke_permission(role: &str, key: &str, end: &str) -> AuthRoleRevokePermissionRequest {
     let (key, range_end) = (key.as_bytes().to_vec().into(), end.as_bytes().to_vec().into());
     AuthRoleRevokePermissionRequest { role: role.into(), key, range_end }
 }

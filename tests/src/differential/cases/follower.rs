@@ -9,26 +9,26 @@ use crate::harness::proto::etcdserverpb::{
 use super::super::build::{compact, del, get, hash_kv, op, put, txn};
 use super::super::call::{ADDED_ID, Call, OWN_ID, Outcome};
 use super::super::pair::Pair;
-use super::{Case, NOT_FOUND, PRECONDITION};
+use super::{Case, FAILED_PRECONDITION, NOT_FOUND};
 
 pub const CASES: &[Case] = &[Case {
     rows: &["cluster/2/learner-serves", "lease/4/follower", "lease/5/follower"],
     run: |p| {
         p.succeeds(put("second", "1"));
-        p.join();
-        refuse_as_learner(p);
-        p.turn(false);
-        p.wait_until(MemberPromoteRequest { id: ADDED_ID }, is_done);
-        p.turn(true);
-        p.wait_until(get("second"), is_done);
-        pass_on_as_follower(p);
+        p.add_learners();
+        check_learner_rejects_calls(p);
+        p.use_second_member(false);
+        p.wait_until(MemberPromoteRequest { id: ADDED_ID }, is_success);
+        p.use_second_member(true);
+        p.wait_until(get("second"), is_success);
+        check_follower_forwards_calls(p);
     },
 }];
 
-fn refuse_as_learner(p: &mut Pair) {
+fn check_learner_rejects_calls(p: &mut Pair) {
     p.succeeds(RangeRequest { serializable: true, ..get("second") });
     p.succeeds(StatusRequest {});
-    let refused: [Call; 14] = [
+    let rejected: [Call; 14] = [
         get("second").into(),
         put("second", "2").into(),
         del("second").into(),
@@ -44,12 +44,12 @@ fn refuse_as_learner(p: &mut Pair) {
         LeaseKeepAliveRequest { id: 1 }.into(),
         LeaseLeasesRequest {}.into(),
     ];
-    for call in refused {
-        p.fails(call, PRECONDITION, "etcdserver: rpc not supported for learner");
+    for call in rejected {
+        p.fails(call, FAILED_PRECONDITION, "etcdserver: rpc not supported for learner");
     }
 }
 
-fn pass_on_as_follower(p: &mut Pair) {
+fn check_follower_forwards_calls(p: &mut Pair) {
     p.succeeds(LeaseGrantRequest { id: 1, ttl: 100 });
     p.succeeds(PutRequest { lease: 1, ..put("second", "3") });
     for id in [1, 2] {
@@ -57,12 +57,12 @@ fn pass_on_as_follower(p: &mut Pair) {
         p.succeeds(LeaseTimeToLiveRequest { id, keys: true });
     }
     p.succeeds(LeaseLeasesRequest {});
-    p.fails(MoveLeaderRequest { target_id: OWN_ID }, PRECONDITION, "etcdserver: not leader");
+    p.fails(MoveLeaderRequest { target_id: OWN_ID }, FAILED_PRECONDITION, "etcdserver: not leader");
     p.succeeds(LeaseRevokeRequest { id: 1 });
     p.fails(LeaseRevokeRequest { id: 1 }, NOT_FOUND, "etcdserver: requested lease not found");
     p.succeeds(get("second"));
 }
 
-fn is_done(outcome: &Outcome) -> bool {
+fn is_success(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Reply { .. })
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::super::http1::HttpAnswer;
+use super::super::http1::HttpResponse;
 use super::Case;
 
 pub const CASES: &[Case] = &[
@@ -27,8 +27,8 @@ pub const CASES: &[Case] = &[
                 ("kv/deleterange", r#"{"key":"Zm9v","prev_kv":true}"#),
                 ("kv/compaction", r#"{"revision":"2"}"#),
                 ("kv/compaction", r#"{"revision":"2"}"#),
-                ("lease/grant", r#"{"ID":"7","TTL":"100"}"#),
-                ("lease/grant", r#"{"ID":7,"TTL":100}"#),
+                ("lease/grant", r#"{"ID":"7","DEFAULT_TTL_SECONDS":"100"}"#),
+                ("lease/grant", r#"{"ID":7,"DEFAULT_TTL_SECONDS":100}"#),
                 ("kv/lease/timetolive", r#"{"ID":7,"keys":true}"#),
                 ("lease/leases", "{}"),
                 ("kv/lease/revoke", r#"{"ID":7}"#),
@@ -43,46 +43,47 @@ pub const CASES: &[Case] = &[
             ];
             for (path, body) in calls {
                 let ignore_ttl = path.ends_with("timetolive") && !p.checks_timing();
-                let _ = p.post(&format!("/v3/{path}"), &[], body, |answer| {
-                    named(answer);
+                let _ = p.post(&format!("/v3/{path}"), &[], body, |response| {
+                    normalize_json(response);
                     if ignore_ttl {
-                        mask_remaining_ttl(answer);
+                        mask_remaining_ttl(response);
                     }
                 });
             }
-            let _ = p.post("/v3beta/kv/range", &[], r#"{"key":"YQ=="}"#, named);
-            let _ = p.post("/v3alpha/kv/range", &[], "{}", named);
+            let _ = p.post("/v3beta/kv/range", &[], r#"{"key":"YQ=="}"#, normalize_json);
+            let _ = p.post("/v3alpha/kv/range", &[], "{}", normalize_json);
             for method in ["GET", "PUT", "OPTIONS"] {
-                let _ = p.http_with(method, "/v3/kv/range", &[], named);
+                let _ = p.http_with(method, "/v3/kv/range", &[], normalize_json);
             }
         },
     },
     Case {
         rows: &["http/4/lines"],
         run: |p| {
-            let _ = p.post("/v3/lease/grant", &[], r#"{"ID":"8","TTL":"100"}"#, named);
-            let _ = p.post("/v3/lease/keepalive", &[], r#"{"ID":"8"}"#, named);
-            let _ = p.post("/v3/lease/keepalive", &[], r#"{"ID":"9"}"#, named);
-            let _ = p.post("/v3/lease/revoke", &[], r#"{"ID":"8"}"#, named);
+            let _ =
+                p.post("/v3/lease/grant", &[], r#"{"ID":"8","DEFAULT_TTL_SECONDS":"100"}"#, normalize_json);
+            let _ = p.post("/v3/lease/keepalive", &[], r#"{"ID":"8"}"#, normalize_json);
+            let _ = p.post("/v3/lease/keepalive", &[], r#"{"ID":"9"}"#, normalize_json);
+            let _ = p.post("/v3/lease/revoke", &[], r#"{"ID":"8"}"#, normalize_json);
         },
     },
     Case {
         rows: &["http/4/auth"],
         run: |p| {
             let root = r#"{"name":"root","password":"pw"}"#;
-            let _ = p.post("/v3/auth/user/add", &[], root, named);
-            let _ = p.post("/v3/auth/role/add", &[], r#"{"name":"root"}"#, named);
-            let _ = p.post("/v3/auth/user/grant", &[], r#"{"user":"root","role":"root"}"#, named);
-            let _ = p.post("/v3/auth/enable", &[], "{}", named);
+            let _ = p.post("/v3/auth/user/add", &[], root, normalize_json);
+            let _ = p.post("/v3/auth/role/add", &[], r#"{"name":"root"}"#, normalize_json);
+            let _ = p.post("/v3/auth/user/grant", &[], r#"{"user":"root","role":"root"}"#, normalize_json);
+            let _ = p.post("/v3/auth/enable", &[], "{}", normalize_json);
             let range = r#"{"key":"YQ=="}"#;
-            let _ = p.post("/v3/kv/range", &[], range, named);
+            let _ = p.post("/v3/kv/range", &[], range, normalize_json);
             for header in ["Authorization", "Grpc-Metadata-Token"] {
-                let _ = p.post("/v3/kv/range", &[(header, "wrong")], range, named);
+                let _ = p.post("/v3/kv/range", &[(header, "wrong")], range, normalize_json);
             }
-            let _ = p.post("/v3/auth/authenticate", &[], root, |answer| {
-                named(answer);
-                let token = answer.body.find("\"token\"").unwrap_or_default();
-                answer.body.truncate(token);
+            let _ = p.post("/v3/auth/authenticate", &[], root, |response| {
+                normalize_json(response);
+                let token = response.body.find("\"token\"").unwrap_or_default();
+                response.body.truncate(token);
             });
         },
     },
@@ -90,22 +91,22 @@ pub const CASES: &[Case] = &[
 
 /// Removes the parts of a JSON response that may differ: whitespace, the cluster ID, member ID and term, and
 /// the wording of parse errors.
-fn named(answer: &mut HttpAnswer) {
-    let lines = answer.body.lines().map(|line| {
+fn normalize_json(response: &mut HttpResponse) {
+    let lines = response.body.lines().map(|line| {
         let Ok(mut value) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
         mask(&mut value);
         value.to_string()
     });
-    answer.body = lines.collect::<Vec<_>>().join("\n");
+    response.body = lines.collect::<Vec<_>>().join("\n");
 }
 
 /// Replaces a positive remaining TTL, whose value depends on how quickly the calls were made.
-fn mask_remaining_ttl(answer: &mut HttpAnswer) {
-    if let Ok(mut value) = serde_json::from_str::<Value>(&answer.body)
+fn mask_remaining_ttl(response: &mut HttpResponse) {
+    if let Ok(mut value) = serde_json::from_str::<Value>(&response.body)
         && value["TTL"].as_str().is_some_and(|ttl| ttl.parse::<i64>().is_ok_and(|ttl| ttl > 0))
     {
         value["TTL"] = Value::String("N".into());
-        answer.body = value.to_string();
+        response.body = value.to_string();
     }
 }
 

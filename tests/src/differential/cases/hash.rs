@@ -13,7 +13,7 @@ fn physical(revision: i64) -> CompactionRequest {
 }
 
 /// Compares the hashes at all revisions from `from - 1` to one past the current revision, and at revision 0.
-fn all(p: &mut Pair, from: i64) {
+fn compare_hashes(p: &mut Pair, from: i64) {
     for revision in from - 1..=p.revision() + 1 {
         p.call(hash_kv(revision));
     }
@@ -45,7 +45,7 @@ pub const CASES: &[Case] = &[
         rows: &["kv/12/hash-kv"],
         run: |p| {
             write(p);
-            all(p, 2);
+            compare_hashes(p, 2);
         },
     },
     Case {
@@ -55,7 +55,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(physical(now - 7));
             p.fails(hash_kv(now - 8), OUT_OF_RANGE, COMPACTED);
             p.fails(hash_kv(now + 1), OUT_OF_RANGE, FUTURE);
-            all(p, now - 7);
+            compare_hashes(p, now - 7);
             p.succeeds(physical(now - 3));
             p.succeeds(physical(now));
             // The hash stored by a compaction stays available after its revision has become unreadable.
@@ -63,7 +63,7 @@ pub const CASES: &[Case] = &[
                 p.call(hash_kv(revision));
             }
             write(p);
-            all(p, now);
+            compare_hashes(p, now);
         },
     },
     Case {
@@ -74,10 +74,10 @@ pub const CASES: &[Case] = &[
             let at = p.revision();
             p.succeeds(put("h/2", "back"));
             p.succeeds(physical(at));
-            all(p, at);
+            compare_hashes(p, at);
             p.succeeds(del("h/2"));
             p.succeeds(physical(at + 1));
-            all(p, at + 1);
+            compare_hashes(p, at + 1);
         },
     },
     Case {
@@ -86,11 +86,11 @@ pub const CASES: &[Case] = &[
             let at = p.revision();
             p.succeeds(physical(at));
             p.succeeds(del_range("\0", "\0"));
-            all(p, at);
+            compare_hashes(p, at);
             p.succeeds(put("h/5", "1"));
-            all(p, at);
+            compare_hashes(p, at);
             p.succeeds(physical(at + 1));
-            all(p, at + 1);
+            compare_hashes(p, at + 1);
         },
     },
     Case {
@@ -114,7 +114,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(physical(at));
             p.restart();
             p.succeeds(hash_kv(at));
-            all(p, at);
+            compare_hashes(p, at);
         },
     },
 ];

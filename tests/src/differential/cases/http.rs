@@ -1,21 +1,21 @@
 //! Cases for the HTTP/1.1 endpoints on the client port, other than the JSON gateway (rows `http/1`,
 //! `http/2`).
 
-use super::super::http1::HttpAnswer;
+use super::super::http1::HttpResponse;
 use super::Case;
 
 pub const CASES: &[Case] = &[
     Case {
         rows: &["http/2/version", "http/1/port-sharing", "http/2/cors"],
         run: |p| {
-            let answer = p.http_with("GET", "/version", &[], canonical_json);
-            let fits = answer.is_ok_and(|answer| answer.status.ends_with("200 OK"));
-            p.expect(fits, "/version returns 200");
+            let response = p.http_with("GET", "/version", &[], canonical_json);
+            let as_expected = response.is_ok_and(|response| response.status.ends_with("200 OK"));
+            p.expect(as_expected, "/version returns 200");
             let _ = p.http_with("GET", "/version?x=1", &[], canonical_json);
             for method in ["POST", "PUT", "DELETE", "HEAD"] {
-                let _ = p.http_with(method, "/version", &[], |answer| {
+                let _ = p.http_with(method, "/version", &[], |response| {
                     if method == "HEAD" {
-                        canonical_json(answer);
+                        canonical_json(response);
                     }
                 });
             }
@@ -69,7 +69,7 @@ pub const CASES: &[Case] = &[
         rows: &["http/2/metrics"],
         run: |p| {
             for method in ["GET", "HEAD", "POST"] {
-                let _ = p.http_with(method, "/metrics", &[], |answer| answer.body.clear());
+                let _ = p.http_with(method, "/metrics", &[], |response| response.body.clear());
             }
         },
     },
@@ -121,29 +121,29 @@ pub const HOSTS: &[Case] = &[Case {
             ["one.host", "one.host:2379", "ONE.HOST", "two.host", "three.host", "127.0.0.1", "localhost"]
         {
             for path in ["/health", "/version", "/nope"] {
-                let _ = p.http_with("GET", path, &[("Host", host)], |answer| {
+                let _ = p.http_with("GET", path, &[("Host", host)], |response| {
                     if path == "/version" {
-                        canonical_json(answer);
+                        canonical_json(response);
                     }
                 });
             }
         }
-        let refused = p.http_with("GET", "/health", &[("Host", "three.host")], |_| {});
-        let fits = refused.is_ok_and(|answer| answer.status.starts_with("HTTP/1.1 421"));
-        p.expect(fits, "a host outside the whitelist is rejected with status 421");
+        let rejected = p.http_with("GET", "/health", &[("Host", "three.host")], |_| {});
+        let as_expected = rejected.is_ok_and(|response| response.status.starts_with("HTTP/1.1 421"));
+        p.expect(as_expected, "a host outside the whitelist is rejected with status 421");
     },
 }];
 
 /// Reformats a JSON body, because etcd's whitespace deliberately varies between builds.
-fn canonical_json(answer: &mut HttpAnswer) {
-    if let Ok(value) = serde_json::from_str::<serde_json::Value>(&answer.body) {
-        answer.body = value.to_string();
+fn canonical_json(response: &mut HttpResponse) {
+    if let Ok(value) = serde_json::from_str::<serde_json::Value>(&response.body) {
+        response.body = value.to_string();
     }
 }
 
 /// Sorts the lines of the body, because etcd lists its health checks in random order.
-pub fn sort_lines(answer: &mut HttpAnswer) {
-    let mut lines = answer.body.split_inclusive('\n').collect::<Vec<_>>();
+pub fn sort_lines(response: &mut HttpResponse) {
+    let mut lines = response.body.split_inclusive('\n').collect::<Vec<_>>();
     lines.sort_unstable();
-    answer.body = lines.concat();
+    response.body = lines.concat();
 }

@@ -17,9 +17,9 @@ use crate::harness::wire::{Request, frame_message};
 use super::super::build::{del, get, op, put, range, txn};
 use super::super::call::{OWN_ID, Outcome, Reply};
 use super::super::pair::Pair;
-use super::{Case, DATA_LOSS, EXHAUSTED, NOT_FOUND, OUT_OF_RANGE, PRECONDITION};
+use super::{Case, DATA_LOSS, FAILED_PRECONDITION, NOT_FOUND, OUT_OF_RANGE, RESOURCE_EXHAUSTED};
 
-const MISSING: &str = "etcdserver: requested lease not found";
+const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 pub const CASES: &[Case] = &[
@@ -38,7 +38,7 @@ pub const CASES: &[Case] = &[
         run: |p| {
             for id in [21, -21, i64::MIN] {
                 p.succeeds(grant(id, 100));
-                p.fails(grant(id, 100), PRECONDITION, "etcdserver: lease already exists");
+                p.fails(grant(id, 100), FAILED_PRECONDITION, "etcdserver: lease already exists");
                 p.succeeds(revoke(id));
                 p.succeeds(grant(id, 100));
                 p.succeeds(revoke(id));
@@ -69,18 +69,18 @@ pub const CASES: &[Case] = &[
             p.succeeds(attach("attach/d", 0));
             p.succeeds(PutRequest { ignore_lease: true, ..put("attach/a", "2") });
             p.succeeds(txn([], [op(attach("attach/t", 41)), op(attach("attach/u", 42))], []));
-            p.succeeds(left(41, true));
-            p.succeeds(left(42, true));
+            p.succeeds(time_to_live(41, true));
+            p.succeeds(time_to_live(42, true));
             p.succeeds(range("attach/", "attach0"));
             p.succeeds(RangeRequest { keys_only: true, ..range("attach/", "attach0") });
-            let of_lease = Compare {
+            let lease_compare = Compare {
                 key: b"attach/a".as_slice().into(),
                 result: CompareResult::Equal as i32,
                 target: CompareTarget::Lease as i32,
                 target_union: Some(TargetUnion::Lease(41)),
                 ..Default::default()
             };
-            p.succeeds(txn([of_lease], [op(get("attach/a"))], []));
+            p.succeeds(txn([lease_compare], [op(get("attach/a"))], []));
             p.succeeds(revoke(41));
             p.succeeds(range("attach/", "attach0"));
             p.succeeds(revoke(42));
@@ -90,11 +90,15 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["lease/2/unknown", "errors/2/lease-not-found"],
         run: |p| {
-            p.fails(attach("unknown", 51), NOT_FOUND, MISSING);
-            p.fails(txn([], [op(put("unknown/2", "1")), op(attach("unknown", 51))], []), NOT_FOUND, MISSING);
+            p.fails(attach("unknown", 51), NOT_FOUND, LEASE_NOT_FOUND);
+            p.fails(
+                txn([], [op(put("unknown/2", "1")), op(attach("unknown", 51))], []),
+                NOT_FOUND,
+                LEASE_NOT_FOUND,
+            );
             p.succeeds(get("unknown/2"));
-            p.fails(revoke(51), NOT_FOUND, MISSING);
-            p.fails(revoke(0), NOT_FOUND, MISSING);
+            p.fails(revoke(51), NOT_FOUND, LEASE_NOT_FOUND);
+            p.fails(revoke(0), NOT_FOUND, LEASE_NOT_FOUND);
         },
     },
     Case {
@@ -109,7 +113,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(put("revoke/after", "1"));
             p.succeeds(grant(61, 100));
             p.succeeds(revoke(61));
-            p.fails(revoke(61), NOT_FOUND, MISSING);
+            p.fails(revoke(61), NOT_FOUND, LEASE_NOT_FOUND);
             p.succeeds(put("revoke/after", "2"));
         },
     },
@@ -121,10 +125,10 @@ pub const CASES: &[Case] = &[
             p.succeeds(keep_alive(72));
             p.succeeds(keep_alive(0));
             p.succeeds(put("keep-alive", "1"));
-            let outcome = p.raw(&stream(&[71, 72, 71, -5, 71]));
+            let outcome = p.raw(&keep_alive_stream(&[71, 72, 71, -5, 71]));
             p.expect(outcome.is_ok(), "a stream of five keep-alive requests completes");
-            let _ = p.raw(&stream(&[]));
-            let _ = p.raw(&stream(&[71]).with_body(frame_message(b"\x08", false)));
+            let _ = p.raw(&keep_alive_stream(&[]));
+            let _ = p.raw(&keep_alive_stream(&[71]).with_body(frame_message(b"\x08", false)));
             p.succeeds(revoke(71));
             p.succeeds(keep_alive(71));
         },
@@ -142,11 +146,11 @@ pub const CASES: &[Case] = &[
                 range("expiry/", "expiry0"),
                 |outcome| matches!(outcome.reply(), Some(Reply::Range(response)) if response.count == 0),
             );
-            p.succeeds(left(81, true));
+            p.succeeds(time_to_live(81, true));
             p.succeeds(keep_alive(81));
             p.succeeds(range("expiry/", "expiry0"));
             p.succeeds(put("expiry/after", "1"));
-            p.fails(revoke(81), NOT_FOUND, MISSING);
+            p.fails(revoke(81), NOT_FOUND, LEASE_NOT_FOUND);
         },
     },
     Case {
@@ -154,16 +158,16 @@ pub const CASES: &[Case] = &[
         run: |p| {
             p.succeeds(grant(91, 50));
             p.succeeds(attach("left/a", 91));
-            p.succeeds(left(91, false));
-            let outcome = p.succeeds(left(91, true));
+            p.succeeds(time_to_live(91, false));
+            let outcome = p.succeeds(time_to_live(91, true));
             if p.checks_timing() {
                 let truncated = matches!(outcome.reply(), Some(Reply::LeaseTimeToLive(r)) if r.ttl == 49 && r.granted_ttl == 50);
                 p.expect(truncated, "the remaining TTL is rounded down to whole seconds");
             }
-            p.succeeds(left(92, true));
-            p.succeeds(left(0, false));
+            p.succeeds(time_to_live(92, true));
+            p.succeeds(time_to_live(0, false));
             p.succeeds(revoke(91));
-            p.succeeds(left(91, true));
+            p.succeeds(time_to_live(91, true));
         },
     },
     Case {
@@ -178,12 +182,12 @@ pub const CASES: &[Case] = &[
             p.succeeds(get("restart/a"));
             // After a restart, the remaining TTL is the granted TTL plus an election timeout, minus the time
             // since the restart. The servers restart at different times, so the values are not compared.
-            for loosely in [left(101, true), left(101, false)] {
-                p.succeeds_loosely(loosely);
+            for request in [time_to_live(101, true), time_to_live(101, false)] {
+                p.succeeds_uncompared(request);
             }
-            p.fails(grant(101, 60), PRECONDITION, "etcdserver: lease already exists");
+            p.fails(grant(101, 60), FAILED_PRECONDITION, "etcdserver: lease already exists");
             p.succeeds(keep_alive(101));
-            p.succeeds(left(101, true));
+            p.succeeds(time_to_live(101, true));
             p.succeeds(revoke(101));
             p.succeeds(range("restart/", "restart0"));
         },
@@ -209,7 +213,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(get("alarms"));
             p.succeeds(grant(121, 100));
             p.succeeds(alarm(AlarmAction::Activate, AlarmType::Nospace));
-            p.fails(grant(122, 100), EXHAUSTED, "etcdserver: mvcc: database space exceeded");
+            p.fails(grant(122, 100), RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded");
             p.succeeds(keep_alive(121));
             p.succeeds(revoke(121));
             p.succeeds(alarm(AlarmAction::Deactivate, AlarmType::Nospace));
@@ -217,7 +221,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(alarm(AlarmAction::Activate, AlarmType::Corrupt));
             p.fails(grant(122, 100), DATA_LOSS, "etcdserver: corrupt cluster");
             p.fails(revoke(121), DATA_LOSS, "etcdserver: corrupt cluster");
-            p.succeeds(left(121, false));
+            p.succeeds(time_to_live(121, false));
             p.succeeds(alarm(AlarmAction::Deactivate, AlarmType::Corrupt));
             p.succeeds(revoke(121));
         },
@@ -234,14 +238,14 @@ pub const RENEWAL: &[Case] = &[Case {
         sleep(Duration::from_millis(2000));
         p.succeeds(keep_alive(81));
         sleep(Duration::from_millis(2000));
-        p.succeeds(left(81, true));
+        p.succeeds(time_to_live(81, true));
         p.succeeds(range("expiry/", "expiry0"));
         sleep(Duration::from_millis(2600));
-        p.succeeds(left(81, true));
+        p.succeeds(time_to_live(81, true));
         p.succeeds(keep_alive(81));
         p.succeeds(range("expiry/", "expiry0"));
         p.succeeds(put("expiry/after", "1"));
-        p.fails(revoke(81), NOT_FOUND, MISSING);
+        p.fails(revoke(81), NOT_FOUND, LEASE_NOT_FOUND);
     },
 }];
 
@@ -252,15 +256,15 @@ pub const QUOTA: &[Case] = &[Case {
         p.succeeds(grant(1, 1000));
         p.wait_until(
             put("quota/fill", vec![b'v'; 20_000]),
-            |outcome| matches!(outcome, Outcome::Error(status) if status.code == EXHAUSTED),
+            |outcome| matches!(outcome, Outcome::Error(status) if status.code == RESOURCE_EXHAUSTED),
         );
-        p.fails(grant(2, 100), EXHAUSTED, "etcdserver: mvcc: database space exceeded");
-        p.succeeds_loosely(revoke(1));
+        p.fails(grant(2, 100), RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded");
+        p.succeeds_uncompared(revoke(1));
     },
 }];
 
 /// Cases for servers with a long election timeout, which raises the minimum TTL.
-pub const SLOW: &[Case] =
+pub const LONG_ELECTION_TIMEOUT: &[Case] =
     &[Case { rows: &["lease/1/least-ttl-by-election"], run: |p| grant_and_revoke(p, &[1, 7, 8, 9]) }];
 
 /// Compares the TTL that the servers grant for each of the requested `ttls`, and revokes the leases.
@@ -271,7 +275,7 @@ fn grant_and_revoke(p: &mut Pair, ttls: &[i64]) {
             p.succeeds(revoke(id));
         } else {
             // On a slow machine, a short lease may already have expired.
-            p.each(revoke(id).into(), |_| Vec::new());
+            p.call_each(revoke(id).into(), |_| Vec::new());
         }
     }
 }
@@ -288,7 +292,7 @@ fn keep_alive(id: i64) -> LeaseKeepAliveRequest {
     LeaseKeepAliveRequest { id }
 }
 
-fn left(id: i64, keys: bool) -> LeaseTimeToLiveRequest {
+fn time_to_live(id: i64, keys: bool) -> LeaseTimeToLiveRequest {
     LeaseTimeToLiveRequest { id, keys }
 }
 
@@ -301,7 +305,7 @@ fn alarm(action: AlarmAction, alarm: AlarmType) -> AlarmRequest {
 }
 
 /// Returns a keep-alive stream that sends one request per ID, without waiting for responses in between.
-fn stream(ids: &[i64]) -> Request {
+fn keep_alive_stream(ids: &[i64]) -> Request {
     let messages = ids.iter().map(|&id| frame_message(&keep_alive(id).encode_to_vec(), false));
     Request::grpc(KEEP_ALIVE, &[]).with_body(messages.collect::<Vec<_>>().concat())
 }
@@ -309,7 +313,7 @@ fn stream(ids: &[i64]) -> Request {
 /// Revokes the leases left over from other cases. Each server is handled separately, because it chose some of
 /// the IDs itself.
 fn revoke_all(p: &mut Pair) {
-    p.each(LeaseLeasesRequest {}.into(), |outcome| {
+    p.call_each(LeaseLeasesRequest {}.into(), |outcome| {
         let Outcome::Reply { reply, .. } = outcome else { return Vec::new() };
         let Reply::LeaseLeases(leases) = *reply else { return Vec::new() };
         leases.leases.into_iter().map(|lease| revoke(lease.id).into()).collect()

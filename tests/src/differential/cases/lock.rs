@@ -7,10 +7,10 @@ use crate::harness::proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
 use crate::harness::proto::v3lockpb::{LockRequest, UnlockRequest};
-use crate::harness::wire::End;
+use crate::harness::wire::StreamEnd;
 
 use super::super::build::range;
-use super::super::call::{Call, Names, Outcome, RawBody, Reply};
+use super::super::call::{Call, Normalizer, Outcome, RawBody, Reply};
 use super::super::pair::Pair;
 use super::{Case, UNKNOWN};
 
@@ -22,7 +22,7 @@ pub const CASES: &[Case] = &[
             p.succeeds(lock("l", 7));
             p.succeeds(lock("l", 7));
             p.succeeds(range("l/", "l0"));
-            given_up(p, lock("l", 8));
+            block_until_deadline(p, lock("l", 8));
             // A waiter that has timed out must not leave its key behind.
             p.succeeds(range("l/", "l0"));
             p.succeeds(unlock("l/7"));
@@ -50,21 +50,21 @@ pub const CASES: &[Case] = &[
                 },
                 _ => None,
             };
-            let leading = key(outcome);
+            let leader_key = key(outcome);
             p.succeeds(leader("e"));
             p.succeeds(CampaignRequest { value: b"two"[..].into(), ..first });
             p.succeeds(leader("e"));
-            given_up(p, campaign("e", 8, "other"));
+            block_until_deadline(p, campaign("e", 8, "other"));
             p.succeeds(range("e/", "e0"));
-            p.succeeds(ProclaimRequest { leader: leading.clone(), value: b"three"[..].into() });
+            p.succeeds(ProclaimRequest { leader: leader_key.clone(), value: b"three"[..].into() });
             p.succeeds(leader("e"));
-            let stale = leading.clone().map(|leading| LeaderKey { rev: 1, ..leading });
+            let stale = leader_key.clone().map(|leader_key| LeaderKey { rev: 1, ..leader_key });
             let not_leader = ProclaimRequest { leader: stale.clone(), value: b"four"[..].into() };
             p.fails(not_leader, UNKNOWN, "election: not leader");
             p.succeeds(ResignRequest { leader: stale });
             p.succeeds(leader("e"));
-            p.succeeds(ResignRequest { leader: leading.clone() });
-            p.succeeds(ResignRequest { leader: leading });
+            p.succeeds(ResignRequest { leader: leader_key.clone() });
+            p.succeeds(ResignRequest { leader: leader_key });
             p.fails(leader("e"), UNKNOWN, "election: no leader");
             let missing = "\"leader\" field must be provided";
             p.fails(ProclaimRequest::default(), UNKNOWN, missing);
@@ -92,14 +92,14 @@ fn revoke(p: &mut Pair) {
 ///
 /// This runs only when timing is checked. A client cannot tell when a server has started to wait, and a
 /// deadline that expires earlier leaves a different revision behind.
-fn given_up(p: &mut Pair, call: impl Into<Call>) {
+fn block_until_deadline(p: &mut Pair, call: impl Into<Call>) {
     if !p.checks_timing() {
         return;
     }
-    let request = call.into().request(&Names::default()).with_timeout(Duration::from_millis(500));
+    let request = call.into().request(&Normalizer::default()).with_timeout(Duration::from_millis(500));
     // A server may end an expired call with either a status or a stream reset, so the response is ignored.
     let _ = p.raw_with(&request, |outcome| {
-        (outcome.shape, outcome.end) = (String::new(), End::Stream);
+        (outcome.shape, outcome.end) = (String::new(), StreamEnd::Stream);
         (outcome.blocks, outcome.body) = (Vec::new(), RawBody::Replies(Vec::new()));
     });
     std::thread::sleep(Duration::from_millis(300));

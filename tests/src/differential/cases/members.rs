@@ -16,7 +16,9 @@ use crate::harness::wire::{Conn, Request, Status};
 use super::super::build::{get, hash_kv, put};
 use super::super::call::{ADDED_ID, Call, OWN_ID, Reply};
 use super::super::pair::Pair;
-use super::{Case, EXPIRED, INVALID, NOT_FOUND, PRECONDITION, UNAVAILABLE, UNKNOWN};
+use super::{
+    Case, DEADLINE_EXCEEDED, FAILED_PRECONDITION, INVALID_ARGUMENT, NOT_FOUND, UNAVAILABLE, UNKNOWN,
+};
 
 const BAD_URLS: &str = "etcdserver: given member URLs are invalid";
 const UNKNOWN_MEMBER: &str = "etcdserver: member not found";
@@ -25,7 +27,7 @@ const NO_LEADER: &str = "etcdserver: no leader";
 const TOO_FEW: &str = "etcdserver: re-configuration failed due to not enough started members";
 
 /// A peer URL at which nothing listens.
-const ELSEWHERE: &str = "http://127.0.0.1:1";
+const UNUSED_URL: &str = "http://127.0.0.1:1";
 
 pub const CASES: &[Case] = &[
     Case {
@@ -38,14 +40,14 @@ pub const CASES: &[Case] = &[
                 &["http://127.0.0.1"],
                 &["http://127.0.0.1:1/"],
                 &["ftp://127.0.0.1:1"],
-                &[ELSEWHERE, "http://a:b"],
+                &[UNUSED_URL, "http://a:b"],
                 &["http://127.0.0.1:1,http://127.0.0.1:2"],
             ];
             for urls in lists {
-                p.fails(add(urls, true), INVALID, BAD_URLS);
+                p.fails(add(urls, true), INVALID_ARGUMENT, BAD_URLS);
             }
-            p.fails(add(&["http://PEER"], true), PRECONDITION, URL_EXISTS);
-            p.fails(add(&["http://PEER"], false), PRECONDITION, URL_EXISTS);
+            p.fails(add(&["http://PEER"], true), FAILED_PRECONDITION, URL_EXISTS);
+            p.fails(add(&["http://PEER"], false), FAILED_PRECONDITION, URL_EXISTS);
         },
     },
     Case {
@@ -55,44 +57,44 @@ pub const CASES: &[Case] = &[
             for id in [0, 12345] {
                 p.fails(MemberRemoveRequest { id }, NOT_FOUND, UNKNOWN_MEMBER);
                 p.fails(MemberPromoteRequest { id }, NOT_FOUND, UNKNOWN_MEMBER);
-                p.fails(update(id, &[ELSEWHERE]), NOT_FOUND, UNKNOWN_MEMBER);
+                p.fails(update(id, &[UNUSED_URL]), NOT_FOUND, UNKNOWN_MEMBER);
                 let text = "etcdserver: bad leader transferee";
-                p.fails(MoveLeaderRequest { target_id: id }, PRECONDITION, text);
+                p.fails(MoveLeaderRequest { target_id: id }, FAILED_PRECONDITION, text);
             }
             p.fails(MemberRemoveRequest { id: OWN_ID }, UNKNOWN, TOO_FEW);
             let text = "etcdserver: can only promote a learner member";
-            p.fails(MemberPromoteRequest { id: OWN_ID }, PRECONDITION, text);
+            p.fails(MemberPromoteRequest { id: OWN_ID }, FAILED_PRECONDITION, text);
             p.succeeds(MoveLeaderRequest { target_id: OWN_ID });
         },
     },
     Case {
         rows: &["cluster/2/learner"],
         run: |p| {
-            p.succeeds(add(&["unix://a/b", " HTTP://127.0.0.1:3 ", ELSEWHERE], true));
+            p.succeeds(add(&["unix://a/b", " HTTP://127.0.0.1:3 ", UNUSED_URL], true));
             p.succeeds(MemberListRequest { linearizable: true });
             let text = "etcdserver: too many learner members in cluster";
-            p.fails(add(&["http://127.0.0.1:4"], true), PRECONDITION, text);
-            p.fails(add(&[ELSEWHERE], true), PRECONDITION, URL_EXISTS);
+            p.fails(add(&["http://127.0.0.1:4"], true), FAILED_PRECONDITION, text);
+            p.fails(add(&[UNUSED_URL], true), FAILED_PRECONDITION, URL_EXISTS);
             let text = "etcdserver: can only promote a learner member which is in sync with leader";
-            p.fails(MemberPromoteRequest { id: ADDED_ID }, PRECONDITION, text);
+            p.fails(MemberPromoteRequest { id: ADDED_ID }, FAILED_PRECONDITION, text);
             let text = "etcdserver: bad leader transferee";
-            p.fails(MoveLeaderRequest { target_id: ADDED_ID }, PRECONDITION, text);
-            p.fails(update(ADDED_ID, &["http://PEER"]), PRECONDITION, URL_EXISTS);
-            p.fails(update(OWN_ID, &[ELSEWHERE]), PRECONDITION, URL_EXISTS);
+            p.fails(MoveLeaderRequest { target_id: ADDED_ID }, FAILED_PRECONDITION, text);
+            p.fails(update(ADDED_ID, &["http://PEER"]), FAILED_PRECONDITION, URL_EXISTS);
+            p.fails(update(OWN_ID, &[UNUSED_URL]), FAILED_PRECONDITION, URL_EXISTS);
             p.succeeds(update(ADDED_ID, &["http://b:2", "http://a:1", "http://b:2"]));
             p.succeeds(put("members", "1"));
             p.succeeds(StatusRequest {});
             p.succeeds(MemberRemoveRequest { id: ADDED_ID });
             p.fails(MemberRemoveRequest { id: ADDED_ID }, NOT_FOUND, UNKNOWN_MEMBER);
             p.fails(MemberPromoteRequest { id: ADDED_ID }, NOT_FOUND, UNKNOWN_MEMBER);
-            p.fails(update(ADDED_ID, &[ELSEWHERE]), NOT_FOUND, UNKNOWN_MEMBER);
+            p.fails(update(ADDED_ID, &[UNUSED_URL]), NOT_FOUND, UNKNOWN_MEMBER);
             p.succeeds(MemberListRequest { linearizable: false });
         },
     },
     Case {
         rows: &["cluster/2/persisted"],
         run: |p| {
-            p.succeeds(add(&[ELSEWHERE], true));
+            p.succeeds(add(&[UNUSED_URL], true));
             p.restart();
             p.succeeds(MemberListRequest { linearizable: true });
             p.succeeds(MemberRemoveRequest { id: ADDED_ID });
@@ -107,7 +109,7 @@ pub const CASES: &[Case] = &[
             // cannot be that of the member which the previous case removed.
             p.succeeds(add(&["http://127.0.0.1:5"], false));
             p.wait_within(
-                NO_MAJORITY,
+                STEP_DOWN_TIME,
                 StatusRequest {},
                 |outcome| matches!(outcome.reply(), Some(Reply::Status(status)) if status.leader == 0),
             );
@@ -116,52 +118,56 @@ pub const CASES: &[Case] = &[
             p.succeeds(RangeRequest { serializable: true, ..get("members") });
             p.succeeds(hash_kv(0));
             p.succeeds(LeaseLeasesRequest {});
-            compare_refusals(p);
+            compare_quorum_errors(p);
             for call in
                 [put("members", "3").into(), RangeRequest { serializable: true, ..get("members") }.into()]
             {
                 let outcome = p.raw(&request(&call).with("hasleader", "true"));
-                let fits = outcome.is_ok_and(|outcome| format!("{outcome:?}").contains(NO_LEADER));
-                p.expect(fits, "a call with hasleader fails with the no-leader error");
+                let as_expected = outcome.is_ok_and(|outcome| format!("{outcome:?}").contains(NO_LEADER));
+                p.expect(as_expected, "a call with hasleader fails with the no-leader error");
             }
-            p.fails(MoveLeaderRequest { target_id: OWN_ID }, PRECONDITION, "etcdserver: not leader");
+            p.fails(MoveLeaderRequest { target_id: OWN_ID }, FAILED_PRECONDITION, "etcdserver: not leader");
         },
     },
 ];
 
 /// Compares the errors of calls that need a quorum. Each call blocks until the server's request timeout, so
 /// they are made concurrently, on separate connections.
-fn compare_refusals(p: &mut Pair) {
-    let late = "context deadline exceeded";
-    let refusals: [(Call, i32, &str); 6] = [
-        (put("members", "3").into(), EXPIRED, late),
-        (LeaseGrantRequest { id: 1, ttl: 60 }.into(), EXPIRED, late),
-        (AlarmRequest::default().into(), EXPIRED, late),
+fn compare_quorum_errors(p: &mut Pair) {
+    let deadline_exceeded = "context deadline exceeded";
+    let expected_errors: [(Call, i32, &str); 6] = [
+        (put("members", "3").into(), DEADLINE_EXCEEDED, deadline_exceeded),
+        (LeaseGrantRequest { id: 1, ttl: 60 }.into(), DEADLINE_EXCEEDED, deadline_exceeded),
+        (AlarmRequest::default().into(), DEADLINE_EXCEEDED, deadline_exceeded),
         (get("members").into(), UNAVAILABLE, "etcdserver: request timed out"),
         (LeaseTimeToLiveRequest { id: 1, keys: false }.into(), UNAVAILABLE, NO_LEADER),
         (LeaseKeepAliveRequest { id: 1 }.into(), UNAVAILABLE, NO_LEADER),
     ];
     let outcomes = p.addresses().map(|address| {
         thread::scope(|scope| {
-            let calls = refusals.each_ref().map(|(call, ..)| scope.spawn(|| refusal(address, call)));
+            let calls =
+                expected_errors.each_ref().map(|(call, ..)| scope.spawn(|| call_status(address, call)));
             calls.map(|call| call.join().expect("the calling thread panicked"))
         })
     });
-    for ((call, code, text), (expected, found)) in refusals.iter().zip(outcomes[0].iter().zip(&outcomes[1])) {
-        p.compare_stream(call.name(), expected, found);
-        let fits = expected.as_ref().is_ok_and(|status| status.code == *code && status.message == *text);
-        p.expect(fits, &format!("{} fails with {code} {text:?} (got {expected:?})", call.name()));
+    for ((call, code, text), (expected, found)) in
+        expected_errors.iter().zip(outcomes[0].iter().zip(&outcomes[1]))
+    {
+        p.compare_values(call.name(), expected, found);
+        let as_expected =
+            expected.as_ref().is_ok_and(|status| status.code == *code && status.message == *text);
+        p.expect(as_expected, &format!("{} fails with {code} {text:?} (got {expected:?})", call.name()));
     }
 }
 
 /// Makes `call` on a new connection and returns its gRPC status.
-fn refusal(address: SocketAddr, call: &Call) -> Result<Status, String> {
-    let answer = || {
+fn call_status(address: SocketAddr, call: &Call) -> Result<Status, String> {
+    let exchange = || {
         let mut conn = Conn::open(address)?;
-        conn.set_patience(REFUSAL_MAX)?;
+        conn.set_read_timeout(NO_QUORUM_TIMEOUT)?;
         conn.exchange(&request(call))
     };
-    answer().map_err(|error: io::Error| error.to_string())?.status().ok_or_else(|| "no status".to_owned())
+    exchange().map_err(|error: io::Error| error.to_string())?.status().ok_or_else(|| "no status".to_owned())
 }
 
 fn request(call: &Call) -> Request {
@@ -170,17 +176,17 @@ fn request(call: &Call) -> Request {
 
 /// Timeout for a call without a quorum. A read can take two request timeouts: it first waits for the previous
 /// read index request to fail, and then for its own.
-const REFUSAL_MAX: Duration = Duration::from_secs(60);
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time within which a leader steps down after losing its quorum.
-const NO_MAJORITY: Duration = Duration::from_secs(3);
+const STEP_DOWN_TIME: Duration = Duration::from_secs(3);
 
 /// Cases for servers with `--strict-reconfig-check=false`.
-pub const LAX: &[Case] = &[Case {
+pub const NOT_STRICT: &[Case] = &[Case {
     rows: &["cluster/2/not-strict"],
     run: |p| {
         p.succeeds(MemberListRequest { linearizable: true });
-        p.succeeds(add(&[ELSEWHERE], true));
+        p.succeeds(add(&[UNUSED_URL], true));
         p.succeeds(MemberRemoveRequest { id: ADDED_ID });
         p.fails(MemberRemoveRequest { id: 12345 }, NOT_FOUND, UNKNOWN_MEMBER);
     },

@@ -66,7 +66,7 @@ const GROUPS: &[Group] = &[
     Group {
         name: "leases, slow elections",
         flags: &["--heartbeat-interval=500", "--election-timeout=5000"],
-        cases: lease::SLOW,
+        cases: lease::LONG_ELECTION_TIMEOUT,
     },
     Group { name: "wire", flags: &[], cases: wire::CASES },
     Group { name: "wire, stream cap", flags: &["--max-concurrent-streams=100"], cases: wire::STREAM_CAP },
@@ -74,13 +74,17 @@ const GROUPS: &[Group] = &[
     Group {
         name: "watch, progress",
         flags: &["--watch-progress-notify-interval=1s"],
-        cases: watch::NOTIFIED,
+        cases: watch::PROGRESS_NOTIFY,
     },
     Group { name: "http", flags: &[], cases: http::CASES },
     Group { name: "JSON gateway", flags: &["--bcrypt-cost=4"], cases: gateway::CASES },
     Group { name: "http, hosts", flags: &["--host-whitelist=one.host,two.host"], cases: http::HOSTS },
     Group { name: "members", flags: &[], cases: members::CASES },
-    Group { name: "members, not strict", flags: &["--strict-reconfig-check=false"], cases: members::LAX },
+    Group {
+        name: "members, not strict",
+        flags: &["--strict-reconfig-check=false"],
+        cases: members::NOT_STRICT,
+    },
     Group { name: "auth", flags: &["--bcrypt-cost=4"], cases: auth::CASES },
     Group { name: "locks and elections", flags: &[], cases: lock::CASES },
     // The long election timeout keeps a stall of the machine from causing a leader change.
@@ -89,7 +93,7 @@ const GROUPS: &[Group] = &[
     Group {
         name: "pings to clients",
         flags: &["--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"],
-        cases: time::ASKED,
+        cases: time::KEEPALIVE,
     },
     Group {
         name: "periodic compaction",
@@ -116,16 +120,16 @@ const SLOW_GROUPS: &[Group] = &[Group {
         "--auto-compaction-retention=10",
         "--feature-gates=LeaseCheckpoint=true",
     ],
-    cases: time::MINUTES,
+    cases: time::FIVE_MINUTE_TIMERS,
 }];
 
 // gRPC status codes and etcd's error messages.
-const INVALID: i32 = 3;
+const INVALID_ARGUMENT: i32 = 3;
 const NOT_FOUND: i32 = 5;
 const UNKNOWN: i32 = 2;
-const EXPIRED: i32 = 4;
-const EXHAUSTED: i32 = 8;
-const PRECONDITION: i32 = 9;
+const DEADLINE_EXCEEDED: i32 = 4;
+const RESOURCE_EXHAUSTED: i32 = 8;
+const FAILED_PRECONDITION: i32 = 9;
 const OUT_OF_RANGE: i32 = 11;
 const UNAVAILABLE: i32 = 14;
 const DATA_LOSS: i32 = 15;
@@ -162,8 +166,9 @@ pub fn run_cases(
         Suite::Slow => &[SLOW_GROUPS],
     };
     for group in groups.iter().copied().flatten() {
-        let wanted = |case: &&Case| case.rows.iter().any(|row| only.is_none_or(|only| row.starts_with(only)));
-        let mut cases = group.cases.iter().filter(wanted).peekable();
+        let is_selected =
+            |case: &&Case| case.rows.iter().any(|row| only.is_none_or(|only| row.starts_with(only)));
+        let mut cases = group.cases.iter().filter(is_selected).peekable();
         if cases.peek().is_none() {
             continue;
         }
@@ -173,11 +178,11 @@ pub fn run_cases(
             pair.enable_timing_checks();
         }
         // Ignore a failure here. If HTTP does not work, the HTTP cases report it.
-        let _ = pair.settle();
+        let _ = pair.wait_for_storage_version();
         for case in cases {
-            pair.begin(case.rows);
+            pair.begin_case(case.rows);
             (case.run)(&mut pair);
-            pair.revive();
+            pair.restart_exited();
             report.add(case.rows, pair.take_findings());
         }
         let seconds = start.elapsed().as_secs_f64();

@@ -3,7 +3,7 @@
 use crate::harness::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 
 use super::super::build::{del, del_range, get, op, put, range, txn};
-use super::{Case, INVALID, NOT_FOUND};
+use super::{Case, INVALID_ARGUMENT, NOT_FOUND};
 
 pub const CASES: &[Case] = &[
     Case {
@@ -34,24 +34,24 @@ pub const CASES: &[Case] = &[
         rows: &["kv/4/ignore-value", "errors/1/value-provided", "errors/1/key-not-found"],
         run: |p| {
             let ignore = |value: &str| PutRequest { ignore_value: true, ..put("iv", value) };
-            p.fails(ignore(""), INVALID, "etcdserver: key not found");
+            p.fails(ignore(""), INVALID_ARGUMENT, "etcdserver: key not found");
             p.succeeds(put("iv", "kept"));
             p.succeeds(PutRequest { prev_kv: true, ..ignore("") });
             p.succeeds(get("iv"));
-            p.fails(ignore("given"), INVALID, "etcdserver: value is provided");
+            p.fails(ignore("given"), INVALID_ARGUMENT, "etcdserver: value is provided");
             p.succeeds(del("iv"));
-            p.fails(ignore(""), INVALID, "etcdserver: key not found");
+            p.fails(ignore(""), INVALID_ARGUMENT, "etcdserver: key not found");
         },
     },
     Case {
         rows: &["kv/4/ignore-lease", "errors/1/lease-provided", "errors/1/key-not-found"],
         run: |p| {
             let ignore = |lease| PutRequest { ignore_lease: true, lease, ..put("il", "v") };
-            p.fails(ignore(0), INVALID, "etcdserver: key not found");
+            p.fails(ignore(0), INVALID_ARGUMENT, "etcdserver: key not found");
             p.succeeds(put("il", "1"));
             p.succeeds(ignore(0));
             p.succeeds(get("il"));
-            p.fails(ignore(5), INVALID, "etcdserver: lease is provided");
+            p.fails(ignore(5), INVALID_ARGUMENT, "etcdserver: lease is provided");
             p.succeeds(PutRequest { ignore_value: true, value: Default::default(), ..ignore(0) });
         },
     },

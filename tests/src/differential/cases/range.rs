@@ -5,7 +5,7 @@ use crate::harness::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::super::build::{compact, del, get, put, range};
 use super::super::pair::Pair;
-use super::{COMPACTED, Case, FUTURE, INVALID, OUT_OF_RANGE};
+use super::{COMPACTED, Case, FUTURE, INVALID_ARGUMENT, OUT_OF_RANGE};
 
 pub const CASES: &[Case] = &[
     Case {
@@ -155,11 +155,11 @@ pub const CASES: &[Case] = &[
         rows: &["kv/3/order-of-checks"],
         run: |p| {
             let empty = RangeRequest { revision: i64::MAX, ..get("") };
-            p.fails(empty, INVALID, "etcdserver: key is not provided");
+            p.fails(empty, INVALID_ARGUMENT, "etcdserver: key is not provided");
             let sort = RangeRequest { revision: i64::MAX, sort_order: 7, ..get("x") };
-            p.fails(sort, INVALID, "etcdserver: invalid sort option");
+            p.fails(sort, INVALID_ARGUMENT, "etcdserver: invalid sort option");
             let both = RangeRequest { sort_order: 7, ..get("") };
-            p.fails(both, INVALID, "etcdserver: key is not provided");
+            p.fails(both, INVALID_ARGUMENT, "etcdserver: key is not provided");
         },
     },
     Case {
@@ -190,7 +190,7 @@ pub const CASES: &[Case] = &[
                 p.succeeds(put(key, value));
             }
             p.succeeds(put("s/c", "\u{7f}"));
-            every_sort(p, &range("s/", "s0"));
+            compare_all_sort_options(p, &range("s/", "s0"));
         },
     },
     Case {
@@ -208,7 +208,7 @@ pub const CASES: &[Case] = &[
             for (key, value) in [("k/1", "c"), ("k/2", "a"), ("k/3", "b")] {
                 p.succeeds(put(key, value));
             }
-            every_sort(p, &RangeRequest { keys_only: true, ..range("k/", "k0") });
+            compare_all_sort_options(p, &RangeRequest { keys_only: true, ..range("k/", "k0") });
         },
     },
     Case {
@@ -225,7 +225,7 @@ pub const CASES: &[Case] = &[
         run: |p| {
             for (sort_order, sort_target) in [(3, 0), (-1, 0), (0, 5), (0, -1), (9, 9)] {
                 let request = RangeRequest { sort_order, sort_target, ..get("sort") };
-                p.fails(request, INVALID, "etcdserver: invalid sort option");
+                p.fails(request, INVALID_ARGUMENT, "etcdserver: invalid sort option");
             }
         },
     },
@@ -237,7 +237,7 @@ fn write(p: &mut Pair, keys: &[&str]) {
     }
 }
 
-fn every_sort(p: &mut Pair, request: &RangeRequest) {
+fn compare_all_sort_options(p: &mut Pair, request: &RangeRequest) {
     let targets =
         [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
     for target in targets {

@@ -6,20 +6,20 @@ use crate::harness::proto::grpc::health::v1::HealthCheckRequest;
 use crate::harness::wire::Request;
 
 use super::super::build::{del, get, op, put, range, txn};
-use super::super::call::{Call, Names};
-use super::{Case, INVALID, NOT_FOUND};
+use super::super::call::{Call, Normalizer};
+use super::{Case, INVALID_ARGUMENT, NOT_FOUND};
 
 pub const CASES: &[Case] = &[
     Case {
         rows: &["errors/1/key-not-provided"],
         run: |p| {
             let missing = "etcdserver: key is not provided";
-            p.fails(get(""), INVALID, missing);
-            p.fails(range("", "z"), INVALID, missing);
-            p.fails(range("", "\0"), INVALID, missing);
-            p.fails(put("", "v"), INVALID, missing);
-            p.fails(del(""), INVALID, missing);
-            p.fails(PutRequest { ignore_value: true, ..put("", "v") }, INVALID, missing);
+            p.fails(get(""), INVALID_ARGUMENT, missing);
+            p.fails(range("", "z"), INVALID_ARGUMENT, missing);
+            p.fails(range("", "\0"), INVALID_ARGUMENT, missing);
+            p.fails(put("", "v"), INVALID_ARGUMENT, missing);
+            p.fails(del(""), INVALID_ARGUMENT, missing);
+            p.fails(PutRequest { ignore_value: true, ..put("", "v") }, INVALID_ARGUMENT, missing);
         },
     },
     Case {
@@ -27,10 +27,10 @@ pub const CASES: &[Case] = &[
         run: |p| {
             let large = "etcdserver: request is too large";
             let limit = 1_572_864;
-            p.fails(put("large", vec![b'v'; limit]), INVALID, large);
+            p.fails(put("large", vec![b'v'; limit]), INVALID_ARGUMENT, large);
             p.succeeds(put("large", vec![b'v'; limit - 100]));
-            p.fails(txn([], [op(put("large", vec![b'v'; limit]))], []), INVALID, large);
-            p.fails(del(vec![b'k'; limit]), INVALID, large);
+            p.fails(txn([], [op(put("large", vec![b'v'; limit]))], []), INVALID_ARGUMENT, large);
+            p.fails(del(vec![b'k'; limit]), INVALID_ARGUMENT, large);
             p.succeeds(get(vec![b'k'; limit]));
         },
     },
@@ -47,7 +47,7 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["errors/8/hasleader", "errors/8/client-api-version"],
         run: |p| {
-            let request = || Call::from(get("meta")).request(&Names::default());
+            let request = || Call::from(get("meta")).request(&Normalizer::default());
             let _ = p.raw(&request().with("hasleader", "true"));
             let _ = p.raw(&request().with("hasleader", "false"));
             let _ = p.raw(&request().with("client-api-version", "3.6"));
@@ -58,7 +58,7 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["errors/8/token-without-auth"],
         run: |p| {
-            let request = || Call::from(put("meta", "1")).request(&Names::default());
+            let request = || Call::from(put("meta", "1")).request(&Normalizer::default());
             let _ = p.raw(&request().with("token", "whatever"));
             let _ = p.raw(&request().with("authorization", "Bearer whatever"));
         },

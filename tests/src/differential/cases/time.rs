@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::harness::proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest};
-use crate::harness::wire::{ANSWER_MAX, Frame, FrameKind, PREFACE};
+use crate::harness::wire::{Frame, FrameKind, PREFACE, RESPONSE_TIMEOUT};
 
 use super::super::build::{compact, get, put};
 use super::super::call::{Outcome, Reply};
@@ -27,7 +27,7 @@ pub const PERIODIC: &[Case] = &[Case {
             p.wait_within(Duration::from_secs(4), previous, |outcome| {
                 outcome.is_error(OUT_OF_RANGE, COMPACTED)
             });
-            compacted_at(p, now);
+            expect_compacted_at(p, now);
         }
     },
 }];
@@ -36,8 +36,9 @@ pub const PERIODIC: &[Case] = &[Case {
 pub const PINGS: &[Case] = &[Case {
     rows: &["errors/7/pings"],
     run: |p| {
-        let [expected, found] = p.addresses().map(|address| hear(address, 4).map_err(|error| error.kind()));
-        p.compare_stream("four PINGs and no stream", &expected, &found);
+        let [expected, found] =
+            p.addresses().map(|address| ping_and_read_until_close(address, 4).map_err(|error| error.kind()));
+        p.compare_values("four PINGs and no stream", &expected, &found);
         let end = expected.as_ref().ok().and_then(|frames| frames.last());
         p.expect(
             end.is_some_and(|end| end.ends_with("too_many_pings")),
@@ -48,19 +49,24 @@ pub const PINGS: &[Case] = &[Case {
 
 /// Cases for servers that send a keepalive PING after one second and expect an acknowledgement within
 /// another.
-pub const ASKED: &[Case] = &[Case {
+pub const KEEPALIVE: &[Case] = &[Case {
     rows: &["wire/keepalive"],
     run: |p| {
-        let [expected, found] = p.addresses().map(|address| hear(address, 0).map_err(|error| error.kind()));
-        p.compare_stream("a client that does not acknowledge PINGs", &expected, &found);
-        let fits = expected.as_ref().is_ok_and(|frames| frames.len() == 1 && frames[0].starts_with("PING"));
-        p.expect(fits, &format!("the server sends one PING and closes the connection (got {expected:?})"));
+        let [expected, found] =
+            p.addresses().map(|address| ping_and_read_until_close(address, 0).map_err(|error| error.kind()));
+        p.compare_values("a client that does not acknowledge PINGs", &expected, &found);
+        let as_expected =
+            expected.as_ref().is_ok_and(|frames| frames.len() == 1 && frames[0].starts_with("PING"));
+        p.expect(
+            as_expected,
+            &format!("the server sends one PING and closes the connection (got {expected:?})"),
+        );
     },
 }];
 
 /// Cases for revision-based compaction with a retention of ten revisions, and for lease checkpoints. etcd
 /// performs both every five minutes.
-pub const MINUTES: &[Case] = &[Case {
+pub const FIVE_MINUTE_TIMERS: &[Case] = &[Case {
     rows: &["kv/7/auto-compaction-revision", "lease/8/checkpoint"],
     run: |p| {
         let leases = [(1, 1000), (2, 5000)];
@@ -69,30 +75,30 @@ pub const MINUTES: &[Case] = &[Case {
         }
         let now = write(p, 30);
         sleep(Duration::from_secs(303));
-        compacted_at(p, now - 10);
+        expect_compacted_at(p, now - 10);
         p.restart();
         for (id, ttl) in leases {
-            let left = seconds_left(p, id);
+            let remaining = remaining_ttls(p, id);
             // Expect the checkpointed TTL, with a margin for an election timeout and the two restarts.
-            let fits = left.iter().all(|left| (ttl - 310..=ttl - 298).contains(left));
+            let as_expected = remaining.iter().all(|remaining| (ttl - 310..=ttl - 298).contains(remaining));
             p.expect(
-                fits,
-                &format!("both servers restore the checkpointed TTL of a {ttl} s lease (got {left:?})"),
+                as_expected,
+                &format!("both servers restore the checkpointed TTL of a {ttl} s lease (got {remaining:?})"),
             );
         }
     },
 }];
 
 /// Returns the remaining TTL of a lease in seconds, as reported by each server.
-fn seconds_left(p: &mut Pair, id: i64) -> Vec<i64> {
-    let told = RefCell::new(Vec::new());
-    p.each(LeaseTimeToLiveRequest { id, keys: false }.into(), |outcome| {
+fn remaining_ttls(p: &mut Pair, id: i64) -> Vec<i64> {
+    let ttls = RefCell::new(Vec::new());
+    p.call_each(LeaseTimeToLiveRequest { id, keys: false }.into(), |outcome| {
         let Outcome::Reply { reply, .. } = outcome else { return Vec::new() };
         let Reply::LeaseTimeToLive(lease) = *reply else { return Vec::new() };
-        told.borrow_mut().push(lease.ttl);
+        ttls.borrow_mut().push(lease.ttl);
         Vec::new()
     });
-    told.into_inner()
+    ttls.into_inner()
 }
 
 /// Writes `count` revisions and returns the last one.
@@ -104,7 +110,7 @@ fn write(p: &mut Pair, count: usize) -> i64 {
 }
 
 /// Checks that the store has been compacted at exactly `revision`.
-fn compacted_at(p: &mut Pair, revision: i64) {
+fn expect_compacted_at(p: &mut Pair, revision: i64) {
     p.fails(RangeRequest { revision: revision - 1, ..get("time") }, OUT_OF_RANGE, COMPACTED);
     p.succeeds(RangeRequest { revision, ..get("time") });
     p.fails(compact(revision), OUT_OF_RANGE, COMPACTED);
@@ -112,25 +118,27 @@ fn compacted_at(p: &mut Pair, revision: i64) {
 
 /// Opens a connection, sends `pings` PING frames at once, and returns a description of the PING and GOAWAY
 /// frames received until the server closes the connection.
-fn hear(address: SocketAddr, pings: u8) -> io::Result<Vec<String>> {
+fn ping_and_read_until_close(address: SocketAddr, pings: u8) -> io::Result<Vec<String>> {
     let mut writer = TcpStream::connect(address)?;
-    writer.set_read_timeout(Some(ANSWER_MAX))?;
+    writer.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut bytes = PREFACE.to_vec();
     Frame::new(FrameKind::Settings, 0, 0, []).write(&mut bytes)?;
     for number in 0..pings {
         Frame::new(FrameKind::Ping, 0, 0, [number; 8]).write(&mut bytes)?;
     }
     writer.write_all(&bytes)?;
-    let (mut reader, mut heard) = (BufReader::new(writer), Vec::new());
+    let (mut reader, mut frames_seen) = (BufReader::new(writer), Vec::new());
     loop {
         match Frame::read(&mut reader) {
             Ok(frame) if frame.kind == FrameKind::GoAway => {
                 let text = String::from_utf8_lossy(&frame.payload[8..]).into_owned();
-                heard.push(format!("GOAWAY {} {text}", frame.word(4)?));
+                frames_seen.push(format!("GOAWAY {} {text}", frame.u32_at(4)?));
             }
-            Ok(frame) if frame.kind == FrameKind::Ping => heard.push(format!("PING {:?}", frame.payload)),
+            Ok(frame) if frame.kind == FrameKind::Ping => {
+                frames_seen.push(format!("PING {:?}", frame.payload))
+            }
             Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(heard),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(frames_seen),
             Err(error) => return Err(error),
         }
     }

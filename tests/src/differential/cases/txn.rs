@@ -5,7 +5,7 @@ use crate::harness::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, Req
 
 use super::super::build::{compact, compare, del, del_range, get, op, put, range, txn};
 use super::super::pair::Pair;
-use super::{COMPACTED, Case, FUTURE, INVALID, NOT_FOUND, OUT_OF_RANGE};
+use super::{COMPACTED, Case, FUTURE, INVALID_ARGUMENT, NOT_FOUND, OUT_OF_RANGE};
 
 const TARGETS: [CompareTarget; 5] = [
     CompareTarget::Version,
@@ -27,7 +27,7 @@ pub const CASES: &[Case] = &[
             for key in ["t/key", "t/missing"] {
                 for target in TARGETS {
                     for union in unions(target, revision) {
-                        decide_each(
+                        evaluate_with_each_operator(
                             p,
                             &Compare { target_union: Some(union), ..compare(key, target, RESULTS[0], None) },
                         );
@@ -42,10 +42,16 @@ pub const CASES: &[Case] = &[
             p.succeeds(put("u/key", "m"));
             for key in ["u/key", "u/missing"] {
                 for target in TARGETS {
-                    decide_each(p, &compare(key, target, RESULTS[0], None));
-                    decide_each(p, &compare(key, target, RESULTS[0], TargetUnion::Lease(1)));
-                    decide_each(p, &compare(key, target, RESULTS[0], TargetUnion::Value("m".into())));
-                    decide_each(p, &compare(key, target, RESULTS[0], TargetUnion::Version(1)));
+                    evaluate_with_each_operator(p, &compare(key, target, RESULTS[0], None));
+                    evaluate_with_each_operator(p, &compare(key, target, RESULTS[0], TargetUnion::Lease(1)));
+                    evaluate_with_each_operator(
+                        p,
+                        &compare(key, target, RESULTS[0], TargetUnion::Value("m".into())),
+                    );
+                    evaluate_with_each_operator(
+                        p,
+                        &compare(key, target, RESULTS[0], TargetUnion::Version(1)),
+                    );
                 }
             }
         },
@@ -63,7 +69,7 @@ pub const CASES: &[Case] = &[
                     for union in unions(target, 1) {
                         let with_end =
                             Compare { range_end: end.into(), ..compare(key, target, RESULTS[0], union) };
-                        decide_each(p, &with_end);
+                        evaluate_with_each_operator(p, &with_end);
                     }
                 }
             }
@@ -78,12 +84,12 @@ pub const CASES: &[Case] = &[
                     for target in TARGETS {
                         let mut unknown = compare(key, target, RESULTS[0], unions(target, 9).pop());
                         unknown.result = number;
-                        decide(p, unknown);
+                        evaluate(p, unknown);
                     }
                     for result in RESULTS {
                         let mut unknown = compare(key, TARGETS[0], result, TargetUnion::Version(7));
                         unknown.target = number;
-                        decide(p, unknown);
+                        evaluate(p, unknown);
                     }
                 }
             }
@@ -176,10 +182,10 @@ pub const CASES: &[Case] = &[
                 NOT_FOUND,
                 "etcdserver: requested lease not found",
             );
-            p.fails(txn([], [ignore("pc/none")], []), INVALID, "etcdserver: key not found");
+            p.fails(txn([], [ignore("pc/none")], []), INVALID_ARGUMENT, "etcdserver: key not found");
             p.fails(
                 txn([], [nested(), op(txn([], [ignore("pc/none")], []))], []),
-                INVALID,
+                INVALID_ARGUMENT,
                 "etcdserver: key not found",
             );
             p.succeeds(txn([], [op(put("pc/2", "x"))], [leased(), ignore("pc/none")]));
@@ -207,11 +213,11 @@ pub const CASES: &[Case] = &[
         rows: &["kv/6/overlap-put-put", "kv/6/overlap-put-delete", "errors/1/duplicate-key"],
         run: |p| {
             let puts = || [op(put("ov/a", "1")), op(put("ov/a", "2"))];
-            p.fails(txn([], puts(), []), INVALID, DUPLICATE);
-            p.fails(txn([], [], puts()), INVALID, DUPLICATE);
+            p.fails(txn([], puts(), []), INVALID_ARGUMENT, DUPLICATE);
+            p.fails(txn([], [], puts()), INVALID_ARGUMENT, DUPLICATE);
             for delete in [op(del("ov/a")), op(del_range("ov/", "ov0")), op(del_range("ov/a", "ov/b"))] {
-                p.fails(txn([], [op(put("ov/a", "1")), delete.clone()], []), INVALID, DUPLICATE);
-                p.fails(txn([], [delete, op(put("ov/a", "1"))], []), INVALID, DUPLICATE);
+                p.fails(txn([], [op(put("ov/a", "1")), delete.clone()], []), INVALID_ARGUMENT, DUPLICATE);
+                p.fails(txn([], [delete, op(put("ov/a", "1"))], []), INVALID_ARGUMENT, DUPLICATE);
             }
         },
     },
@@ -234,15 +240,15 @@ pub const CASES: &[Case] = &[
             let nest = |request: RequestOp| op(txn([], [request], []));
             let nest_else = |request: RequestOp| op(txn([], [], [request]));
             let (write, remove) = (|| op(put("sib", "1")), || op(del("sib")));
-            p.fails(txn([], [nest(remove()), nest(write())], []), INVALID, DUPLICATE);
+            p.fails(txn([], [nest(remove()), nest(write())], []), INVALID_ARGUMENT, DUPLICATE);
             p.succeeds(txn([], [nest(write()), nest(remove())], []));
             p.succeeds(txn([], [nest(write()), nest_else(remove())], []));
-            p.fails(txn([], [nest(write()), nest(write())], []), INVALID, DUPLICATE);
-            p.fails(txn([], [nest(write()), nest_else(write())], []), INVALID, DUPLICATE);
-            p.fails(txn([], [nest_else(remove()), write()], []), INVALID, DUPLICATE);
-            p.fails(txn([], [write(), nest(remove())], []), INVALID, DUPLICATE);
-            p.fails(txn([], [remove(), nest(write())], []), INVALID, DUPLICATE);
-            p.fails(txn([], [nest(nest(write())), write()], []), INVALID, DUPLICATE);
+            p.fails(txn([], [nest(write()), nest(write())], []), INVALID_ARGUMENT, DUPLICATE);
+            p.fails(txn([], [nest(write()), nest_else(write())], []), INVALID_ARGUMENT, DUPLICATE);
+            p.fails(txn([], [nest_else(remove()), write()], []), INVALID_ARGUMENT, DUPLICATE);
+            p.fails(txn([], [write(), nest(remove())], []), INVALID_ARGUMENT, DUPLICATE);
+            p.fails(txn([], [remove(), nest(write())], []), INVALID_ARGUMENT, DUPLICATE);
+            p.fails(txn([], [nest(nest(write())), write()], []), INVALID_ARGUMENT, DUPLICATE);
         },
     },
     Case {
@@ -267,16 +273,16 @@ pub const CASES: &[Case] = &[
                 request
             };
             p.succeeds(sized(128, 128, 128));
-            p.fails(sized(129, 0, 0), INVALID, many);
-            p.fails(sized(0, 129, 0), INVALID, many);
-            p.fails(sized(0, 0, 129), INVALID, many);
+            p.fails(sized(129, 0, 0), INVALID_ARGUMENT, many);
+            p.fails(sized(0, 129, 0), INVALID_ARGUMENT, many);
+            p.fails(sized(0, 0, 129), INVALID_ARGUMENT, many);
             for (outer, inner) in [(1, 127), (1, 128), (64, 64), (64, 65), (127, 1), (127, 2), (128, 0)] {
                 let mut request = sized(0, outer - 1, 0);
                 request.success.push(op(sized(0, inner, 0)));
                 if outer + inner <= 128 {
                     p.succeeds(request);
                 } else {
-                    p.fails(request, INVALID, many);
+                    p.fails(request, INVALID_ARGUMENT, many);
                 }
             }
         },
@@ -286,16 +292,20 @@ pub const CASES: &[Case] = &[
         run: |p| {
             let missing = "etcdserver: key is not provided";
             for bad in [op(get("")), op(put("", "v")), op(del("")), op(range("", "z"))] {
-                p.fails(txn([], [bad.clone()], []), INVALID, missing);
-                p.fails(txn([], [], [bad.clone()]), INVALID, missing);
-                p.fails(txn([], [op(txn([], [], [bad]))], []), INVALID, missing);
+                p.fails(txn([], [bad.clone()], []), INVALID_ARGUMENT, missing);
+                p.fails(txn([], [], [bad.clone()]), INVALID_ARGUMENT, missing);
+                p.fails(txn([], [op(txn([], [], [bad]))], []), INVALID_ARGUMENT, missing);
             }
-            p.fails(txn([compare("", TARGETS[0], RESULTS[0], None)], [], []), INVALID, missing);
-            p.fails(txn([], [RequestOp { request: None }], []), INVALID, "etcdserver: key not found");
+            p.fails(txn([compare("", TARGETS[0], RESULTS[0], None)], [], []), INVALID_ARGUMENT, missing);
+            p.fails(
+                txn([], [RequestOp { request: None }], []),
+                INVALID_ARGUMENT,
+                "etcdserver: key not found",
+            );
             let sort = RangeRequest { sort_order: 5, ..get("x") };
-            p.fails(txn([], [op(sort)], []), INVALID, "etcdserver: invalid sort option");
+            p.fails(txn([], [op(sort)], []), INVALID_ARGUMENT, "etcdserver: invalid sort option");
             let given = PutRequest { ignore_value: true, ..put("x", "v") };
-            p.fails(txn([], [], [op(given)]), INVALID, "etcdserver: value is provided");
+            p.fails(txn([], [], [op(given)]), INVALID_ARGUMENT, "etcdserver: value is provided");
         },
     },
 ];
@@ -311,13 +321,13 @@ fn unions(target: CompareTarget, revision: i64) -> Vec<TargetUnion> {
     }
 }
 
-fn decide_each(p: &mut Pair, with: &Compare) {
+fn evaluate_with_each_operator(p: &mut Pair, with: &Compare) {
     for result in RESULTS {
-        decide(p, Compare { result: result as i32, ..with.clone() });
+        evaluate(p, Compare { result: result as i32, ..with.clone() });
     }
 }
 
 /// Evaluates one comparison on both servers, using a transaction with empty branches.
-fn decide(p: &mut Pair, compare: Compare) {
+fn evaluate(p: &mut Pair, compare: Compare) {
     p.succeeds(txn([compare], [], []));
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::harness::wire::{Request, compress, frame_message};
 
 use super::super::build::{get, put};
-use super::super::call::{Call, Names, RawBody, RawOutcome};
+use super::super::call::{Call, Normalizer, RawBody, RawOutcome};
 use super::super::pair::Pair;
 use super::Case;
 
@@ -18,8 +18,8 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["wire/ok-shape", "errors/7/success-trailer"],
         run: |p| {
-            let answer = p.raw(&write());
-            let shape = answer.map(|answer| answer.shape);
+            let outcome = p.raw(&write());
+            let shape = outcome.map(|outcome| outcome.shape);
             p.expect(
                 shape.as_deref() == Ok("HEADERS DATA HEADERS+END"),
                 &format!("a success has headers, data and trailers (got {shape:?})"),
@@ -29,8 +29,8 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["wire/error-shape", "errors/7/immediate-error", "wire/no-details"],
         run: |p| {
-            let answer = p.raw(&call(get("")));
-            let shape = answer.map(|answer| answer.shape);
+            let outcome = p.raw(&call(get("")));
+            let shape = outcome.map(|outcome| outcome.shape);
             p.expect(
                 shape.as_deref() == Ok("HEADERS+END"),
                 &format!("an error has only trailers (got {shape:?})"),
@@ -70,8 +70,8 @@ pub const CASES: &[Case] = &[
                 let _ = p.raw(&write().with("content-type", accepted));
                 let _ = p.raw(&call(get("")).with("content-type", accepted));
             }
-            for refused in ["application/json", "text/html", "application/grpcx", ""] {
-                let _ = p.raw(&write().with("content-type", refused));
+            for rejected in ["application/json", "text/html", "application/grpcx", ""] {
+                let _ = p.raw(&write().with("content-type", rejected));
             }
             let _ = p.raw(&write().without("content-type"));
         },
@@ -167,17 +167,17 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["wire/flag-without-encoding"],
         run: |p| {
-            let packed = frame_message(&compress(&Call::from(put("wire", "z")).encode()), true);
-            let _ = p.raw(&write().with_body(packed.clone()));
-            let _ = p.raw(&write().with("grpc-encoding", "identity").with_body(packed));
+            let compressed = frame_message(&compress(&Call::from(put("wire", "z")).encode()), true);
+            let _ = p.raw(&write().with_body(compressed.clone()));
+            let _ = p.raw(&write().with("grpc-encoding", "identity").with_body(compressed));
             let _ = p.raw(&write().with("grpc-encoding", "identity"));
         },
     },
     Case {
         rows: &["wire/gzip", "errors/7/gzip"],
         run: |p| {
-            let packed = frame_message(&compress(&Call::from(put("wire", "zipped")).encode()), true);
-            gzip(p, &write().with_body(packed));
+            let compressed = frame_message(&compress(&Call::from(put("wire", "zipped")).encode()), true);
+            gzip(p, &write().with_body(compressed));
             gzip(p, &write());
             let long = frame_message(&compress(&Call::from(put("wire", vec![b'z'; 100_000])).encode()), true);
             gzip(p, &write().with_body(long));
@@ -190,8 +190,8 @@ pub const CASES: &[Case] = &[
         run: |p| {
             for encoding in ["snappy", "deflate", "x"] {
                 let _ = p.raw(&write().with("grpc-encoding", encoding));
-                let packed = frame_message(b"?", true);
-                let _ = p.raw(&write().with("grpc-encoding", encoding).with_body(packed));
+                let compressed = frame_message(b"?", true);
+                let _ = p.raw(&write().with("grpc-encoding", encoding).with_body(compressed));
             }
         },
     },
@@ -246,8 +246,9 @@ pub const CASES: &[Case] = &[
         run: |p| {
             let request = Request { body: Vec::new(), ..write() };
             let plain = request.without("te").without("content-type").with(":method", "GET");
-            let _ = p.raw_with(&plain.clone().with(":path", "/version"), without_text);
-            let _ = p.raw_with(&plain.clone().with(":path", "/health").with("accept", "*/*"), without_text);
+            let _ = p.raw_with(&plain.clone().with(":path", "/version"), keep_only_status);
+            let _ =
+                p.raw_with(&plain.clone().with(":path", "/health").with("accept", "*/*"), keep_only_status);
             let _ = p.raw(&plain.with(":path", "/health").with("content-type", "text/html"));
         },
     },
@@ -263,7 +264,7 @@ pub const STREAM_CAP: &[Case] = &[Case {
 }];
 
 fn call(call: impl Into<Call>) -> Request {
-    call.into().request(&Names::default())
+    call.into().request(&Normalizer::default())
 }
 
 fn write() -> Request {
@@ -272,7 +273,7 @@ fn write() -> Request {
 
 /// Keeps only the HTTP and gRPC status fields. A request without a content type probably comes from a person,
 /// so Kontiki adds an explanatory body, which etcd does not.
-fn without_text(outcome: &mut RawOutcome) {
+fn keep_only_status(outcome: &mut RawOutcome) {
     let kept = |(name, _): &(String, String)| name == ":status" || name.starts_with("grpc-");
     let mut fields: Vec<_> = outcome.blocks.drain(..).flatten().filter(kept).collect();
     fields.sort();

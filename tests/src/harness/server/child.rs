@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{READY, STOP_MAX, StartError};
+use super::{READY, SERVER_STOP_TIMEOUT, StartError};
 
 /// Time allowed for the output pipes to close after the process has exited. They stay open only if a
 /// descendant of the process has inherited them.
@@ -86,10 +86,10 @@ impl Process {
             }
             if let Some(status) = self.child.try_wait()? {
                 self.drain_output();
-                return Err(StartError::Ended { status, log: self.log.lines() });
+                return Err(StartError::Exited { status, log: self.log.lines() });
             }
         }
-        Err(StartError::Late { limit, log: self.log.lines() })
+        Err(StartError::Timeout { limit, log: self.log.lines() })
     }
 
     /// Sends SIGTERM and returns the exit status. If the process is still running after
@@ -100,7 +100,7 @@ impl Process {
     /// Fails if a signal cannot be sent.
     pub fn terminate(&mut self) -> io::Result<Option<ExitStatus>> {
         self.signal(Signal::TERM)?;
-        self.wait(STOP_MAX)
+        self.wait(SERVER_STOP_TIMEOUT)
     }
 
     /// Waits for the process to exit and returns its status. If it is still running after `limit`, kills it
@@ -177,11 +177,11 @@ impl Log {
                 return true;
             }
             seen = lines.len();
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return false;
             }
-            lines = self.shared.1.wait_timeout(lines, left).unwrap_or_else(PoisonError::into_inner).0;
+            lines = self.shared.1.wait_timeout(lines, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }

@@ -21,9 +21,9 @@ pub use child::Process;
 pub const READY: &str = "ready to serve client requests";
 /// Time allowed for a server to become ready. It only detects hangs: a debug build on a busy machine needs
 /// several seconds.
-pub const START_MAX: Duration = Duration::from_secs(60);
+pub const SERVER_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a server to exit after SIGTERM. It only detects hangs.
-pub const STOP_MAX: Duration = Duration::from_secs(30);
+pub const SERVER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of attempts to start a server. Another process may take a chosen port before the server binds it.
 const START_ATTEMPTS: usize = 3;
 
@@ -93,8 +93,8 @@ impl Binary {
     /// # Errors
     ///
     /// Fails if the program cannot be spawned, or if it is still running after `limit`. It is then killed.
-    pub fn run(&self, args: &[&str], limit: Duration) -> io::Result<Ended> {
-        self.run_with(args, &[], limit)
+    pub fn run(&self, args: &[&str], limit: Duration) -> io::Result<ProcessOutput> {
+        self.run_with_env(args, &[], limit)
     }
 
     /// Runs the program like [`Binary::run`], with the additional environment variables `env`.
@@ -102,14 +102,19 @@ impl Binary {
     /// # Errors
     ///
     /// Fails if the program cannot be spawned, or if it is still running after `limit`. It is then killed.
-    pub fn run_with(&self, args: &[&str], env: &[(&str, &str)], limit: Duration) -> io::Result<Ended> {
+    pub fn run_with_env(
+        &self,
+        args: &[&str],
+        env: &[(&str, &str)],
+        limit: Duration,
+    ) -> io::Result<ProcessOutput> {
         let mut command = self.command(args.iter().map(|&arg| arg.into()));
         let mut process = Process::new(command.envs(env.iter().copied()).spawn()?);
         let status = process.wait(limit)?.ok_or_else(|| {
             let lines = process.lines().join("\n");
             io::Error::new(io::ErrorKind::TimedOut, format!("still running after {limit:?}: {lines}"))
         })?;
-        Ok(Ended { status, output: process.lines() })
+        Ok(ProcessOutput { status, output: process.lines() })
     }
 
     /// Starts the program with `args` and returns immediately.
@@ -122,10 +127,11 @@ impl Binary {
     }
 
     fn command(&self, args: impl Iterator<Item = OsString>) -> Command {
-        let mut words = self.launcher.iter().map(OsString::from).chain([self.path.clone().into_os_string()]);
+        let mut command_line =
+            self.launcher.iter().map(OsString::from).chain([self.path.clone().into_os_string()]);
         let mut command =
-            Command::new(words.next().expect("the command line contains at least the executable"));
-        command.args(words);
+            Command::new(command_line.next().expect("the command line contains at least the executable"));
+        command.args(command_line);
         // An inherited variable such as ETCD_NAME would conflict with a flag and prevent the server from
         // starting.
         for (key, _) in std::env::vars_os() {
@@ -146,7 +152,7 @@ fn newest_build() -> PathBuf {
 
 /// The result of a process that exited on its own.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ProcessOutput {
     /// The exit status.
     pub status: ExitStatus,
     /// The lines written to standard output and standard error.
@@ -166,7 +172,7 @@ pub enum StartError {
     },
     /// The process exited before it became ready.
     #[error("the server exited during startup with {status}:\n{}", tail(log))]
-    Ended {
+    Exited {
         /// The exit status.
         status: ExitStatus,
         /// The output of the process. The error message shows only the last lines.
@@ -174,7 +180,7 @@ pub enum StartError {
     },
     /// The process did not become ready in time.
     #[error("the server was not ready after {limit:?}:\n{}", tail(log))]
-    Late {
+    Timeout {
         /// The time that was allowed.
         limit: Duration,
         /// The output of the process. The error message shows only the last lines.
@@ -213,7 +219,7 @@ impl Site {
     /// # Errors
     ///
     /// Fails if no ports are free.
-    pub fn around(scratch: Scratch) -> io::Result<Site> {
+    pub fn with_scratch(scratch: Scratch) -> io::Result<Site> {
         let [client, peer] = free_ports()?;
         Ok(Site { scratch, client, peer })
     }
@@ -274,7 +280,7 @@ impl Server {
         loop {
             let site = Site::new(&binary.name)?;
             match Server::start_at(binary, site, flags) {
-                Err((StartError::Ended { log, .. }, _))
+                Err((StartError::Exited { log, .. }, _))
                     if attempt < START_ATTEMPTS
                         && log.iter().any(|line| line.contains("address already in use")) =>
                 {
@@ -313,7 +319,7 @@ impl Server {
     /// # Errors
     ///
     /// Fails if the process cannot be spawned.
-    pub fn launch_alone(binary: &Binary, site: Site, args: &[String]) -> io::Result<Server> {
+    pub fn launch_with_args(binary: &Binary, site: Site, args: &[String]) -> io::Result<Server> {
         Ok(Server { process: binary.spawn(args)?, site })
     }
 
@@ -336,7 +342,7 @@ impl Server {
     /// ready.
     pub fn restart(&mut self, binary: &Binary) -> Result<(), StartError> {
         if self.process.terminate()?.is_none() {
-            let text = format!("{} did not exit within {STOP_MAX:?} of SIGTERM", binary.name);
+            let text = format!("{} did not exit within {SERVER_STOP_TIMEOUT:?} of SIGTERM", binary.name);
             return Err(io::Error::new(io::ErrorKind::TimedOut, text).into());
         }
         self.process = launch(binary, &self.site, &[])?;
@@ -398,7 +404,7 @@ impl Server {
 
 fn launch(binary: &Binary, site: &Site, flags: &[&str]) -> Result<Process, StartError> {
     let mut process = spawn(binary, site, flags)?;
-    process.wait_ready(START_MAX)?;
+    process.wait_ready(SERVER_START_TIMEOUT)?;
     Ok(process)
 }
 
@@ -417,9 +423,9 @@ mod tests {
 
     #[test]
     fn run_collects_output_and_exit_status() {
-        let ended = shell().run(&["-c", "echo out; echo err >&2; exit 3"], STOP_MAX).unwrap();
-        assert_eq!(ended.status.code(), Some(3));
-        let mut output = ended.output;
+        let result = shell().run(&["-c", "echo out; echo err >&2; exit 3"], SERVER_STOP_TIMEOUT).unwrap();
+        assert_eq!(result.status.code(), Some(3));
+        let mut output = result.output;
         output.sort();
         assert_eq!(output, ["err", "out"]);
     }

@@ -111,13 +111,13 @@ impl Frame {
         let mut rest = self.payload.as_slice();
         let mut padding = 0;
         if self.has(flag::PADDED) {
-            let (&length, after) = rest.split_first().ok_or_else(short)?;
+            let (&length, after) = rest.split_first().ok_or_else(too_short)?;
             (padding, rest) = (length as usize, after);
         }
         if self.kind == FrameKind::Headers && self.has(flag::PRIORITY) {
-            rest = rest.get(5..).ok_or_else(short)?;
+            rest = rest.get(5..).ok_or_else(too_short)?;
         }
-        let len = rest.len().checked_sub(padding).ok_or_else(short)?;
+        let len = rest.len().checked_sub(padding).ok_or_else(too_short)?;
         Ok(&rest[..len])
     }
 
@@ -126,13 +126,13 @@ impl Frame {
     /// # Errors
     ///
     /// Returns `InvalidData` if the payload is too short.
-    pub fn word(&self, at: usize) -> io::Result<u32> {
-        let bytes = self.payload.get(at..at + 4).ok_or_else(short)?;
+    pub fn u32_at(&self, offset: usize) -> io::Result<u32> {
+        let bytes = self.payload.get(offset..offset + 4).ok_or_else(too_short)?;
         Ok(u32::from_be_bytes(bytes.try_into().expect("the slice has four bytes")))
     }
 }
 
-fn short() -> io::Error {
+fn too_short() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the frame is too short for its fields")
 }
 

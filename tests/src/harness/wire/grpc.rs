@@ -38,7 +38,7 @@ impl Request {
     }
 
     /// Returns a plain HTTP GET request for `path`.
-    pub fn page(path: &str) -> Request {
+    pub fn http_get(path: &str) -> Request {
         let headers =
             [(":method", "GET"), (":scheme", "https"), (":path", path), (":authority", "localhost")];
         let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -47,14 +47,15 @@ impl Request {
 
     /// Returns a POST request for the JSON gateway with the body `text`.
     pub fn json(path: &str, text: &str) -> Request {
-        let request = Request::page(path).with(":method", "POST").with("content-type", "application/json");
+        let request =
+            Request::http_get(path).with(":method", "POST").with("content-type", "application/json");
         Request { body: text.as_bytes().to_vec(), ..request }
     }
 
     /// Sets the header `name` to `value`, replacing an existing value.
     #[must_use]
     pub fn with(mut self, name: &str, value: &str) -> Request {
-        match self.headers.iter_mut().find(|(known, _)| known == name) {
+        match self.headers.iter_mut().find(|(existing, _)| existing == name) {
             Some(field) => value.clone_into(&mut field.1),
             None => self.headers.push((name.to_owned(), value.to_owned())),
         }
@@ -64,7 +65,7 @@ impl Request {
     /// Removes the header `name`.
     #[must_use]
     pub fn without(mut self, name: &str) -> Request {
-        self.headers.retain(|(known, _)| known != name);
+        self.headers.retain(|(existing, _)| existing != name);
         self
     }
 
@@ -152,8 +153,9 @@ impl Status {
     /// Reads `grpc-status` and `grpc-message` from a header block. Returns `None` if there is no valid
     /// status.
     pub fn from_headers(headers: &[(String, String)]) -> Option<Status> {
-        let field =
-            |wanted: &str| headers.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
+        let field = |field_name: &str| {
+            headers.iter().find(|(name, _)| name == field_name).map(|(_, value)| value.as_str())
+        };
         let code = field("grpc-status")?.parse().ok()?;
         Some(Status { code, message: percent_decode(field("grpc-message").unwrap_or_default()) })
     }
@@ -163,14 +165,14 @@ fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&first, after)) = rest.split_first() {
-        let escaped = (first == b'%').then(|| text_byte(after)).flatten();
+        let escaped = (first == b'%').then(|| parse_hex_byte(after)).flatten();
         bytes.push(escaped.unwrap_or(first));
         rest = if escaped.is_some() { &after[2..] } else { after };
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn text_byte(hex: &[u8]) -> Option<u8> {
+fn parse_hex_byte(hex: &[u8]) -> Option<u8> {
     u8::from_str_radix(std::str::from_utf8(hex.get(..2)?).ok()?, 16).ok()
 }
 

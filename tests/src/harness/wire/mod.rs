@@ -8,6 +8,6 @@ mod conn;
 mod frame;
 mod grpc;
 
-pub use conn::{ANSWER_MAX, Answer, Conn, End, PREFACE, StreamId, header_frames};
+pub use conn::{Conn, PREFACE, RESPONSE_TIMEOUT, StreamEnd, StreamId, StreamResponse, header_frames};
 pub use frame::{Frame, FrameKind, flag};
 pub use grpc::{Message, Request, Status, compress, frame_message, messages};

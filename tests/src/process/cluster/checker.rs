@@ -18,48 +18,48 @@ use crate::harness::proto::mvccpb::event::EventType;
 use crate::harness::proto::mvccpb::{Event, KeyValue};
 use crate::process::model::{Change, apply};
 
-use super::load::{Ask, Call, Told};
+use super::load::{Call, Operation, Outcome};
 
 /// The watch events of each revision that changed a checked key.
 pub type History = BTreeMap<i64, Vec<Event>>;
 
 /// The linearizability checker, with the state that it carries from one round to the next.
 #[derive(Clone, Debug)]
-pub struct Past {
+pub struct Checker {
     /// The newest revision that has been verified.
     pub revision: i64,
     /// The key-value pairs at `revision`.
     state: BTreeMap<Bytes, KeyValue>,
     /// The indeterminate writes that have not appeared in the history so far.
-    open: Vec<Call>,
+    pending: Vec<Call>,
 }
 
-impl Default for Past {
-    fn default() -> Past {
-        Past { revision: 1, state: BTreeMap::new(), open: Vec::new() }
+impl Default for Checker {
+    fn default() -> Checker {
+        Checker { revision: 1, state: BTreeMap::new(), pending: Vec::new() }
     }
 }
 
 /// Counts of the calls that were verified.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Judged {
+pub struct CallStats {
     /// The number of calls that got a response.
-    pub answered: usize,
+    pub completed: usize,
     /// The number of writes that got no response. A write that stays pending is counted in every round.
-    pub unanswered: usize,
+    pub indeterminate: usize,
     /// The number of indeterminate writes that took effect.
     pub applied: usize,
 }
 
-impl std::ops::AddAssign for Judged {
-    fn add_assign(&mut self, more: Judged) {
-        self.answered += more.answered;
-        self.unanswered += more.unanswered;
+impl std::ops::AddAssign for CallStats {
+    fn add_assign(&mut self, more: CallStats) {
+        self.completed += more.completed;
+        self.indeterminate += more.indeterminate;
         self.applied += more.applied;
     }
 }
 
-impl Past {
+impl Checker {
     /// Returns the key-value pairs at the newest verified revision.
     pub fn state(&self) -> &BTreeMap<Bytes, KeyValue> {
         &self.state
@@ -72,48 +72,48 @@ impl Past {
     /// # Errors
     ///
     /// Returns a description of the first violation.
-    pub fn judge(
+    pub fn verify(
         &mut self,
         history: &History,
         newest: i64,
-        elsewhere: &BTreeSet<i64>,
+        bulk_revisions: &BTreeSet<i64>,
         calls: &[Call],
-    ) -> Result<Judged, String> {
+    ) -> Result<CallStats, String> {
         let first = self.revision;
-        let mut calls: Vec<Call> = self.open.drain(..).chain(calls.iter().cloned()).collect();
-        calls.sort_by_key(|call| call.begun);
-        let is_write = |call: &&Call| call.told.is_none() && !call.ask.changes().is_empty();
-        let mut judged = Judged {
-            answered: calls.iter().filter(|call| call.told.is_some()).count(),
-            unanswered: calls.iter().filter(is_write).count(),
-            ..Judged::default()
+        let mut calls: Vec<Call> = self.pending.drain(..).chain(calls.iter().cloned()).collect();
+        calls.sort_by_key(|call| call.started);
+        let is_write = |call: &&Call| call.outcome.is_none() && !call.operation.changes().is_empty();
+        let mut stats = CallStats {
+            completed: calls.iter().filter(|call| call.outcome.is_some()).count(),
+            indeterminate: calls.iter().filter(is_write).count(),
+            ..CallStats::default()
         };
 
-        let mut effects = self.replay(history, newest, elsewhere, &calls)?;
-        for (at, call) in calls.iter().enumerate() {
-            let Some(told) = &call.told else { continue };
-            let wrote = told.succeeded && !call.ask.changes().is_empty();
-            let found = effects.get(&at).copied();
-            if wrote && found != Some(told.revision) || !wrote && found.is_some() {
+        let mut effects = self.replay(history, newest, bulk_revisions, &calls)?;
+        for (index, call) in calls.iter().enumerate() {
+            let Some(outcome) = &call.outcome else { continue };
+            let wrote = outcome.succeeded && !call.operation.changes().is_empty();
+            let found = effects.get(&index).copied();
+            if wrote && found != Some(outcome.revision) || !wrote && found.is_some() {
                 return Err(format!("{call:?} is in the history at {found:?}"));
             }
             // A serializable read from a lagging member may return a revision of an earlier round.
-            let may_be_old = matches!(call.ask, Ask::Read { serializable: true, .. });
-            if told.revision > newest || told.revision < first && !may_be_old {
+            let may_be_old = matches!(call.operation, Operation::Read { serializable: true, .. });
+            if outcome.revision > newest || outcome.revision < first && !may_be_old {
                 return Err(format!("{call:?} got a revision outside {first}..={newest}"));
             }
         }
-        effects.retain(|at, _| calls[*at].told.is_none());
-        judged.applied = effects.len();
+        effects.retain(|index, _| calls[*index].outcome.is_none());
+        stats.applied = effects.len();
         check_real_time(&calls, &effects)?;
         check_connections(&calls)?;
-        let mut at = 0..;
+        let mut index = 0..;
         calls.retain(|call| {
-            let at = at.next().expect("the range is unbounded");
-            call.told.is_none() && !call.ask.changes().is_empty() && !effects.contains_key(&at)
+            let index = index.next().expect("the range is unbounded");
+            call.outcome.is_none() && !call.operation.changes().is_empty() && !effects.contains_key(&index)
         });
-        self.open = calls;
-        Ok(judged)
+        self.pending = calls;
+        Ok(stats)
     }
 
     /// Replays the history, comparing each revision with the call that wrote it and each read with the state
@@ -122,16 +122,16 @@ impl Past {
         &mut self,
         history: &History,
         newest: i64,
-        elsewhere: &BTreeSet<i64>,
+        bulk_revisions: &BTreeSet<i64>,
         calls: &[Call],
     ) -> Result<HashMap<usize, i64>, String> {
-        let value = |call: &Call| call.ask.changes().first().and_then(|change| change.value.clone());
+        let value = |call: &Call| call.operation.changes().first().and_then(|change| change.value.clone());
         let writers: HashMap<Bytes, usize> =
-            calls.iter().enumerate().filter_map(|(at, call)| Some((value(call)?, at))).collect();
+            calls.iter().enumerate().filter_map(|(index, call)| Some((value(call)?, index))).collect();
         let mut reads: BTreeMap<i64, Vec<&Call>> = BTreeMap::new();
         for call in calls {
-            if let Some(told) = &call.told {
-                reads.entry(told.revision).or_default().push(call);
+            if let Some(outcome) = &call.outcome {
+                reads.entry(outcome.revision).or_default().push(call);
             }
         }
         let mut effects = HashMap::new();
@@ -141,15 +141,15 @@ impl Past {
                 Some(events) => {
                     let put = events.iter().find_map(|event| event.kv.as_ref().filter(|kv| kv.version > 0));
                     let writer = put.and_then(|kv| writers.get(&kv.value)).copied();
-                    let at =
+                    let index =
                         writer.ok_or_else(|| format!("revision {revision} matches no call: {events:?}"))?;
-                    if let Some(before) = effects.insert(at, revision) {
-                        let call = &calls[at];
+                    if let Some(before) = effects.insert(index, revision) {
+                        let call = &calls[index];
                         return Err(format!("{call:?} took effect at {before} and again at {revision}"));
                     }
-                    self.follow(revision, events, &calls[at])?;
+                    self.apply_call(revision, events, &calls[index])?;
                 }
-                None if elsewhere.contains(&revision) => {}
+                None if bulk_revisions.contains(&revision) => {}
                 None => return Err(format!("revision {revision} has no events")),
             }
             self.revision = revision;
@@ -159,15 +159,15 @@ impl Past {
     }
 
     /// Applies `call` to the state, and compares the resulting events with the stored `events`.
-    fn follow(&mut self, revision: i64, events: &[Event], call: &Call) -> Result<(), String> {
-        if let Ask::Swap(change, from) = &call.ask {
+    fn apply_call(&mut self, revision: i64, events: &[Event], call: &Call) -> Result<(), String> {
+        if let Operation::CompareAndSwap(change, from) = &call.operation {
             let found = self.state.get(&change.key).map_or(0, |kv| kv.mod_revision);
             if found != *from {
                 return Err(format!("{call:?} took effect at {revision}, but the mod revision was {found}"));
             }
         }
         let mut expected = Vec::new();
-        for change in call.ask.changes() {
+        for change in call.operation.changes() {
             let before = self.state.get(&change.key).cloned();
             apply(&mut self.state, revision, change);
             expected.extend(event(change, revision, before, &self.state));
@@ -191,8 +191,9 @@ fn event(
         Some(kv) => (EventType::Put, kv.clone()),
         None => {
             before.as_ref()?;
-            let gone = KeyValue { key: change.key.clone(), mod_revision: revision, ..KeyValue::default() };
-            (EventType::Delete, gone)
+            let tombstone =
+                KeyValue { key: change.key.clone(), mod_revision: revision, ..KeyValue::default() };
+            (EventType::Delete, tombstone)
         }
     };
     Some(Event { r#type: kind as i32, kv: Some(kv), prev_kv: before })
@@ -201,18 +202,18 @@ fn event(
 /// Compares the results of `reads` with `state`, which is the state at the revision that they reported.
 fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) -> Result<(), String> {
     for call in reads.into_iter().flatten() {
-        let Some(Told { kvs, succeeded, .. }) = &call.told else { continue };
-        let expected: Vec<KeyValue> = match &call.ask {
-            Ask::Read { key: None, .. } => state.values().cloned().collect(),
-            Ask::Read { key: Some(key), .. } => state.get(key).cloned().into_iter().collect(),
-            Ask::Swap(change, from) if !succeeded => {
+        let Some(Outcome { kvs, succeeded, .. }) = &call.outcome else { continue };
+        let expected: Vec<KeyValue> = match &call.operation {
+            Operation::Read { key: None, .. } => state.values().cloned().collect(),
+            Operation::Read { key: Some(key), .. } => state.get(key).cloned().into_iter().collect(),
+            Operation::CompareAndSwap(change, from) if !succeeded => {
                 let found = state.get(&change.key).cloned();
                 if found.as_ref().map_or(0, |kv| kv.mod_revision) == *from {
                     return Err(format!("{call:?} failed although the condition held"));
                 }
                 found.into_iter().collect()
             }
-            Ask::Swap(..) | Ask::Write(_) => continue,
+            Operation::CompareAndSwap(..) | Operation::Write(_) => continue,
         };
         if *kvs != expected {
             return Err(format!("{call:?} should have read {expected:?}"));
@@ -228,27 +229,27 @@ fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) ->
 /// effect.
 fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<(), String> {
     let mut ends: Vec<(u64, i64, usize)> = Vec::new();
-    for (at, call) in calls.iter().enumerate() {
-        ends.extend(call.told.as_ref().map(|told| (call.ended, told.revision, at)));
+    for (index, call) in calls.iter().enumerate() {
+        ends.extend(call.outcome.as_ref().map(|outcome| (call.ended, outcome.revision, index)));
     }
     ends.sort_unstable();
     let mut ends = ends.into_iter().peekable();
     // The highest revision returned before the current call started, and the index of the call that got it.
     let mut seen = (0, 0);
-    for (at, call) in calls.iter().enumerate() {
-        while let Some((_, revision, by)) = ends.next_if(|(ended, ..)| *ended < call.begun) {
+    for (index, call) in calls.iter().enumerate() {
+        while let Some((_, revision, by)) = ends.next_if(|(ended, ..)| *ended < call.started) {
             seen = seen.max((revision, by));
         }
-        let (least, revision) = match (&call.ask, &call.told) {
-            (Ask::Read { serializable: true, .. }, _) => continue,
-            (Ask::Read { .. }, Some(told)) => (seen.0, told.revision),
-            (_, Some(told)) => (seen.0 + i64::from(told.succeeded), told.revision),
-            (_, None) => match effects.get(&at) {
+        let (min_revision, revision) = match (&call.operation, &call.outcome) {
+            (Operation::Read { serializable: true, .. }, _) => continue,
+            (Operation::Read { .. }, Some(outcome)) => (seen.0, outcome.revision),
+            (_, Some(outcome)) => (seen.0 + i64::from(outcome.succeeded), outcome.revision),
+            (_, None) => match effects.get(&index) {
                 Some(revision) => (seen.0 + 1, *revision),
                 None => continue,
             },
         };
-        if revision < least {
+        if revision < min_revision {
             let before = &calls[seen.1];
             return Err(format!(
                 "{call:?} has revision {revision}, but before it began {before:?} had ended"
@@ -262,12 +263,12 @@ fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<(), 
 fn check_connections(calls: &[Call]) -> Result<(), String> {
     let mut newest: HashMap<u64, i64> = HashMap::new();
     for call in calls {
-        let Some(told) = &call.told else { continue };
+        let Some(outcome) = &call.outcome else { continue };
         let seen = newest.entry(call.connection).or_default();
-        if told.revision < *seen {
+        if outcome.revision < *seen {
             return Err(format!("{call:?} went back from revision {seen} on the same connection"));
         }
-        *seen = told.revision;
+        *seen = outcome.revision;
     }
     Ok(())
 }
@@ -296,56 +297,60 @@ mod tests {
         BTreeMap::from([(2, vec![event(one.clone(), None)]), (3, vec![event(two, Some(one))])])
     }
 
-    fn call(times: (u64, u64), ask: Ask, told: Option<(i64, Vec<KeyValue>)>) -> Call {
-        let told = told.map(|(revision, kvs)| Told { revision, succeeded: true, kvs });
-        Call { client: 0, connection: times.0, begun: times.0, ended: times.1, ask, told }
+    fn call(times: (u64, u64), operation: Operation, outcome: Option<(i64, Vec<KeyValue>)>) -> Call {
+        let outcome = outcome.map(|(revision, kvs)| Outcome { revision, succeeded: true, kvs });
+        Call { client: 0, connection: times.0, started: times.0, ended: times.1, operation, outcome }
     }
 
     fn read(times: (u64, u64), revision: i64, kvs: Vec<KeyValue>) -> Call {
-        call(times, Ask::Read { key: Some(key()), serializable: false }, Some((revision, kvs)))
+        call(times, Operation::Read { key: Some(key()), serializable: false }, Some((revision, kvs)))
     }
 
     /// Verifies the two writes of [`history`] together with `more`. If `indeterminate` is set, the second
     /// write has no response.
-    fn judge(unanswered: bool, more: Vec<Call>) -> Result<Judged, String> {
-        let second = (!unanswered).then(|| (3, Vec::new()));
+    fn verify(indeterminate: bool, more: Vec<Call>) -> Result<CallStats, String> {
+        let second = (!indeterminate).then(|| (3, Vec::new()));
         let calls = [
-            call((10, 20), Ask::Write(vec![put("1")]), Some((2, Vec::new()))),
-            call((30, 40), Ask::Write(vec![put("2")]), second),
+            call((10, 20), Operation::Write(vec![put("1")]), Some((2, Vec::new()))),
+            call((30, 40), Operation::Write(vec![put("2")]), second),
         ];
         let calls: Vec<Call> = calls.into_iter().chain(more).collect();
-        Past::default().judge(&history(), 3, &BTreeSet::new(), &calls)
+        Checker::default().verify(&history(), 3, &BTreeSet::new(), &calls)
     }
 
     #[test]
     fn linearizable_calls_are_accepted() {
-        for unanswered in [false, true] {
-            let judged = judge(
-                unanswered,
+        for indeterminate in [false, true] {
+            let stats = verify(
+                indeterminate,
                 vec![
                     read((15, 35), 3, vec![pair("2", 3, 2)]),
                     read((25, 35), 2, vec![pair("1", 2, 1)]),
                     read((5, 12), 1, vec![]),
                 ],
             );
-            assert_eq!(judged.unwrap().applied, usize::from(unanswered));
+            assert_eq!(stats.unwrap().applied, usize::from(indeterminate));
         }
     }
 
     #[test]
     fn each_kind_of_violation_is_detected() {
-        let check = |unanswered: bool, call: Call, expected: &str| {
-            let found = judge(unanswered, vec![call]).unwrap_err();
+        let check = |indeterminate: bool, call: Call, expected: &str| {
+            let found = verify(indeterminate, vec![call]).unwrap_err();
             assert!(found.contains(expected), "{found}");
         };
         let swap = |from, revision, succeeded| {
-            let told = Told { revision, succeeded, kvs: vec![pair("2", 3, 2)] };
-            Call { told: Some(told), ..call((50, 60), Ask::Swap(put("3"), from), None) }
+            let outcome = Outcome { revision, succeeded, kvs: vec![pair("2", 3, 2)] };
+            Call { outcome: Some(outcome), ..call((50, 60), Operation::CompareAndSwap(put("3"), from), None) }
         };
         check(false, read((50, 60), 2, vec![pair("1", 2, 1)]), "before it began");
         check(false, read((50, 60), 3, vec![pair("1", 2, 1)]), "should have read");
         check(false, read((50, 60), 4, vec![pair("2", 3, 2)]), "outside");
-        check(true, call((50, 60), Ask::Write(vec![put("3")]), Some((4, vec![]))), "in the history at None");
+        check(
+            true,
+            call((50, 60), Operation::Write(vec![put("3")]), Some((4, vec![]))),
+            "in the history at None",
+        );
         check(false, swap(3, 3, false), "the condition held");
         check(false, swap(3, 4, true), "in the history at None");
         // An indeterminate write cannot take effect before it started.
@@ -354,23 +359,23 @@ mod tests {
 
     #[test]
     fn history_with_a_gap_or_an_unknown_write_is_rejected() {
-        let calls = [call((10, 20), Ask::Write(vec![put("1")]), Some((2, Vec::new())))];
-        let judge = |history, newest| Past::default().judge(&history, newest, &BTreeSet::new(), &calls);
-        assert!(judge(history(), 3).unwrap_err().contains("matches no call"));
-        assert!(judge(history().split_off(&3), 3).unwrap_err().contains("no events"));
+        let calls = [call((10, 20), Operation::Write(vec![put("1")]), Some((2, Vec::new())))];
+        let verify = |history, newest| Checker::default().verify(&history, newest, &BTreeSet::new(), &calls);
+        assert!(verify(history(), 3).unwrap_err().contains("matches no call"));
+        assert!(verify(history().split_off(&3), 3).unwrap_err().contains("no events"));
     }
 
     #[test]
     fn indeterminate_write_may_take_effect_in_a_later_round() {
-        let mut past = Past::default();
+        let mut checker = Checker::default();
         let calls = [
-            call((10, 20), Ask::Write(vec![put("1")]), Some((2, Vec::new()))),
-            call((30, 40), Ask::Write(vec![put("2")]), None),
+            call((10, 20), Operation::Write(vec![put("1")]), Some((2, Vec::new()))),
+            call((30, 40), Operation::Write(vec![put("2")]), None),
         ];
         let early = history().into_iter().take(1).collect();
-        assert_eq!(past.judge(&early, 2, &BTreeSet::new(), &calls).unwrap().applied, 0);
+        assert_eq!(checker.verify(&early, 2, &BTreeSet::new(), &calls).unwrap().applied, 0);
         let late = history().split_off(&3);
-        assert_eq!(past.judge(&late, 3, &BTreeSet::new(), &[]).unwrap().applied, 1);
-        assert_eq!(past.state()[&key()], pair("2", 3, 2));
+        assert_eq!(checker.verify(&late, 3, &BTreeSet::new(), &[]).unwrap().applied, 1);
+        assert_eq!(checker.state()[&key()], pair("2", 3, 2));
     }
 }

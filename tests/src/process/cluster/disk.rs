@@ -20,7 +20,7 @@ const BLOCK_BYTES: u64 = 4096;
 const FILLER: &str = "filler";
 /// For cgroup v1 and v2: the mount point, the file that limits write operations, and the key before the
 /// limit.
-const GROUPS: [(&str, &str, &str); 2] = [
+const CGROUPS: [(&str, &str, &str); 2] = [
     ("/sys/fs/cgroup/blkio", "blkio.throttle.write_iops_device", ""),
     ("/sys/fs/cgroup", "io.max", "wiops="),
 ];
@@ -50,12 +50,12 @@ impl Disk {
         fs::create_dir_all(dir)?;
         run("mount", &["-o", "loop", &image, &at])?;
         let mut disk = Disk { dir: dir.to_path_buf(), slow: None };
-        disk.slow = disk.group()?;
+        disk.slow = disk.create_cgroup()?;
         Ok(disk)
     }
 
     /// Creates a cgroup that can throttle this disk, if the kernel supports one.
-    fn group(&self) -> io::Result<Option<(PathBuf, &'static str, String)>> {
+    fn create_cgroup(&self) -> io::Result<Option<(PathBuf, &'static str, String)>> {
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let at = self.dir.display().to_string();
         let device = mounts.lines().find_map(|line| {
@@ -64,7 +64,7 @@ impl Disk {
         });
         let Some(device) = device else { return Ok(None) };
         let number = fs::read_to_string(format!("/sys/block/{device}/dev"))?.trim().to_owned();
-        for (root, file, unit) in GROUPS {
+        for (root, file, unit) in CGROUPS {
             let group = Path::new(root).join(format!("kontiki-disk-{}", std::process::id()));
             if !group.exists() && fs::create_dir(&group).is_err() {
                 continue;
@@ -118,13 +118,13 @@ impl Disk {
     /// # Errors
     ///
     /// Fails if a process still has a file open on the disk, or if the image cannot be mounted.
-    pub fn mend(&mut self) -> io::Result<()> {
+    pub fn repair(&mut self) -> io::Result<()> {
         let (image, at) =
             (self.dir.with_extension("img").display().to_string(), self.dir.display().to_string());
         run("umount", &[&at])?;
         run("mount", &["-o", "loop", &image, &at])?;
         // The new mount may use a different loop device.
-        self.slow = self.group()?;
+        self.slow = self.create_cgroup()?;
         Ok(())
     }
 

@@ -8,39 +8,39 @@ use crate::harness::client::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::Process;
-use crate::process::{Failure, HANG_TIMEOUT, answered, ensure, wait_until};
+use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
 use super::clocks::Clocks;
 use super::disk::Disk;
-use super::load::{Load, Manner};
+use super::load::{Load, RetryPolicy};
 
 /// The duration of most faults. It is longer than two election timeouts.
-const HOLD: Duration = Duration::from_millis(2_500);
+const FAULT_DURATION: Duration = Duration::from_millis(2_500);
 /// The duration of a long pause, such as that of a virtual machine during migration.
-const LONG_HOLD: Duration = Duration::from_secs(30);
+const FREEZE_DURATION: Duration = Duration::from_secs(30);
 /// The duration of each outage of a flapping link.
-const FLICKER: Duration = Duration::from_millis(60);
+const FLAP_DURATION: Duration = Duration::from_millis(60);
 /// The maximum wait for a member with a failed disk to exit, and for its writes in flight to finish.
-const ENDED_WITHIN: Duration = HANG_TIMEOUT;
+const EXIT_TIMEOUT: Duration = HANG_TIMEOUT;
 /// The TTL, in seconds, of the lease that must be unaffected by wrong clocks.
 const LEASE_TTL: i64 = 60;
 /// The number of write operations per second that a slow disk allows.
-const SLOW_WRITES: u32 = 6;
+const SLOW_WRITES_PER_SECOND: u32 = 6;
 /// The size of each bulk value. Together the values exhaust any WAL space that a member on a full disk has
 /// preallocated.
 const BULK_LEN: usize = 1 << 20;
 const BULK_COUNT: usize = 160;
 /// The time after which no more bulk values are written.
-const BULK_WITHIN: Duration = Duration::from_secs(20);
+const BULK_DURATION_MAX: Duration = Duration::from_secs(20);
 /// The key prefix of the bulk values. It lies outside the keys that the checker verifies.
-pub const BULK: &str = "bulk/";
+pub const BULK_PREFIX: &str = "bulk/";
 
 /// The name of the member that has the dedicated disk.
-pub const OWNER: &str = "m0";
+pub const DISK_OWNER: &str = "m0";
 
 /// The optional host facilities that some faults need.
 #[derive(Debug)]
-pub struct Means {
+pub struct FaultTools {
     /// The dedicated disk of [`DISK_OWNER`], if one could be mounted.
     pub disk: Option<Disk>,
     /// The clock manipulation, if libfaketime is installed.
@@ -64,55 +64,55 @@ pub enum Fault {
     /// slow.
     WrongClocks,
     /// Each link between members drops packets briefly in turn, and some connections are reset.
-    Flicker,
+    FlappingLinks,
     /// The leader is partitioned from the followers. Clients can still reach every member.
-    CutLeader,
+    PartitionLeader,
     /// Packets from the leader to the followers are dropped.
-    MuteLeader,
+    DropFromLeader,
     /// Packets from the followers to the leader are dropped.
-    DeafLeader,
+    DropToLeader,
     /// Packets from one follower to the other are dropped. Clients must not notice.
-    CutFollowers,
+    PartitionFollowers,
     /// The members are stopped with SIGTERM and restarted, one at a time.
     RollingRestart,
     /// A follower is removed and replaced by a new member with an empty data directory.
-    Replace,
+    ReplaceMember,
     /// Two members are added, and then two old ones are removed, possibly including the leader.
-    Exchange,
+    GrowAndShrink,
     /// A learner is added, killed, and promoted, with a leader kill before and after the promotion. An old
     /// member is then removed.
-    Promote,
+    PromoteLearner,
     /// A member's disk is filled and later freed. The member is restarted if it has exited.
     FullDisk,
     /// The leader's disk is filled and later freed.
-    FullLeader,
+    FullLeaderDisk,
     /// The leader's disk is throttled to a few writes per second.
-    SlowLeader,
+    SlowLeaderDisk,
     /// Every write and sync on the leader's disk fails. The leader must exit, and is restarted on the
     /// repaired disk.
-    FailingLeader,
+    FailingLeaderDisk,
 }
 
 /// All faults, in the order in which they first run.
 pub const FAULTS: [Fault; 19] = [
     Fault::KillLeader,
-    Fault::CutFollowers,
+    Fault::PartitionFollowers,
     Fault::PauseLeader,
-    Fault::MuteLeader,
+    Fault::DropFromLeader,
     Fault::RollingRestart,
-    Fault::DeafLeader,
-    Fault::SlowLeader,
+    Fault::DropToLeader,
+    Fault::SlowLeaderDisk,
     Fault::KillFollower,
-    Fault::CutLeader,
+    Fault::PartitionLeader,
     Fault::FullDisk,
-    Fault::FullLeader,
-    Fault::FailingLeader,
-    Fault::Flicker,
+    Fault::FullLeaderDisk,
+    Fault::FailingLeaderDisk,
+    Fault::FlappingLinks,
     Fault::WrongClocks,
-    Fault::Replace,
+    Fault::ReplaceMember,
     Fault::KillAll,
-    Fault::Exchange,
-    Fault::Promote,
+    Fault::GrowAndShrink,
+    Fault::PromoteLearner,
     Fault::FreezeLeader,
 ];
 
@@ -126,54 +126,64 @@ impl Fault {
             Fault::PauseLeader => "leader paused",
             Fault::FreezeLeader => "leader frozen for 30 s",
             Fault::WrongClocks => "clocks wrong",
-            Fault::Flicker => "packets and connections lost",
-            Fault::Promote => "learner promoted during kills",
-            Fault::FailingLeader => "leader's disk failing",
-            Fault::CutLeader => "leader partitioned",
-            Fault::MuteLeader => "leader cannot send",
-            Fault::DeafLeader => "leader cannot receive",
-            Fault::CutFollowers => "one-way follower partition",
+            Fault::FlappingLinks => "packets and connections lost",
+            Fault::PromoteLearner => "learner promoted during kills",
+            Fault::FailingLeaderDisk => "leader's disk failing",
+            Fault::PartitionLeader => "leader partitioned",
+            Fault::DropFromLeader => "leader cannot send",
+            Fault::DropToLeader => "leader cannot receive",
+            Fault::PartitionFollowers => "one-way follower partition",
             Fault::RollingRestart => "rolling restart",
-            Fault::Replace => "member replaced",
-            Fault::Exchange => "3 to 5 to 3 members",
+            Fault::ReplaceMember => "member replaced",
+            Fault::GrowAndShrink => "3 to 5 to 3 members",
             Fault::FullDisk => "disk full",
-            Fault::FullLeader => "leader's disk full",
-            Fault::SlowLeader => "leader's disk slow",
+            Fault::FullLeaderDisk => "leader's disk full",
+            Fault::SlowLeaderDisk => "leader's disk slow",
         }
     }
 
     /// Returns whether the fault needs a network whose links can be cut.
-    pub fn cuts(self) -> bool {
+    pub fn needs_partitions(self) -> bool {
         matches!(
             self,
-            Fault::CutLeader | Fault::MuteLeader | Fault::DeafLeader | Fault::CutFollowers | Fault::Flicker
+            Fault::PartitionLeader
+                | Fault::DropFromLeader
+                | Fault::DropToLeader
+                | Fault::PartitionFollowers
+                | Fault::FlappingLinks
         )
     }
 
     /// Returns whether the fault needs the dedicated disk.
     pub fn needs_disk(self) -> bool {
-        matches!(self, Fault::FullDisk | Fault::FullLeader | Fault::SlowLeader | Fault::FailingLeader)
+        matches!(
+            self,
+            Fault::FullDisk | Fault::FullLeaderDisk | Fault::SlowLeaderDisk | Fault::FailingLeaderDisk
+        )
     }
 
     /// Returns whether the fault is routine in production, so that a call must succeed after at most one
     /// retry.
     pub fn is_routine(self) -> bool {
-        matches!(self, Fault::RollingRestart | Fault::Replace | Fault::Exchange | Fault::CutFollowers)
+        matches!(
+            self,
+            Fault::RollingRestart | Fault::ReplaceMember | Fault::GrowAndShrink | Fault::PartitionFollowers
+        )
     }
 
     /// Returns whether the fault is too slow for a default run. A membership change, for example, waits until
     /// all members have been connected for five seconds.
     pub fn is_long(self) -> bool {
-        matches!(self, Fault::Exchange | Fault::Promote | Fault::FreezeLeader)
+        matches!(self, Fault::GrowAndShrink | Fault::PromoteLearner | Fault::FreezeLeader)
     }
 
     /// Returns the retry policy of each client during this fault.
-    pub fn manners(self) -> Vec<Manner> {
-        use Manner::{Faithful, Nimble, Retrying};
+    pub fn retry_policies(self) -> Vec<RetryPolicy> {
+        use RetryPolicy::{Failover, FastFailover, Sticky};
         if self.is_routine() {
-            return vec![Retrying; 8];
+            return vec![Failover; 8];
         }
-        vec![Faithful, Faithful, Faithful, Nimble, Nimble, Nimble, Nimble, Nimble]
+        vec![Sticky, Sticky, Sticky, FastFailover, FastFailover, FastFailover, FastFailover, FastFailover]
     }
 
     /// Injects the fault and then repairs it.
@@ -185,56 +195,57 @@ impl Fault {
     /// # Panics
     ///
     /// Panics if `tools` lacks the disk or the clocks that the fault needs.
-    pub fn happen(self, cluster: &mut Cluster, means: &mut Means, load: &Load) -> Result<(), Failure> {
-        let disk = means.disk.as_mut();
+    pub fn inject(self, cluster: &mut Cluster, tools: &mut FaultTools, load: &Load) -> Result<(), Failure> {
+        let disk = tools.disk.as_mut();
         match self {
             Fault::KillLeader | Fault::KillFollower => {
                 let leader = cluster.wait_leader()?;
-                let at = if self == Fault::KillLeader { leader } else { other(cluster, leader) };
-                cluster.kill(at)?;
-                thread::sleep(HOLD);
-                start(cluster, at)
+                let index = if self == Fault::KillLeader { leader } else { follower(cluster, leader) };
+                cluster.kill(index)?;
+                thread::sleep(FAULT_DURATION);
+                start(cluster, index)
             }
             Fault::KillAll => {
                 let count = cluster.members().len();
-                (0..count).try_for_each(|at| cluster.kill(at))?;
-                (0..count).try_for_each(|at| cluster.launch(at))?;
-                Ok((0..count).try_for_each(|at| cluster.wait_ready(at))?)
+                (0..count).try_for_each(|index| cluster.kill(index))?;
+                (0..count).try_for_each(|index| cluster.launch(index))?;
+                Ok((0..count).try_for_each(|index| cluster.wait_ready(index))?)
             }
             Fault::PauseLeader | Fault::FreezeLeader => {
                 let leader = cluster.wait_leader()?;
                 cluster.pause(leader, true)?;
-                thread::sleep(if self == Fault::PauseLeader { HOLD } else { LONG_HOLD });
+                thread::sleep(if self == Fault::PauseLeader { FAULT_DURATION } else { FREEZE_DURATION });
                 Ok(cluster.pause(leader, false)?)
             }
             Fault::WrongClocks => {
-                set_clocks_wrong(cluster, means.clocks.as_ref().expect("the fault needs libfaketime"))
+                set_clocks_wrong(cluster, tools.clocks.as_ref().expect("the fault needs libfaketime"))
             }
-            Fault::Flicker => flicker(cluster),
-            Fault::CutLeader | Fault::MuteLeader | Fault::DeafLeader | Fault::CutFollowers => {
-                self.cut(cluster)
-            }
+            Fault::FlappingLinks => flap_links(cluster),
+            Fault::PartitionLeader
+            | Fault::DropFromLeader
+            | Fault::DropToLeader
+            | Fault::PartitionFollowers => self.partition(cluster),
             Fault::RollingRestart => {
-                (0..cluster.members().len()).try_for_each(|at| restart(cluster, at, &[]))
+                (0..cluster.members().len()).try_for_each(|index| restart(cluster, index, &[]))
             }
-            Fault::Replace => {
+            Fault::ReplaceMember => {
                 let leader = cluster.wait_leader()?;
-                let at = other(cluster, leader);
-                let member = cluster.remove(at)?;
-                load.tell(cluster.clients());
+                let index = follower(cluster, leader);
+                let member = cluster.remove(index)?;
+                load.set_endpoints(cluster.clients());
                 cluster.add(Some(member))?;
-                load.tell(cluster.clients());
+                load.set_endpoints(cluster.clients());
                 Ok(())
             }
-            Fault::Exchange => {
+            Fault::GrowAndShrink => {
                 for _ in 0..2 {
                     cluster.add(None)?;
-                    load.tell(cluster.clients());
+                    load.set_endpoints(cluster.clients());
                 }
                 (0..2).try_for_each(|_| remove_oldest(cluster, load))
             }
-            Fault::Promote => {
-                let learner = cluster.admit(None, true)?;
+            Fault::PromoteLearner => {
+                let learner = cluster.add_without_waiting(None, true)?;
                 // A new member fetches the member list from its peers, and would exit if they were down.
                 cluster.wait_ready(learner)?;
                 kill_and_start(cluster, learner)?;
@@ -243,89 +254,91 @@ impl Fault {
                 kill_and_start(cluster, cluster.wait_leader()?)?;
                 remove_oldest(cluster, load)
             }
-            Fault::FailingLeader => fail_disk(cluster, disk.expect("the fault needs a dedicated disk")),
-            Fault::FullDisk | Fault::FullLeader => {
+            Fault::FailingLeaderDisk => fail_disk(cluster, disk.expect("the fault needs a dedicated disk")),
+            Fault::FullDisk | Fault::FullLeaderDisk => {
                 let disk = disk.expect("the fault needs a dedicated disk");
-                let at = owner(cluster);
-                if self == Fault::FullLeader {
-                    lead(cluster, at)?;
+                let index = disk_owner(cluster);
+                if self == Fault::FullLeaderDisk {
+                    make_leader(cluster, index)?;
                 }
                 disk.fill()?;
                 write_bulk(cluster)?;
                 disk.free()?;
                 // A server may either exit or keep running on a full disk, but must not lose data.
-                let goes_on = cluster.members()[at].process().is_some_and(Process::is_running);
-                if !goes_on {
-                    start(cluster, at)?;
+                let kept_running = cluster.members()[index].process().is_some_and(Process::is_running);
+                if !kept_running {
+                    start(cluster, index)?;
                 }
-                let alarms = cluster.lower_alarms()?;
-                let what = if goes_on { "kept running" } else { "exited" };
-                println!("cluster: {OWNER} {what} on a full disk; alarms that blocked writes: {alarms}");
+                let alarms = cluster.clear_alarms()?;
+                let reaction = if kept_running { "kept running" } else { "exited" };
+                println!(
+                    "cluster: {DISK_OWNER} {reaction} on a full disk; alarms that blocked writes: {alarms}"
+                );
                 Ok(())
             }
-            Fault::SlowLeader => {
+            Fault::SlowLeaderDisk => {
                 let disk = disk.expect("the fault needs a dedicated disk");
-                let at = owner(cluster);
-                lead(cluster, at)?;
-                let id = cluster.members()[at].process().expect("the member is running").id();
-                disk.slow(id, SLOW_WRITES)?;
-                thread::sleep(HOLD);
+                let index = disk_owner(cluster);
+                make_leader(cluster, index)?;
+                let id = cluster.members()[index].process().expect("the member is running").id();
+                disk.slow(id, SLOW_WRITES_PER_SECOND)?;
+                thread::sleep(FAULT_DURATION);
                 Ok(disk.slow(id, 0)?)
             }
         }
     }
 
-    fn cut(self, cluster: &mut Cluster) -> Result<(), Failure> {
+    fn partition(self, cluster: &mut Cluster) -> Result<(), Failure> {
         let leader = cluster.wait_leader()?;
-        let places: Vec<_> = cluster.members().iter().map(|member| member.place.clone()).collect();
-        let others: Vec<usize> = (0..places.len()).filter(|at| *at != leader).collect();
-        let ways: Vec<(usize, usize)> = match self {
-            Fault::CutFollowers => vec![(others[0], others[1])],
-            Fault::MuteLeader => others.iter().map(|&at| (leader, at)).collect(),
-            Fault::DeafLeader => others.iter().map(|&at| (at, leader)).collect(),
-            _ => others.iter().flat_map(|&at| [(leader, at), (at, leader)]).collect(),
+        let places: Vec<_> = cluster.members().iter().map(|member| member.addrs.clone()).collect();
+        let others: Vec<usize> = (0..places.len()).filter(|index| *index != leader).collect();
+        let links: Vec<(usize, usize)> = match self {
+            Fault::PartitionFollowers => vec![(others[0], others[1])],
+            Fault::DropFromLeader => others.iter().map(|&index| (leader, index)).collect(),
+            Fault::DropToLeader => others.iter().map(|&index| (index, leader)).collect(),
+            _ => others.iter().flat_map(|&index| [(leader, index), (index, leader)]).collect(),
         };
         let network = cluster.network();
-        for (from, to) in &ways {
+        for (from, to) in &links {
             network.cut(&places[*from], &places[*to])?;
         }
-        thread::sleep(HOLD);
-        for (from, to) in &ways {
-            network.join(&places[*from], &places[*to])?;
+        thread::sleep(FAULT_DURATION);
+        for (from, to) in &links {
+            network.heal(&places[*from], &places[*to])?;
         }
         Ok(())
     }
 }
 
 /// Returns the index of a follower.
-fn other(cluster: &mut Cluster, leader: usize) -> usize {
+fn follower(cluster: &mut Cluster, leader: usize) -> usize {
     (leader + 1) % cluster.members().len()
 }
 
 /// Returns the index of the member with the dedicated disk.
-fn owner(cluster: &mut Cluster) -> usize {
+fn disk_owner(cluster: &mut Cluster) -> usize {
     cluster
         .members()
         .iter()
-        .position(|member| member.name == OWNER)
+        .position(|member| member.name == DISK_OWNER)
         .expect("the disk owner is always a member")
 }
 
-fn start(cluster: &mut Cluster, at: usize) -> Result<(), Failure> {
-    cluster.launch(at)?;
-    Ok(cluster.wait_ready(at)?)
+fn start(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+    cluster.launch(index)?;
+    Ok(cluster.wait_ready(index)?)
 }
 
-fn kill_and_start(cluster: &mut Cluster, at: usize) -> Result<(), Failure> {
-    cluster.kill(at)?;
-    start(cluster, at)
+fn kill_and_start(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+    cluster.kill(index)?;
+    start(cluster, index)
 }
 
 /// Stops a member with SIGTERM, starts it through `launcher`, and waits until it has caught up.
-fn restart(cluster: &mut Cluster, at: usize, launcher: &[String]) -> Result<(), Failure> {
-    cluster.stop(at)?;
-    cluster.launch_by(at, launcher)?;
-    cluster.wait_ready(at)?;
+fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<(), Failure> {
+    cluster.stop(index)?;
+    cluster.launch_with_wrapper(index, launcher)?;
+    cluster.wait_ready(index)?;
     Ok(cluster.wait_applied(0)?)
 }
 
@@ -334,12 +347,12 @@ fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<(), Failure> {
     let old = cluster
         .members()
         .iter()
-        .position(|member| member.name != OWNER)
+        .position(|member| member.name != DISK_OWNER)
         .expect("the cluster has several members");
     // Take the member out of the clients' endpoints first, as an operator would.
-    let mut left = cluster.clients();
-    left.remove(old);
-    load.tell(left);
+    let mut remaining = cluster.clients();
+    remaining.remove(old);
+    load.set_endpoints(remaining);
     Ok(cluster.remove(old).map(drop)?)
 }
 
@@ -347,86 +360,88 @@ fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<(), Failure> {
 fn set_clocks_wrong(cluster: &mut Cluster, clocks: &Clocks) -> Result<(), Failure> {
     clocks.jump(0)?;
     let launchers = [clocks.jumping(), clocks.drifting(1.1), clocks.drifting(0.9)];
-    launchers.iter().enumerate().try_for_each(|(at, launcher)| restart(cluster, at, launcher))?;
-    lead(cluster, 0)?;
-    let (mut client, begun) = (Client::open(cluster.clients()[0])?, Instant::now());
+    launchers.iter().enumerate().try_for_each(|(index, launcher)| restart(cluster, index, launcher))?;
+    make_leader(cluster, 0)?;
+    let (mut client, started) = (Client::open(cluster.clients()[0])?, Instant::now());
     let grant = pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 };
-    let lease: pb::LeaseGrantResponse = answered(client.call("/etcdserverpb.Lease/LeaseGrant", &grant))?;
+    let lease: pb::LeaseGrantResponse = expect_ok(client.call("/etcdserverpb.Lease/LeaseGrant", &grant))?;
     for hours in [1, -1] {
         clocks.jump(hours)?;
-        thread::sleep(HOLD / 2);
-        let ask = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
-        let told: pb::LeaseTimeToLiveResponse =
-            answered(client.call("/etcdserverpb.Lease/LeaseTimeToLive", &ask))?;
+        thread::sleep(FAULT_DURATION / 2);
+        let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
+        let response: pb::LeaseTimeToLiveResponse =
+            expect_ok(client.call("/etcdserverpb.Lease/LeaseTimeToLive", &request))?;
         // The TTL is rounded down to seconds, and a new leader would add an election timeout.
-        let due = LEASE_TTL - begun.elapsed().as_secs() as i64 - 1..=LEASE_TTL + 1;
-        ensure(due.contains(&told.ttl), || {
-            format!("after a jump of {hours} h the lease has {} s left, expected {due:?}", told.ttl)
+        let expected = LEASE_TTL - started.elapsed().as_secs() as i64 - 1..=LEASE_TTL + 1;
+        ensure(expected.contains(&response.ttl), || {
+            format!("after a jump of {hours} h the lease has {} s left, expected {expected:?}", response.ttl)
         })?;
     }
-    (0..launchers.len()).try_for_each(|at| restart(cluster, at, &[]))
+    (0..launchers.len()).try_for_each(|index| restart(cluster, index, &[]))
 }
 
-fn flicker(cluster: &mut Cluster) -> Result<(), Failure> {
-    let places: Vec<_> = cluster.members().iter().map(|member| member.place.clone()).collect();
-    let ways = places.iter().flat_map(|from| places.iter().map(move |to| (from, to)));
-    let ways = ways.filter(|(from, to)| from.peer != to.peer).cycle();
-    let (network, begun) = (cluster.network(), Instant::now());
+fn flap_links(cluster: &mut Cluster) -> Result<(), Failure> {
+    let places: Vec<_> = cluster.members().iter().map(|member| member.addrs.clone()).collect();
+    let links = places.iter().flat_map(|from| places.iter().map(move |to| (from, to)));
+    let links = links.filter(|(from, to)| from.peer != to.peer).cycle();
+    let (network, started) = (cluster.network(), Instant::now());
     // Every fifth outage also resets the connections. Five and the six links are coprime, so each link gets a
     // reset in turn.
-    for ((from, to), step) in ways.zip((0..5).cycle()).take_while(|_| begun.elapsed() < HOLD * 2) {
+    for ((from, to), step) in links.zip((0..5).cycle()).take_while(|_| started.elapsed() < FAULT_DURATION * 2)
+    {
         network.cut(from, to)?;
-        thread::sleep(FLICKER);
+        thread::sleep(FLAP_DURATION);
         if step == 0 {
             network.reset(from, to)?;
         }
-        network.join(from, to)?;
+        network.heal(from, to)?;
     }
     Ok(())
 }
 
 fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<(), Failure> {
-    let at = owner(cluster);
-    lead(cluster, at)?;
+    let index = disk_owner(cluster);
+    make_leader(cluster, index)?;
     disk.fail()?;
-    let process = cluster.members()[at].process().expect("the member is running");
-    let code = process.wait(ENDED_WITHIN)?.and_then(|status| status.code());
-    let says_why = process.wait_for_line(r#""level":"fatal""#, ENDED_WITHIN);
-    ensure(code == Some(1) && says_why, || {
+    let process = cluster.members()[index].process().expect("the member is running");
+    let code = process.wait(EXIT_TIMEOUT)?.and_then(|status| status.code());
+    let is_logged = process.wait_for_line(r#""level":"fatal""#, EXIT_TIMEOUT);
+    ensure(code == Some(1) && is_logged, || {
         format!("expected a fatal error, got exit code {code:?}: {:?}", process.lines().last())
     })?;
-    let mut mended = Ok(());
-    wait_until(ENDED_WITHIN, || {
-        mended = disk.mend();
-        mended.is_ok()
+    let mut repaired = Ok(());
+    wait_until(EXIT_TIMEOUT, || {
+        repaired = disk.repair();
+        repaired.is_ok()
     });
-    mended?;
-    start(cluster, at)
+    repaired?;
+    start(cluster, index)
 }
 
 /// Transfers leadership to the member with the given index.
-fn lead(cluster: &Cluster, at: usize) -> Result<(), Failure> {
+fn make_leader(cluster: &Cluster, index: usize) -> Result<(), Failure> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let leader = cluster.wait_leader()?;
-        if leader == at {
+        if leader == index {
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(Failure::Wrong("the leader transfer did not succeed".to_owned()));
+            return Err(Failure::Violation("the leader transfer did not succeed".to_owned()));
         }
-        cluster.move_leader(leader, at)?;
+        cluster.move_leader(leader, index)?;
     }
 }
 
 /// Writes bulk values until all are written, the disk owner exits, or `BULK_DURATION_MAX` has passed.
 fn write_bulk(cluster: &mut Cluster) -> Result<(), Failure> {
-    let (members, at) = (cluster.clients(), owner(cluster));
+    let (members, index) = (cluster.clients(), disk_owner(cluster));
     let value = vec![b'b'; BULK_LEN];
-    let deadline = Instant::now() + BULK_WITHIN;
-    let (mut client, mut member) = (None, at);
+    let deadline = Instant::now() + BULK_DURATION_MAX;
+    let (mut client, mut member) = (None, index);
     for written in 0..BULK_COUNT {
-        if !cluster.members()[at].process().is_some_and(Process::is_running) || Instant::now() >= deadline {
+        if !cluster.members()[index].process().is_some_and(Process::is_running) || Instant::now() >= deadline
+        {
             break;
         }
         if client.is_none() {
@@ -434,9 +449,9 @@ fn write_bulk(cluster: &mut Cluster) -> Result<(), Failure> {
             client = Client::open(members[member % members.len()]).ok();
         }
         // Failures are expected. The next put goes to another member.
-        let key = format!("{BULK}{written}");
-        let answer = client.as_mut().map(|client| client.put(key.as_bytes(), &value));
-        if !matches!(answer, Some(Ok(Ok(_)))) {
+        let key = format!("{BULK_PREFIX}{written}");
+        let reply = client.as_mut().map(|client| client.put(key.as_bytes(), &value));
+        if !matches!(reply, Some(Ok(Ok(_)))) {
             client = None;
         }
     }

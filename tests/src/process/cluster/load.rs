@@ -34,33 +34,33 @@ const PAUSE: Duration = Duration::from_millis(8);
 /// The delay after an error, so that a client does not spin on a dead member.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(20);
 /// The timeout of a [`RetryPolicy::FastFailover`] client.
-const IMPATIENCE: Duration = Duration::from_millis(500);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout of the other clients. It is longer than etcd's request timeout of 7 s.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of unreachable members that a client skips in one connection attempt.
-const PASSED_OVER_MAX: usize = 4;
+const SKIPPED_MEMBERS_MAX: usize = 4;
 
 /// The way a client reacts to errors and slow responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Manner {
+pub enum RetryPolicy {
     /// Stays with one member and uses a long timeout. It observes what a member returns after an outage.
-    Faithful,
+    Sticky,
     /// Moves to the next member after half a second. It shows how soon the other members serve again.
-    Nimble,
+    FastFailover,
     /// Uses a long timeout and moves to the next member after an error, as client libraries do. It shows what
     /// users would see.
-    Retrying,
+    Failover,
 }
 
 /// The operation that a call requests.
 #[derive(Clone, Debug)]
-pub enum Ask {
+pub enum Operation {
     /// A transaction of puts and deletes. The first change is a put of a unique value.
     Write(Vec<Change>),
     /// A put of a unique value if the key has the given mod revision (0 if it must not exist), and otherwise
     /// a read of the key.
-    Swap(Change, i64),
+    CompareAndSwap(Change, i64),
     /// A read of one key or of all keys.
     Read {
         /// The key to read, or `None` for all keys.
@@ -70,20 +70,20 @@ pub enum Ask {
     },
 }
 
-impl Ask {
+impl Operation {
     /// Returns the changes that the operation makes if it succeeds.
     pub fn changes(&self) -> &[Change] {
         match self {
-            Ask::Write(changes) => changes,
-            Ask::Swap(change, _) => std::slice::from_ref(change),
-            Ask::Read { .. } => &[],
+            Operation::Write(changes) => changes,
+            Operation::CompareAndSwap(change, _) => std::slice::from_ref(change),
+            Operation::Read { .. } => &[],
         }
     }
 }
 
 /// The contents of a successful response.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct Outcome {
     /// The revision in the response header.
     pub revision: i64,
     /// Whether the compare succeeded. It is true for operations without a compare.
@@ -100,31 +100,31 @@ pub struct Call {
     /// An ID of the connection. All calls with the same ID went to the same server process.
     pub connection: u64,
     /// The start time, in nanoseconds of `CLOCK_MONOTONIC`.
-    pub begun: u64,
+    pub started: u64,
     /// The time at which the response arrived or the client gave up, on the same clock.
     pub ended: u64,
     /// The requested operation.
-    pub ask: Ask,
+    pub operation: Operation,
     /// The response, or `None` after an error, in which case the call may or may not have taken effect.
-    pub told: Option<Told>,
+    pub outcome: Option<Outcome>,
 }
 
 /// Everything that one client recorded in a round.
 #[derive(Debug, Default)]
-pub struct Account {
+pub struct ClientRecord {
     /// The calls, in the order in which they were made.
     pub calls: Vec<Call>,
     /// The errors that directly followed another error. A user who retries once would still see them.
     pub failed_twice: Vec<String>,
     /// A description of an error that no fault can explain, if there was one.
-    pub wrong: Option<String>,
+    pub unexpected_error: Option<String>,
 }
 
 /// A set of running client threads.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
-    workers: Vec<JoinHandle<Account>>,
+    workers: Vec<JoinHandle<ClientRecord>>,
 }
 
 #[derive(Debug)]
@@ -144,24 +144,24 @@ impl Shared {
 impl Load {
     /// Starts one client for each of `policies`, assigned to the members round robin. `round` seeds the
     /// clients and makes their values unique.
-    pub fn start(members: Vec<SocketAddr>, manners: &[Manner], round: u64) -> Load {
+    pub fn start(members: Vec<SocketAddr>, policies: &[RetryPolicy], round: u64) -> Load {
         let shared = Arc::new(Shared { stop: AtomicBool::new(false), members: Mutex::new(members) });
-        let workers = manners.iter().enumerate().map(|(number, &manner)| {
+        let workers = policies.iter().enumerate().map(|(number, &policy)| {
             let shared = Arc::clone(&shared);
             let random = Random::new(round << 16 | number as u64);
-            let worker = Worker { number, manner, round, sequence: 0, random, seen: None };
+            let worker = Worker { number, policy, round, sequence: 0, random, last_read: None };
             thread::spawn(move || worker.run(&shared))
         });
         Load { workers: workers.collect(), shared }
     }
 
     /// Replaces the clients' list of endpoints after a membership change.
-    pub fn tell(&self, members: Vec<SocketAddr>) {
+    pub fn set_endpoints(&self, members: Vec<SocketAddr>) {
         *self.shared.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
     }
 
     /// Waits for the calls in flight, stops the clients, and returns their records.
-    pub fn stop(self) -> Vec<Account> {
+    pub fn stop(self) -> Vec<ClientRecord> {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.workers.into_iter().map(|worker| worker.join().expect("a client thread panicked")).collect()
     }
@@ -169,103 +169,110 @@ impl Load {
 
 struct Worker {
     number: usize,
-    manner: Manner,
+    policy: RetryPolicy,
     round: u64,
     sequence: u64,
     random: Random,
     /// The key that was read last and its mod revision, for use in a compare-and-swap.
-    seen: Option<(Bytes, i64)>,
+    last_read: Option<(Bytes, i64)>,
 }
 
 impl Worker {
-    fn run(mut self, shared: &Shared) -> Account {
-        let mut account = Account::default();
+    fn run(mut self, shared: &Shared) -> ClientRecord {
+        let mut record = ClientRecord::default();
         let (mut member, mut connections, mut failed) = (self.number, 0, false);
         let mut client = None;
-        while !shared.stop.load(Ordering::Relaxed) && account.wrong.is_none() {
+        while !shared.stop.load(Ordering::Relaxed) && record.unexpected_error.is_none() {
             if client.is_none() {
                 connections += 1;
                 client = self.open(shared, &mut member).ok();
             }
-            let ask = self.next();
-            let begun = monotonic_ns();
-            let answer = match &mut client {
-                Some(client) => call(client, &ask),
-                None => Err(Failed::Maybe("no connection".to_owned())),
+            let operation = self.next();
+            let started = monotonic_ns();
+            let reply = match &mut client {
+                Some(client) => call(client, &operation),
+                None => Err(CallError::Indeterminate("no connection".to_owned())),
             };
             let ended = monotonic_ns();
-            let (told, error) = match answer {
-                Ok(told) => (Some(told), None),
-                Err(Failed::Maybe(text)) => (None, Some(text)),
-                Err(Failed::Never(text)) => {
-                    account.wrong = Some(format!("{ask:?} got {text}"));
+            let (outcome, error) = match reply {
+                Ok(outcome) => (Some(outcome), None),
+                Err(CallError::Indeterminate(text)) => (None, Some(text)),
+                Err(CallError::Unexpected(text)) => {
+                    record.unexpected_error = Some(format!("{operation:?} got {text}"));
                     (None, Some(text))
                 }
             };
-            if let Some(told) = &told {
-                self.look_at(&ask, told);
+            if let Some(outcome) = &outcome {
+                self.remember_read(&operation, outcome);
             }
             // Without a connection no request was sent, so there is no call to record.
             if client.is_some() {
                 let connection = (self.number as u64) << 32 | connections;
-                account.calls.push(Call { client: self.number, connection, begun, ended, ask, told });
+                record.calls.push(Call {
+                    client: self.number,
+                    connection,
+                    started,
+                    ended,
+                    operation,
+                    outcome,
+                });
             }
             if let Some(error) = &error {
                 if failed {
-                    account.failed_twice.push(format!("{error}, after {} ms", (ended - begun) / 1_000_000));
+                    record.failed_twice.push(format!("{error}, after {} ms", (ended - started) / 1_000_000));
                 }
                 client = None;
-                member += usize::from(self.manner != Manner::Faithful);
+                member += usize::from(self.policy != RetryPolicy::Sticky);
             }
             failed = error.is_some();
             // Pause longer after an error, so that retries do not spin.
             thread::sleep(if failed { PAUSE_AFTER_ERROR } else { PAUSE });
         }
-        account
+        record
     }
 
     /// Connects to a member. Unless the client is sticky, it skips unreachable members, as client libraries
     /// do.
     fn open(&self, shared: &Shared, member: &mut usize) -> io::Result<Client> {
         let mut client = Client::open(shared.member(*member));
-        for _ in 0..PASSED_OVER_MAX {
-            if client.is_ok() || self.manner == Manner::Faithful {
+        for _ in 0..SKIPPED_MEMBERS_MAX {
+            if client.is_ok() || self.policy == RetryPolicy::Sticky {
                 break;
             }
             *member += 1;
             client = Client::open(shared.member(*member));
         }
         let mut client = client?;
-        let patience = if self.manner == Manner::Nimble { IMPATIENCE } else { PATIENCE };
-        client.conn().set_patience(patience)?;
+        let timeout = if self.policy == RetryPolicy::FastFailover { SHORT_TIMEOUT } else { LONG_TIMEOUT };
+        client.conn().set_read_timeout(timeout)?;
         Ok(client)
     }
 
     /// Remembers the result of a single-key read for a later compare-and-swap.
-    fn look_at(&mut self, ask: &Ask, told: &Told) {
-        if let Ask::Read { key: Some(key), .. } = ask {
-            self.seen = Some((key.clone(), told.kvs.first().map_or(0, |kv| kv.mod_revision)));
+    fn remember_read(&mut self, operation: &Operation, outcome: &Outcome) {
+        if let Operation::Read { key: Some(key), .. } = operation {
+            self.last_read = Some((key.clone(), outcome.kvs.first().map_or(0, |kv| kv.mod_revision)));
         }
     }
 
-    fn next(&mut self) -> Ask {
+    fn next(&mut self) -> Operation {
         let key = self.key();
         match self.random.weighted([35, 5, 20, 25, 5, 5, 5]) {
-            0 => Ask::Write(vec![self.change(key)]),
+            0 => Operation::Write(vec![self.change(key)]),
             1 => {
                 // A delete always accompanies a put, whose unique value identifies the transaction.
                 let (other, put) = (self.key(), self.change(key.clone()));
                 let deletion = Change { key: other.clone(), value: None };
-                Ask::Write(if other == key { vec![put] } else { vec![put, deletion] })
+                Operation::Write(if other == key { vec![put] } else { vec![put, deletion] })
             }
-            2 => match self.seen.take() {
-                Some((key, revision)) => Ask::Swap(self.change(key), revision),
-                None => Ask::Read { key: Some(key), serializable: false },
+            2 => match self.last_read.take() {
+                Some((key, revision)) => Operation::CompareAndSwap(self.change(key), revision),
+                None => Operation::Read { key: Some(key), serializable: false },
             },
-            3 => Ask::Read { key: Some(key), serializable: false },
-            4 => Ask::Read { key: None, serializable: false },
-            5 => Ask::Read { key: Some(key), serializable: true },
-            _ => Ask::Read { key: None, serializable: true },
+            3 => Operation::Read { key: Some(key), serializable: false },
+            4 => Operation::Read { key: None, serializable: false },
+            5 => Operation::Read { key: Some(key), serializable: true },
+            _ => Operation::Read { key: None, serializable: true },
         }
     }
 
@@ -281,34 +288,34 @@ impl Worker {
 }
 
 /// The classification of a failed call.
-enum Failed {
+enum CallError {
     /// A fault can explain the error. The call may have taken effect, or may still do so.
-    Maybe(String),
+    Indeterminate(String),
     /// No fault can explain the error.
-    Never(String),
+    Unexpected(String),
 }
 
 /// The gRPC codes of a member that is temporarily unable to serve: `CANCELLED`, `DEADLINE_EXCEEDED`,
 /// `RESOURCE_EXHAUSTED` (a full disk) and `UNAVAILABLE`.
-const EXPLAINED: [i32; 4] = [1, 4, 8, 14];
+const TRANSIENT_CODES: [i32; 4] = [1, 4, 8, 14];
 /// The message that a removed etcd member returns, with the code `UNKNOWN`.
 const STOPPED: &str = "raft: stopped";
 
-fn call(client: &mut Client, ask: &Ask) -> Result<Told, Failed> {
-    match ask {
-        Ask::Read { key, serializable } => {
+fn call(client: &mut Client, operation: &Operation) -> Result<Outcome, CallError> {
+    match operation {
+        Operation::Read { key, serializable } => {
             let request = key.as_ref().map_or_else(|| range(PREFIX, PREFIX_END), |key| get(key.to_vec()));
             let request = pb::RangeRequest { serializable: *serializable, ..request };
-            let answer = answered(client.range(&request))?;
-            Ok(Told { revision: revision(answer.header.as_ref()), succeeded: true, kvs: answer.kvs })
+            let reply = classify(client.range(&request))?;
+            Ok(Outcome { revision: revision(reply.header.as_ref()), succeeded: true, kvs: reply.kvs })
         }
-        Ask::Write(changes) => {
-            let success = changes.iter().map(operation).collect();
+        Operation::Write(changes) => {
+            let success = changes.iter().map(request_op).collect();
             let request = pb::TxnRequest { success, ..txn([], [], []) };
-            let answer = answered(client.txn(&request))?;
-            Ok(Told { revision: revision(answer.header.as_ref()), succeeded: true, kvs: Vec::new() })
+            let reply = classify(client.txn(&request))?;
+            Ok(Outcome { revision: revision(reply.header.as_ref()), succeeded: true, kvs: Vec::new() })
         }
-        Ask::Swap(change, from) => {
+        Operation::CompareAndSwap(change, from) => {
             let key = change.key.to_vec();
             let condition = compare(
                 key.clone(),
@@ -316,18 +323,18 @@ fn call(client: &mut Client, ask: &Ask) -> Result<Told, Failed> {
                 CompareResult::Equal,
                 TargetUnion::ModRevision(*from),
             );
-            let answer = answered(client.txn(&txn([condition], [operation(change)], [op(get(key))])))?;
-            let kvs = answer.responses.into_iter().flat_map(|response| match response.response {
+            let reply = classify(client.txn(&txn([condition], [request_op(change)], [op(get(key))])))?;
+            let kvs = reply.responses.into_iter().flat_map(|response| match response.response {
                 Some(Response::ResponseRange(range)) => range.kvs,
                 _ => Vec::new(),
             });
-            let revision = revision(answer.header.as_ref());
-            Ok(Told { revision, succeeded: answer.succeeded, kvs: kvs.collect() })
+            let revision = revision(reply.header.as_ref());
+            Ok(Outcome { revision, succeeded: reply.succeeded, kvs: kvs.collect() })
         }
     }
 }
 
-fn operation(change: &Change) -> pb::RequestOp {
+fn request_op(change: &Change) -> pb::RequestOp {
     match &change.value {
         Some(value) => op(put(change.key.to_vec(), value.to_vec())),
         None => op(del(change.key.to_vec())),
@@ -338,13 +345,13 @@ fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-fn answered<R>(reply: crate::harness::client::Reply<R>) -> Result<R, Failed> {
+fn classify<R>(reply: crate::harness::client::Reply<R>) -> Result<R, CallError> {
     match reply {
         Ok(Ok(response)) => Ok(response),
-        Ok(Err(status)) if EXPLAINED.contains(&status.code) || status.message == STOPPED => {
-            Err(Failed::Maybe(format!("{status:?}")))
+        Ok(Err(status)) if TRANSIENT_CODES.contains(&status.code) || status.message == STOPPED => {
+            Err(CallError::Indeterminate(format!("{status:?}")))
         }
-        Ok(Err(status)) => Err(Failed::Never(format!("{status:?}"))),
-        Err(error) => Err(Failed::Maybe(error.to_string())),
+        Ok(Err(status)) => Err(CallError::Unexpected(format!("{status:?}"))),
+        Err(error) => Err(CallError::Indeterminate(error.to_string())),
     }
 }

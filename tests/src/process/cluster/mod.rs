@@ -31,42 +31,42 @@ use crate::harness::random::Random;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::Binary;
 
-use checker::{Judged, Past};
+use checker::{CallStats, Checker};
 use clocks::Clocks;
 use disk::Disk;
-use faults::{BULK, FAULTS, Fault, Means, OWNER};
-use load::{Account, Call, Load};
-use porcupine::Search;
+use faults::{BULK_PREFIX, DISK_OWNER, FAULTS, Fault, FaultTools};
+use load::{Call, ClientRecord, Load};
+use porcupine::Porcupine;
 use watchers::Watchers;
 
 use super::targets::Targets;
-use super::{Failure, Verdict, ensure, monotonic_ns};
+use super::{CheckResult, Failure, ensure, monotonic_ns};
 
 const MEMBERS: usize = 3;
 /// Keeps the Raft log short, so that a follower that was down needs a Raft snapshot to catch up.
 const FLAGS: [&str; 2] = ["--snapshot-count=500", "--snapshot-catchup-entries=100"];
 /// The duration of the load before each fault.
-const BEFORE: Duration = Duration::from_millis(500);
+const LOAD_BEFORE_FAULT: Duration = Duration::from_millis(500);
 /// The duration of the load after each fault has been repaired.
-const AFTER: Duration = Duration::from_millis(500);
+const LOAD_AFTER_FAULT: Duration = Duration::from_millis(500);
 /// The default election timeout, which is the same as etcd's.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The target for the longest gap between acknowledged writes in a round. An idle machine is far below it.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const WRITE_GAP_TARGET: Duration = Duration::from_secs(10);
 
 /// The options of a cluster check.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct Options {
     /// The minimum duration of the check. Each selected fault is injected at least once, even if this is
     /// zero.
-    pub time: Duration,
+    pub duration: Duration,
     /// Seeds the load, and the choice of faults after each kind has run once.
     pub seed: u64,
     /// Whether the failover time after a leader kill has a timing target.
-    pub judges_time: bool,
+    pub has_failover_target: bool,
     /// Whether one retry must be enough for every call during routine operations. etcd does not guarantee
     /// that.
-    pub judges_routine: bool,
+    pub limits_retries: bool,
 }
 
 /// Builds the Porcupine checker if Go is installed.
@@ -78,7 +78,7 @@ pub struct Size {
 ///
 /// Fails if Go is installed but the build fails.
 pub fn prepare() -> io::Result<()> {
-    Search::build().map(drop)
+    Porcupine::build().map(drop)
 }
 
 /// Runs the check on `network`, which must be a bridge for network faults to be possible.
@@ -93,12 +93,12 @@ pub fn run(
     binary: &Binary,
     network: Network,
     only: Option<&str>,
-    size: Size,
+    options: Options,
     targets: &mut Targets,
-) -> Verdict {
+) -> CheckResult {
     let mut scratch = Scratch::new("cluster")?;
     let mut check = Check::start(binary, network, &scratch)?;
-    let result = check.rounds(only, size, targets);
+    let result = check.run_rounds(only, options, targets);
     if result.is_err() {
         for member in check.cluster.members() {
             std::fs::write(scratch.path().join(format!("{}.log", member.name)), member.log().join("\n"))?;
@@ -112,21 +112,21 @@ pub fn run(
 /// unmounted.
 struct Check {
     cluster: Cluster,
-    means: Means,
-    past: Past,
-    search: Option<Search>,
+    tools: FaultTools,
+    checker: Checker,
+    porcupine: Option<Porcupine>,
     /// The number of rounds in which Porcupine timed out.
     undecided: u64,
-    judged: Judged,
+    stats: CallStats,
     events: usize,
     resumed: u64,
     /// The fault and the longest gap between acknowledged writes of each round.
-    silences: Vec<(Fault, Duration)>,
+    write_gaps: Vec<(Fault, Duration)>,
 }
 
 impl Check {
     fn start(binary: &Binary, network: Network, scratch: &Scratch) -> Result<Check, Failure> {
-        let disk = match network.can_cut().then(|| Disk::mount(&scratch.path().join(OWNER))) {
+        let disk = match network.can_cut().then(|| Disk::mount(&scratch.path().join(DISK_OWNER))) {
             Some(Ok(disk)) => Some(disk),
             Some(Err(error)) => {
                 println!("cluster: cannot create a dedicated disk: {error}");
@@ -137,61 +137,61 @@ impl Check {
         let mut binary = binary.clone();
         binary.flags.extend(FLAGS.map(str::to_owned));
         let cluster = Cluster::start(&binary, network, scratch.path(), MEMBERS)?;
-        let search = Search::build()?;
-        if search.is_none() {
+        let porcupine = Porcupine::build()?;
+        if porcupine.is_none() {
             println!("cluster: skipping Porcupine, which needs Go (https://go.dev/dl)");
         }
         Ok(Check {
             cluster,
-            means: Means { disk, clocks: Clocks::find(scratch.path()) },
-            past: Past::default(),
-            search,
+            tools: FaultTools { disk, clocks: Clocks::find(scratch.path()) },
+            checker: Checker::default(),
+            porcupine,
             undecided: 0,
-            judged: Judged::default(),
+            stats: CallStats::default(),
             events: 0,
             resumed: 0,
-            silences: Vec::new(),
+            write_gaps: Vec::new(),
         })
     }
 
-    fn rounds(&mut self, only: Option<&str>, size: Size, targets: &mut Targets) -> Verdict {
+    fn run_rounds(&mut self, only: Option<&str>, options: Options, targets: &mut Targets) -> CheckResult {
         let chosen = |fault: &&Fault| match only {
             Some(only) => only.split(',').any(|part| fault.name().contains(part)),
-            None => !fault.is_long() || !size.time.is_zero(),
+            None => !fault.is_long() || !options.duration.is_zero(),
         };
-        let (faults, left_out): (Vec<Fault>, Vec<Fault>) =
-            FAULTS.iter().filter(chosen).partition(|fault| self.can(**fault));
-        for fault in left_out {
+        let (faults, skipped): (Vec<Fault>, Vec<Fault>) =
+            FAULTS.iter().filter(chosen).partition(|fault| self.supports(**fault));
+        for fault in skipped {
             println!(
                 "cluster: skipping '{}', which needs privileges, kernel support or libfaketime",
                 fault.name()
             );
         }
         ensure(!faults.is_empty(), || format!("no available fault matches {only:?}"))?;
-        let mut random = Random::new(size.seed);
-        let begun = Instant::now();
+        let mut random = Random::new(options.seed);
+        let started = Instant::now();
         let mut rounds = 0;
-        while rounds < faults.len() || begun.elapsed() < size.time {
+        while rounds < faults.len() || started.elapsed() < options.duration {
             let fault = faults.get(rounds).copied().unwrap_or_else(|| *random.pick(&faults));
-            let at = begun.elapsed().as_secs();
-            let strict = size.judges_routine && fault.is_routine();
-            self.round(fault, size.seed << 32 | rounds as u64, random.percent(50), strict)
-                .map_err(|failure| with(failure, &format!("round {rounds}, {}", fault.name())))?;
-            let (_, silence) = self.silences.last().expect("each round records a write gap");
-            println!("cluster: {at:5} s  {:30} {:6} ms without writes", fault.name(), silence.as_millis());
+            let at = started.elapsed().as_secs();
+            let strict = options.limits_retries && fault.is_routine();
+            self.run_round(fault, options.seed << 32 | rounds as u64, random.percent(50), strict)
+                .map_err(|failure| add_context(failure, &format!("round {rounds}, {}", fault.name())))?;
+            let (_, write_gap) = self.write_gaps.last().expect("each round records a write gap");
+            println!("cluster: {at:5} s  {:30} {:6} ms without writes", fault.name(), write_gap.as_millis());
             rounds += 1;
         }
-        let median = self.median(Fault::KillLeader);
-        let longest = self.silences.iter().map(|(_, silence)| *silence).max().unwrap_or_default();
-        targets.at_most("longest write gap", longest, SILENCE_MAX);
-        if let Some(median) = median.filter(|_| size.judges_time) {
+        let median = self.median_write_gap(Fault::KillLeader);
+        let longest = self.write_gaps.iter().map(|(_, write_gap)| *write_gap).max().unwrap_or_default();
+        targets.at_most("longest write gap", longest, WRITE_GAP_TARGET);
+        if let Some(median) = median.filter(|_| options.has_failover_target) {
             targets.at_most("median write gap after a leader kill", median, ELECTION_TIMEOUT * 3 / 2);
         }
-        let Judged { answered, unanswered, applied } = self.judged;
+        let CallStats { completed, indeterminate, applied } = self.stats;
         Ok(format!(
-            "{rounds} faults, {answered} completed calls, {unanswered} indeterminate writes \
+            "{rounds} faults, {completed} completed calls, {indeterminate} indeterminate writes \
              ({applied} applied), all linearizable{}; {} events on every watcher, {} streams resumed{}",
-            match (&self.search, self.undecided) {
+            match (&self.porcupine, self.undecided) {
                 (None, _) => String::new(),
                 (Some(_), 0) => ", confirmed by Porcupine".to_owned(),
                 (Some(_), rounds) => format!(", Porcupine timed out in {rounds} rounds"),
@@ -205,119 +205,123 @@ impl Check {
     }
 
     /// Returns whether this host provides everything that `fault` needs.
-    fn can(&self, fault: Fault) -> bool {
-        let slow = || self.means.disk.as_ref().is_some_and(Disk::can_slow);
-        !(fault.cuts() && !self.cluster.network().can_cut()
-            || fault.needs_disk() && self.means.disk.is_none()
-            || fault == Fault::WrongClocks && self.means.clocks.is_none()
-            || fault == Fault::SlowLeader && !slow())
+    fn supports(&self, fault: Fault) -> bool {
+        let slow = || self.tools.disk.as_ref().is_some_and(Disk::can_slow);
+        !(fault.needs_partitions() && !self.cluster.network().can_cut()
+            || fault.needs_disk() && self.tools.disk.is_none()
+            || fault == Fault::WrongClocks && self.tools.clocks.is_none()
+            || fault == Fault::SlowLeaderDisk && !slow())
     }
 
     /// Returns the median write gap of the rounds with the fault `of`, if there were any.
-    fn median(&self, of: Fault) -> Option<Duration> {
-        let silences = self.silences.iter().filter(|(fault, _)| *fault == of);
-        let mut silences: Vec<Duration> = silences.map(|(_, silence)| *silence).collect();
-        silences.sort_unstable();
-        silences.get(silences.len() / 2).copied()
+    fn median_write_gap(&self, of: Fault) -> Option<Duration> {
+        let write_gaps = self.write_gaps.iter().filter(|(fault, _)| *fault == of);
+        let mut write_gaps: Vec<Duration> = write_gaps.map(|(_, write_gap)| *write_gap).collect();
+        write_gaps.sort_unstable();
+        write_gaps.get(write_gaps.len() / 2).copied()
     }
 
     /// Injects one fault under load and verifies the results. If `strict` is set, no call may fail twice in a
     /// row.
-    fn round(&mut self, fault: Fault, number: u64, compacts: bool, strict: bool) -> Result<(), Failure> {
+    fn run_round(&mut self, fault: Fault, number: u64, compacts: bool, strict: bool) -> Result<(), Failure> {
         let members = self.cluster.clients();
-        let watchers = Watchers::start(&members, self.past.revision);
-        let load = Load::start(members, &fault.manners(), number);
+        let watchers = Watchers::start(&members, self.checker.revision);
+        let load = Load::start(members, &fault.retry_policies(), number);
         // Compact away the bulk values of earlier rounds before a disk fault, because an incoming Raft
         // snapshot needs as much free space as the store itself.
-        if (compacts || fault.needs_disk()) && self.past.revision > 1 {
+        if (compacts || fault.needs_disk()) && self.checker.revision > 1 {
             // Only revisions that have been verified are compacted, so the outcome does not matter.
             let leader = self.cluster.wait_leader()?;
-            let _ = Client::open(self.cluster.clients()[leader])?.compact(self.past.revision, false)?;
+            let _ = Client::open(self.cluster.clients()[leader])?.compact(self.checker.revision, false)?;
         }
-        thread::sleep(BEFORE);
-        let begun = monotonic_ns();
-        fault.happen(&mut self.cluster, &mut self.means, &load)?;
+        thread::sleep(LOAD_BEFORE_FAULT);
+        let started = monotonic_ns();
+        fault.inject(&mut self.cluster, &mut self.tools, &load)?;
         self.cluster.wait_applied(0)?;
-        thread::sleep(AFTER);
-        let accounts = load.stop();
-        let silence = silence(&accounts, begun);
-        self.silences.push((fault, silence));
-        let calls = calls_of(accounts, strict)?;
-        self.judge(watchers, calls)
+        thread::sleep(LOAD_AFTER_FAULT);
+        let records = load.stop();
+        let write_gap = longest_write_gap(&records, started);
+        self.write_gaps.push((fault, write_gap));
+        let calls = collect_calls(records, strict)?;
+        self.verify(watchers, calls)
     }
 
     /// Waits until the members agree, and verifies the calls and watch events against their history.
-    fn judge(&mut self, watchers: Watchers, calls: Vec<Call>) -> Result<(), Failure> {
+    fn verify(&mut self, watchers: Watchers, calls: Vec<Call>) -> Result<(), Failure> {
         let leader = self.cluster.wait_leader()?;
         let members = self.cluster.clients();
-        let (newest, elsewhere) = clear_bulk(&mut Client::open(members[leader])?)?;
+        let (newest, bulk_revisions) = clear_bulk(&mut Client::open(members[leader])?)?;
         self.cluster.wait_applied(newest)?;
-        let heard = watchers.stop(newest)?;
-        let history = watchers::history(members[leader], self.past.revision, newest)?;
+        let received = watchers.stop(newest)?;
+        let history = watchers::history(members[leader], self.checker.revision, newest)?;
         for (at, &member) in members.iter().enumerate() {
-            let other = watchers::history(member, self.past.revision, newest)?;
+            let other = watchers::history(member, self.checker.revision, newest)?;
             ensure(other == history, || {
-                format!("the history of member {at} differs from the leader's: {}", differ(&other, &history))
+                format!(
+                    "the history of member {at} differs from the leader's: {}",
+                    first_difference(&other, &history)
+                )
             })?;
         }
         let hashes = members.iter().map(|&member| hash(member, newest)).collect::<Result<Vec<_>, _>>()?;
         ensure(hashes.iter().all(|hash| *hash == hashes[0]), || {
             format!("hashes differ at {newest}: {hashes:?}")
         })?;
-        for (at, heard) in heard.iter().enumerate() {
-            ensure(heard.history == history, || {
+        for (at, received) in received.iter().enumerate() {
+            ensure(received.history == history, || {
                 format!(
                     "the events of watcher {at} differ from the history: {}",
-                    differ(&heard.history, &history)
+                    first_difference(&received.history, &history)
                 )
             })?;
-            self.resumed += heard.resumed;
+            self.resumed += received.resumed;
         }
         self.events += history.values().map(Vec::len).sum::<usize>();
-        let state = self.past.state().clone();
-        let judged = self.past.judge(&history, newest, &elsewhere, &calls).map_err(Failure::Wrong)?;
-        self.judged += judged;
-        if let Some(search) = &self.search {
-            let found = search.judge(&state, &history, &calls);
-            let decided = found.map_err(|error| Failure::Wrong(format!("porcupine: {error}")))?;
+        let state = self.checker.state().clone();
+        let stats =
+            self.checker.verify(&history, newest, &bulk_revisions, &calls).map_err(Failure::Violation)?;
+        self.stats += stats;
+        if let Some(porcupine) = &self.porcupine {
+            let found = porcupine.verify(&state, &history, &calls);
+            let decided = found.map_err(|error| Failure::Violation(format!("porcupine: {error}")))?;
             self.undecided += u64::from(!decided);
         }
         Ok(())
     }
 }
 
-fn with(failure: Failure, at: &str) -> Failure {
+fn add_context(failure: Failure, at: &str) -> Failure {
     match failure {
-        Failure::Wrong(text) => Failure::Wrong(format!("{at}: {text}")),
-        Failure::Broken(error) => Failure::Wrong(format!("{at}: {error}")),
+        Failure::Violation(text) => Failure::Violation(format!("{at}: {text}")),
+        Failure::Inconclusive(error) => Failure::Violation(format!("{at}: {error}")),
     }
 }
 
 /// Returns the longest time without an acknowledged write since `started`, a `CLOCK_MONOTONIC` time in
 /// nanoseconds.
-fn silence(accounts: &[Account], begun: u64) -> Duration {
-    let calls = accounts.iter().flat_map(|account| &account.calls);
+fn longest_write_gap(records: &[ClientRecord], started: u64) -> Duration {
+    let calls = records.iter().flat_map(|record| &record.calls);
     let writes = calls.filter(|call| {
-        !call.ask.changes().is_empty() && call.told.as_ref().is_some_and(|told| told.succeeded)
+        !call.operation.changes().is_empty() && call.outcome.as_ref().is_some_and(|outcome| outcome.succeeded)
     });
-    let ends = writes.map(|call| call.ended).filter(|ended| *ended > begun);
-    let mut ends: Vec<u64> = ends.chain([begun, monotonic_ns()]).collect();
+    let ends = writes.map(|call| call.ended).filter(|ended| *ended > started);
+    let mut ends: Vec<u64> = ends.chain([started, monotonic_ns()]).collect();
     ends.sort_unstable();
     Duration::from_nanos(ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0))
 }
 
 /// Returns the calls of all clients. Fails if a client got an error that no fault explains or, if `strict` is
 /// set, two errors in a row.
-fn calls_of(accounts: Vec<Account>, strict: bool) -> Result<Vec<Call>, Failure> {
+fn collect_calls(records: Vec<ClientRecord>, strict: bool) -> Result<Vec<Call>, Failure> {
     let mut calls = Vec::new();
-    for Account { calls: more, failed_twice, wrong } in accounts {
-        if let Some(wrong) = wrong {
-            return Err(Failure::Wrong(wrong));
+    for ClientRecord { calls: client_calls, failed_twice, unexpected_error: error } in records {
+        if let Some(error) = error {
+            return Err(Failure::Violation(error));
         }
         ensure(failed_twice.is_empty() || !strict, || {
             format!("calls failed again when they were retried: {failed_twice:?}")
         })?;
-        calls.extend(more);
+        calls.extend(client_calls);
     }
     Ok(calls)
 }
@@ -325,13 +329,13 @@ fn calls_of(accounts: Vec<Account>, strict: bool) -> Result<Vec<Call>, Failure> 
 /// Deletes the values that were written to fill a disk. Returns the current revision, and the revisions that
 /// wrote or deleted those values.
 fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>), Failure> {
-    let end = [&BULK.as_bytes()[..BULK.len() - 1], b"0"].concat();
-    let list = pb::RangeRequest { keys_only: true, ..range(BULK, end.clone()) };
-    let request = txn([], [op(list), op(del_range(BULK, end))], []);
-    let answer =
-        client.txn(&request)?.map_err(|status| Failure::Wrong(format!("{request:?}: {status:?}")))?;
-    let newest = answer.header.map_or(0, |header| header.revision);
-    let listed = answer.responses.into_iter().find_map(|response| match response.response {
+    let end = [&BULK_PREFIX.as_bytes()[..BULK_PREFIX.len() - 1], b"0"].concat();
+    let list = pb::RangeRequest { keys_only: true, ..range(BULK_PREFIX, end.clone()) };
+    let request = txn([], [op(list), op(del_range(BULK_PREFIX, end))], []);
+    let reply =
+        client.txn(&request)?.map_err(|status| Failure::Violation(format!("{request:?}: {status:?}")))?;
+    let newest = reply.header.map_or(0, |header| header.revision);
+    let listed = reply.responses.into_iter().find_map(|response| match response.response {
         Some(pb::response_op::Response::ResponseRange(range)) => Some(range.kvs),
         _ => None,
     });
@@ -344,13 +348,13 @@ fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>), Failure> {
 
 /// Returns a member's hash, compaction revision and hashed revision at `revision`.
 fn hash(member: std::net::SocketAddr, revision: i64) -> Result<(u32, i64, i64), Failure> {
-    let answer = Client::open(member)?.hash_kv(revision)?;
-    let answer = answer.map_err(|status| Failure::Wrong(format!("HashKV at {revision}: {status:?}")))?;
-    Ok((answer.hash, answer.compact_revision, answer.hash_revision))
+    let reply = Client::open(member)?.hash_kv(revision)?;
+    let reply = reply.map_err(|status| Failure::Violation(format!("HashKV at {revision}: {status:?}")))?;
+    Ok((reply.hash, reply.compact_revision, reply.hash_revision))
 }
 
 /// Describes the first revision at which two histories differ.
-fn differ(one: &checker::History, other: &checker::History) -> String {
+fn first_difference(one: &checker::History, other: &checker::History) -> String {
     let revisions: BTreeSet<&i64> = one.keys().chain(other.keys()).collect();
     let found = revisions.into_iter().find(|revision| one.get(revision) != other.get(revision));
     found.map_or_else(String::new, |revision| {

@@ -15,7 +15,7 @@ use crate::harness::proto::mvccpb::KeyValue;
 use crate::harness::scratch::workspace;
 
 use super::checker::History;
-use super::load::{Ask, Call};
+use super::load::{Call, Operation};
 
 /// One operation on one key, as a line of JSON input for the Go program. The field names must match that
 /// program's.
@@ -34,28 +34,28 @@ struct Line {
 
 /// The time at which the writes of the initial state end. Writes left pending by earlier rounds may take
 /// effect at any later time.
-const BEGINNING: u64 = 1;
+const INITIAL_STATE_TIME: u64 = 1;
 /// The end time of a call that got no response. The Go program uses signed 64-bit times.
 const NEVER: u64 = i64::MAX as u64;
 
 /// The compiled Porcupine program.
 #[derive(Debug)]
-pub struct Search {
+pub struct Porcupine {
     program: PathBuf,
 }
 
-impl Search {
+impl Porcupine {
     /// Builds the program, or returns `None` if Go is not installed.
     ///
     /// # Errors
     ///
     /// Fails with the compiler's output if the build fails.
-    pub fn build() -> io::Result<Option<Search>> {
+    pub fn build() -> io::Result<Option<Porcupine>> {
         let program = workspace().join("target/clients/porcupine");
         let mut command = Command::new("go");
         command.current_dir(workspace().join("tests/borrowed/porcupine"));
         match command.args(["build", "-o"]).arg(&program).arg(".").output() {
-            Ok(output) if output.status.success() => Ok(Some(Search { program })),
+            Ok(output) if output.status.success() => Ok(Some(Porcupine { program })),
             Ok(output) => {
                 Err(io::Error::other(format!("go build: {}", String::from_utf8_lossy(&output.stderr))))
             }
@@ -70,7 +70,7 @@ impl Search {
     /// # Errors
     ///
     /// Fails with Porcupine's output if the calls are not linearizable, or if the program cannot be run.
-    pub fn judge(
+    pub fn verify(
         &self,
         state: &BTreeMap<Bytes, KeyValue>,
         history: &History,
@@ -85,8 +85,8 @@ impl Search {
         // The program reads all input before it writes any output, so this write cannot deadlock.
         child.stdin.take().expect("stdin is piped").write_all(&text)?;
         let output = child.wait_with_output()?;
-        let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        if output.status.success() { Ok(said.ends_with("Ok")) } else { Err(io::Error::other(said)) }
+        let report = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        if output.status.success() { Ok(report.ends_with("Ok")) } else { Err(io::Error::other(report)) }
     }
 }
 
@@ -106,8 +106,11 @@ fn lines(state: &BTreeMap<Bytes, KeyValue>, history: &History, calls: &[Call]) -
     let by_revision: HashMap<(&Bytes, i64), &Bytes> =
         puts.map(|kv| ((&kv.key, kv.mod_revision), &kv.value)).collect();
     let written: BTreeSet<&Bytes> = stored().map(|kv| &kv.value).collect();
-    let known: BTreeSet<&Bytes> =
-        calls.iter().flat_map(|call| call.ask.changes()).filter_map(|change| change.value.as_ref()).collect();
+    let known: BTreeSet<&Bytes> = calls
+        .iter()
+        .flat_map(|call| call.operation.changes())
+        .filter_map(|change| change.value.as_ref())
+        .collect();
 
     let mut lines = Vec::new();
     let write = |key: &Bytes, value: Option<&Bytes>| Line {
@@ -117,46 +120,46 @@ fn lines(state: &BTreeMap<Bytes, KeyValue>, history: &History, calls: &[Call]) -
         ..Line::default()
     };
     for kv in state.values() {
-        lines.push(Line { ended: BEGINNING, ..write(&kv.key, Some(&kv.value)) });
+        lines.push(Line { ended: INITIAL_STATE_TIME, ..write(&kv.key, Some(&kv.value)) });
     }
     // A revision that no call of this round wrote comes from an indeterminate write of an earlier round.
     for events in history.values() {
         let kvs = || events.iter().filter_map(|event| event.kv.as_ref());
         if !kvs().any(|kv| known.contains(&kv.value)) {
             let late = kvs().map(|kv| write(&kv.key, Some(&kv.value)));
-            lines.extend(late.map(|line| Line { begun: BEGINNING + 1, ended: NEVER, ..line }));
+            lines.extend(late.map(|line| Line { begun: INITIAL_STATE_TIME + 1, ended: NEVER, ..line }));
         }
     }
     for call in calls {
-        let first = call.ask.changes().first().and_then(|change| change.value.as_ref());
-        let ended = match (&call.told, first) {
+        let first = call.operation.changes().first().and_then(|change| change.value.as_ref());
+        let ended = match (&call.outcome, first) {
             (Some(_), _) => call.ended,
             (None, Some(value)) if written.contains(value) => NEVER,
             (None, _) => continue,
         };
-        let refused = call.told.as_ref().is_some_and(|told| !told.succeeded);
+        let compare_failed = call.outcome.as_ref().is_some_and(|outcome| !outcome.succeeded);
         let found = |key: &Bytes| {
-            let mut kvs = call.told.iter().flat_map(|told| &told.kvs);
+            let mut kvs = call.outcome.iter().flat_map(|outcome| &outcome.kvs);
             kvs.find(|kv| kv.key == *key).map(|kv| text(&kv.value)).unwrap_or_default()
         };
         let read = |key: &Bytes| Line { kind: "read", found: found(key), ..write(key, None) };
-        let made: Vec<Line> = match &call.ask {
-            Ask::Read { serializable: true, .. } => continue,
-            Ask::Read { key: Some(key), .. } => vec![read(key)],
-            Ask::Read { key: None, .. } => keys.iter().map(|key| read(key)).collect(),
-            Ask::Write(changes) => {
+        let call_lines: Vec<Line> = match &call.operation {
+            Operation::Read { serializable: true, .. } => continue,
+            Operation::Read { key: Some(key), .. } => vec![read(key)],
+            Operation::Read { key: None, .. } => keys.iter().map(|key| read(key)).collect(),
+            Operation::Write(changes) => {
                 changes.iter().map(|change| write(&change.key, change.value.as_ref())).collect()
             }
-            Ask::Swap(change, from) => vec![Line {
+            Operation::CompareAndSwap(change, from) => vec![Line {
                 kind: "swap",
                 from: by_revision.get(&(&change.key, *from)).map(|value| text(value)).unwrap_or_default(),
                 found: found(&change.key),
-                refused,
+                refused: compare_failed,
                 ..write(&change.key, change.value.as_ref())
             }],
         };
-        let of_call = |line| Line { client: call.client, begun: call.begun, ended, ..line };
-        lines.extend(made.into_iter().map(of_call));
+        let of_call = |line| Line { client: call.client, begun: call.started, ended, ..line };
+        lines.extend(call_lines.into_iter().map(of_call));
     }
     lines
 }

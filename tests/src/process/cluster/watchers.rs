@@ -21,29 +21,29 @@ use super::checker::History;
 use super::load::{PREFIX, PREFIX_END};
 
 /// The time that a watcher waits for a response before it requests a progress notification.
-const LISTEN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time without events or progress after which a watcher abandons a stream, because the member may be
 /// down.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum wait for a watcher to reach the final revision.
-const COMPLETE_WITHIN: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between connection attempts.
-const PAUSE: Duration = Duration::from_millis(50);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// The value of the final revision while it is still unknown.
-const OPEN: i64 = i64::MAX;
+const UNKNOWN_REVISION: i64 = i64::MAX;
 
 /// A set of running watcher threads.
 #[derive(Debug)]
 pub struct Watchers {
     /// The final revision that the watchers must reach, or [`UNKNOWN_REVISION`].
     last: Arc<AtomicI64>,
-    workers: Vec<JoinHandle<Result<Heard, Failure>>>,
+    workers: Vec<JoinHandle<Result<Received, Failure>>>,
 }
 
 /// Everything that one watcher received.
 #[derive(Debug, Default)]
-pub struct Heard {
+pub struct Received {
     /// The events, by revision.
     pub history: History,
     /// The number of times that the watcher resumed on a new stream.
@@ -53,7 +53,7 @@ pub struct Heard {
 impl Watchers {
     /// Starts one watcher for each of `members`, beginning with the revision after `revision`.
     pub fn start(members: &[SocketAddr], revision: i64) -> Watchers {
-        let last = Arc::new(AtomicI64::new(OPEN));
+        let last = Arc::new(AtomicI64::new(UNKNOWN_REVISION));
         let workers = (0..members.len()).map(|number| {
             let (members, last) = (members.to_vec(), Arc::clone(&last));
             thread::spawn(move || watch(&members, number, revision, &last))
@@ -66,7 +66,7 @@ impl Watchers {
     /// # Errors
     ///
     /// Fails if a watcher received events out of order or did not reach `last`.
-    pub fn stop(self, last: i64) -> Result<Vec<Heard>, Failure> {
+    pub fn stop(self, last: i64) -> Result<Vec<Received>, Failure> {
         self.last.store(last, Ordering::Relaxed);
         self.workers.into_iter().map(|worker| worker.join().expect("a watcher thread panicked")).collect()
     }
@@ -78,7 +78,7 @@ impl Watchers {
 ///
 /// Fails if the member sends events out of order or does not reach `last`.
 pub fn history(member: SocketAddr, revision: i64, last: i64) -> Result<History, Failure> {
-    watch(&[member], 0, revision, &AtomicI64::new(last)).map(|heard| heard.history)
+    watch(&[member], 0, revision, &AtomicI64::new(last)).map(|received| received.history)
 }
 
 fn watch(
@@ -86,33 +86,33 @@ fn watch(
     first: usize,
     mut revision: i64,
     last: &AtomicI64,
-) -> Result<Heard, Failure> {
-    let mut heard = Heard::default();
-    let mut late = None;
+) -> Result<Received, Failure> {
+    let mut received = Received::default();
+    let mut waiting_since = None;
     for member in members.iter().cycle().skip(first) {
-        listen(*member, &mut revision, last, &mut heard.history)?;
+        read_stream(*member, &mut revision, last, &mut received.history)?;
         let end = last.load(Ordering::Relaxed);
         if revision >= end {
             // An indeterminate write may take effect now and arrive in the same response as the final
             // revision.
-            heard.history.retain(|revision, _| *revision <= end);
-            return Ok(heard);
+            received.history.retain(|revision, _| *revision <= end);
+            return Ok(received);
         }
-        if end != OPEN {
-            let since = *late.get_or_insert_with(Instant::now);
-            ensure(since.elapsed() < COMPLETE_WITHIN, || {
+        if end != UNKNOWN_REVISION {
+            let since = *waiting_since.get_or_insert_with(Instant::now);
+            ensure(since.elapsed() < CATCH_UP_TIMEOUT, || {
                 format!("a watcher of {members:?} is stuck at revision {revision} of {end}")
             })?;
         }
-        heard.resumed += 1;
-        thread::sleep(PAUSE);
+        received.resumed += 1;
+        thread::sleep(RECONNECT_DELAY);
     }
     unreachable!("the cycle of members never ends")
 }
 
 /// Reads one stream until the final revision arrives or the stream fails. Connection errors and silence are
 /// expected while a member is down, so they are not failures.
-fn listen(
+fn read_stream(
     member: SocketAddr,
     revision: &mut i64,
     last: &AtomicI64,
@@ -128,49 +128,57 @@ fn listen(
     if watch.create(create).is_err() {
         return Ok(());
     }
-    let mut spoke = Instant::now();
+    let mut last_response = Instant::now();
     while last.load(Ordering::Relaxed) > *revision {
-        let response = match watch.hear(LISTEN) {
+        let response = match watch.recv(POLL_INTERVAL) {
             Ok(Some(response)) => response,
-            Ok(None) if !watch.has_ended() && spoke.elapsed() < SILENCE_MAX => {
+            Ok(None) if !watch.has_ended() && last_response.elapsed() < IDLE_TIMEOUT => {
                 let progress = pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                if watch.say(&pb::WatchRequest { request_union: Some(progress) }).is_err() {
+                if watch.send(&pb::WatchRequest { request_union: Some(progress) }).is_err() {
                     return Ok(());
                 }
                 continue;
             }
             Ok(None) | Err(_) => return Ok(()),
         };
-        spoke = Instant::now();
+        last_response = Instant::now();
         if response.canceled {
             // The check never compacts a revision that a watcher still needs.
             ensure(response.compact_revision == 0, || format!("compacted after {revision}: {response:?}"))?;
             return Ok(());
         }
-        take(response, revision, history)?;
+        record_response(response, revision, history)?;
     }
     Ok(())
 }
 
 /// Adds the events of `response` to `history`, checks their order, and advances `revision`.
-fn take(response: pb::WatchResponse, revision: &mut i64, history: &mut History) -> Result<(), Failure> {
-    let told = response.header.map_or(0, |header| header.revision);
+fn record_response(
+    response: pb::WatchResponse,
+    revision: &mut i64,
+    history: &mut History,
+) -> Result<(), Failure> {
+    let header_revision = response.header.map_or(0, |header| header.revision);
     if response.events.is_empty() {
         // A progress notification means that all events up to its revision have been sent. The response to a
         // create request gives no such guarantee.
         if !response.created {
-            *revision = told.max(*revision);
+            *revision = header_revision.max(*revision);
         }
         return Ok(());
     }
     let before = *revision;
     for event in response.events {
-        let at = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        ensure(at > before && at >= *revision, || {
-            format!("an event at revision {at} arrived after revision {before} was complete: {event:?}")
+        let event_revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        ensure(event_revision > before && event_revision >= *revision, || {
+            format!(
+                "an event at revision {event_revision} arrived after revision {before} was complete: {event:?}"
+            )
         })?;
-        *revision = at;
-        history.entry(at).or_default().push(event);
+        *revision = event_revision;
+        history.entry(event_revision).or_default().push(event);
     }
-    ensure(*revision <= told, || format!("a response at revision {told} has an event at {revision}"))
+    ensure(*revision <= header_revision, || {
+        format!("a response at revision {header_revision} has an event at {revision}")
+    })
 }

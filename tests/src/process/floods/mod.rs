@@ -19,28 +19,28 @@ use std::time::{Duration, Instant};
 
 use crate::differential::build::get;
 use crate::harness::client::Client;
-use crate::harness::remote_clients::{Away, hearing_at_once, work_elsewhere};
+use crate::harness::remote_clients::{AffinityGuard, use_idle_priority, with_realtime_priority};
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::{Frame, FrameKind};
 
 use super::memory::resident_bytes;
 use super::targets::Targets;
-use super::{Failure, HANG_TIMEOUT, Verdict, ensure};
-use patterns::Attack;
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
+use patterns::Flood;
 
 /// The number of connections that one Kubernetes API server opens.
 const IDLE_CONNECTIONS: usize = 71;
 /// The maximum memory growth under any one flood. A single connection may use up to 64 MiB.
 const GROWTH_BYTES_MAX: u64 = 128 << 20;
 /// The message that the server logs when a client exceeds a limit.
-const COMPLAINT: &str = "rejected a client";
+const LIMIT_MESSAGE: &str = "rejected a client";
 /// The minimum interval between log messages about the same limit.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The duration of each flood and the latency target for the well-behaved client.
 #[derive(Clone, Copy, Debug)]
-struct Terms {
-    time: Duration,
+struct Settings {
+    duration: Duration,
     /// The target for the p99 latency, as a multiple of the baseline.
     factor: u32,
     /// An allowance for noise that is added to the target.
@@ -48,9 +48,10 @@ struct Terms {
 }
 
 /// The settings for an otherwise idle machine.
-const FULL: Terms = Terms { time: Duration::from_secs(30), factor: 2, noise: Duration::ZERO };
+const FULL: Settings = Settings { duration: Duration::from_secs(30), factor: 2, noise: Duration::ZERO };
 /// The settings for a machine on which the floods, the server and other work share two CPUs.
-const SHORT: Terms = Terms { time: Duration::from_secs(2), factor: 10, noise: Duration::from_millis(150) };
+const DEFAULT: Settings =
+    Settings { duration: Duration::from_secs(2), factor: 10, noise: Duration::from_millis(150) };
 
 /// Runs each flood in turn, for 30 s if `full` is set and for 2 s otherwise.
 ///
@@ -58,42 +59,43 @@ const SHORT: Terms = Terms { time: Duration::from_secs(2), factor: 10, noise: Du
 ///
 /// Fails without starting a server if `binary` is not Kontiki. Otherwise fails if a well-behaved client gets
 /// an error, if the server exits or uses too much memory, or if it logs too little or too much.
-pub fn run(binary: &Binary, full: bool, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, full: bool, targets: &mut Targets) -> CheckResult {
     require_kontiki(binary)?;
-    let terms = if full { FULL } else { SHORT };
+    let settings = if full { FULL } else { DEFAULT };
     let mut server = Server::start(binary, &[])?;
     let address = server.client();
     patterns::prepare(address)?;
     let idle = (0..IDLE_CONNECTIONS).map(|_| Client::open(address)).collect::<Result<Vec<_>, _>>()?;
     let process = server.id();
-    let _away = Away::from(process)?;
+    let _affinity = AffinityGuard::avoid_process(process)?;
     let empty = resident_bytes(process)?;
-    let quiet = Honest::measure(address, terms.time)?;
+    let baseline = ClientLatency::measure(address, settings.duration)?;
     let before = resident_bytes(process)?;
     // The well-behaved client's own writes use memory in every phase, so subtract that amount per flood.
     let written = before.saturating_sub(empty);
     let (mut worst, mut peak) = (Duration::ZERO, 0);
-    println!("baseline: {quiet}");
-    let begun = Instant::now();
-    for (count, kind) in (1..).zip(patterns::KINDS) {
-        let during = under(address, kind, terms.time).map_err(|failure| named(kind, &failure))?;
+    println!("baseline: {baseline}");
+    let started = Instant::now();
+    for (count, kind) in (1..).zip(patterns::FLOODS) {
+        let during = measure_during(address, kind, settings.duration)
+            .map_err(|failure| add_context(kind, &failure))?;
         let growth = resident_bytes(process)?.saturating_sub(before + count * written);
         println!("{:20} {during}, memory growth {} MiB", kind.name, growth >> 20);
         ensure(server.is_running(), || format!("{}: the server exited", kind.name))?;
-        let bound = quiet.p99 * terms.factor + terms.noise;
+        let bound = baseline.p99 * settings.factor + settings.noise;
         targets.at_most(&format!("p99 during flood ({})", kind.name), during.p99, bound);
         ensure(growth <= GROWTH_BYTES_MAX, || format!("{}: memory grew by {} MiB", kind.name, growth >> 20))?;
         (worst, peak) = (worst.max(during.p99), peak.max(growth));
     }
     for mut client in idle {
-        let answer = client.range(&get("a"))?;
-        ensure(answer.is_ok(), || format!("a request on an idle connection failed: {answer:?}"))?;
+        let response = client.range(&get("a"))?;
+        ensure(response.is_ok(), || format!("a request on an idle connection failed: {response:?}"))?;
     }
-    let lines = check_log(&server.log(), begun.elapsed())?;
+    let lines = check_log(&server.log(), started.elapsed())?;
     Ok(format!(
         "{} floods; p99 {:?} baseline, {worst:?} worst; memory growth {} MiB; {lines} log messages",
-        patterns::KINDS.len(),
-        quiet.p99,
+        patterns::FLOODS.len(),
+        baseline.p99,
         peak >> 20
     ))
 }
@@ -106,65 +108,65 @@ fn require_kontiki(binary: &Binary) -> Result<(), Failure> {
     })
 }
 
-fn named(kind: &Attack, failure: &Failure) -> Failure {
-    Failure::Wrong(format!("{}: {failure}", kind.name))
+fn add_context(kind: &Flood, failure: &Failure) -> Failure {
+    Failure::Violation(format!("{}: {failure}", kind.name))
 }
 
 /// Measures the well-behaved client for the duration `time` while the flood `kind` runs.
-fn under(address: SocketAddr, kind: &Attack, time: Duration) -> Result<Honest, Failure> {
-    let over = AtomicBool::new(false);
+fn measure_during(address: SocketAddr, kind: &Flood, time: Duration) -> Result<ClientLatency, Failure> {
+    let done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let attacker = scope.spawn(|| {
-            work_elsewhere();
-            (kind.run)(address, &over)
+        let flooder = scope.spawn(|| {
+            use_idle_priority();
+            (kind.run)(address, &done)
         });
-        let honest = Honest::measure(address, time);
-        over.store(true, Ordering::Relaxed);
-        attacker.join().expect("the flood thread panicked")?;
-        honest
+        let latency = ClientLatency::measure(address, time);
+        done.store(true, Ordering::Relaxed);
+        flooder.join().expect("the flood thread panicked")?;
+        latency
     })
 }
 
 /// The latencies that the well-behaved client observed.
 #[derive(Clone, Copy, Debug)]
-struct Honest {
+struct ClientLatency {
     p99: Duration,
     max: Duration,
     calls: usize,
 }
 
-impl std::fmt::Display for Honest {
+impl std::fmt::Display for ClientLatency {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} calls, p99 {:.1?}, max {:.1?}", self.calls, self.p99, self.max)
     }
 }
 
-impl Honest {
+impl ClientLatency {
     /// Alternates puts and gets on one connection for the duration `time`. Every call must succeed.
-    fn measure(address: SocketAddr, time: Duration) -> Result<Honest, Failure> {
-        hearing_at_once(|| Honest::ask(address, time))
+    fn measure(address: SocketAddr, time: Duration) -> Result<ClientLatency, Failure> {
+        with_realtime_priority(|| ClientLatency::run_calls(address, time))
     }
 
-    fn ask(address: SocketAddr, time: Duration) -> Result<Honest, Failure> {
+    fn run_calls(address: SocketAddr, time: Duration) -> Result<ClientLatency, Failure> {
         let mut client = Client::open(address)?;
         let mut times = Vec::new();
         let end = Instant::now() + time;
         while Instant::now() < end {
-            let begun = Instant::now();
+            let started = Instant::now();
             client.conn().send(&Frame::new(FrameKind::Ping, 0, 0, *b"grpc-go!"))?;
             if times.len() % 2 == 0 {
-                let answer = client.put(b"key", &(times.len() as u64).to_be_bytes())?;
-                ensure(answer.is_ok(), || format!("{answer:?}"))?;
+                let response = client.put(b"key", &(times.len() as u64).to_be_bytes())?;
+                ensure(response.is_ok(), || format!("{response:?}"))?;
             } else {
-                let answer = client.range(&get("key"))?;
-                ensure(answer.is_ok(), || format!("{answer:?}"))?;
+                let response = client.range(&get("key"))?;
+                ensure(response.is_ok(), || format!("{response:?}"))?;
             }
-            times.push(begun.elapsed());
+            times.push(started.elapsed());
         }
         times.sort();
         let (calls, max) = (times.len(), times.last().copied().unwrap_or_default());
         ensure(calls > 0, || "no call completed".to_owned())?;
-        Ok(Honest { p99: times[calls * 99 / 100], max, calls })
+        Ok(ClientLatency { p99: times[calls * 99 / 100], max, calls })
     }
 }
 
@@ -172,18 +174,18 @@ impl Honest {
 /// minute. Returns the number of such messages.
 fn check_log(log: &[String], time: Duration) -> Result<usize, Failure> {
     let mut counts = BTreeMap::new();
-    for line in log.iter().filter(|line| line.contains(COMPLAINT)) {
+    for line in log.iter().filter(|line| line.contains(LIMIT_MESSAGE)) {
         let line: serde_json::Value = serde_json::from_str(line)?;
         let text = |key: &str| line[key].as_str().unwrap_or_default().to_owned();
         ensure(text("remote-addr").starts_with("127.0.0.1:"), || line.to_string())?;
         ensure(!text("remedy").is_empty(), || line.to_string())?;
         *counts.entry(text("reason")).or_insert(0) += 1;
     }
-    let max = 1 + (time.as_secs() / COMPLAINT_INTERVAL.as_secs()) as usize;
+    let max = 1 + (time.as_secs() / LOG_INTERVAL.as_secs()) as usize;
     for (reason, count) in &counts {
         ensure(*count <= max, || format!("{reason} was logged {count} times within {time:?}"))?;
     }
-    for reason in patterns::KINDS.iter().filter_map(|kind| kind.reason) {
+    for reason in patterns::FLOODS.iter().filter_map(|kind| kind.reason) {
         ensure(counts.contains_key(reason), || format!("{reason} was never logged: {counts:?}"))?;
     }
     Ok(counts.values().sum())

@@ -15,7 +15,7 @@ use crate::harness::wire::{
 };
 
 /// A traffic pattern that exercises one limit.
-pub struct Attack {
+pub struct Flood {
     /// The name of the limit, as it appears in the report.
     pub name: &'static str,
     /// The reason that the server must log. It is `None` if a short run does not last long enough to require
@@ -26,35 +26,35 @@ pub struct Attack {
 }
 
 /// All patterns, in the order in which they run.
-pub const KINDS: &[Attack] = &[
-    Attack { name: "client resets", reason: Some("too_many_resets"), run: rapid_reset },
-    Attack { name: "server resets", reason: Some("too_many_resets"), run: made_you_reset },
-    Attack { name: "CONTINUATION frames", reason: Some("too_many_continuations"), run: continuation },
-    Attack { name: "SETTINGS frames", reason: Some("too_many_settings"), run: settings },
-    Attack { name: "PING frames", reason: Some("too_many_pings"), run: ping },
-    Attack { name: "idle frames", reason: Some("too_many_idle_frames"), run: empty_data },
-    Attack { name: "WINDOW_UPDATE frames", reason: Some("too_many_window_updates"), run: window_updates },
-    Attack { name: "header list size", reason: Some("too_many_resets"), run: hpack_bomb },
-    Attack { name: "message size", reason: None, run: oversized },
-    Attack { name: "queued responses", reason: None, run: zero_window },
-    Attack { name: "unsent output", reason: None, run: deaf },
-    Attack { name: "partial messages", reason: None, run: slow_body },
-    Attack { name: "handshake timeout", reason: None, run: half_open },
-    Attack { name: "protocol detection", reason: Some("unknown protocol"), run: other_protocols },
+pub const FLOODS: &[Flood] = &[
+    Flood { name: "client resets", reason: Some("too_many_resets"), run: client_resets },
+    Flood { name: "server resets", reason: Some("too_many_resets"), run: server_resets },
+    Flood { name: "CONTINUATION frames", reason: Some("too_many_continuations"), run: continuation_frames },
+    Flood { name: "SETTINGS frames", reason: Some("too_many_settings"), run: settings_frames },
+    Flood { name: "PING frames", reason: Some("too_many_pings"), run: ping_frames },
+    Flood { name: "idle frames", reason: Some("too_many_idle_frames"), run: idle_frames },
+    Flood { name: "WINDOW_UPDATE frames", reason: Some("too_many_window_updates"), run: window_updates },
+    Flood { name: "header list size", reason: Some("too_many_resets"), run: header_list_size },
+    Flood { name: "message size", reason: None, run: message_size },
+    Flood { name: "queued responses", reason: None, run: queued_responses },
+    Flood { name: "unsent output", reason: None, run: unsent_output },
+    Flood { name: "partial messages", reason: None, run: partial_messages },
+    Flood { name: "handshake timeout", reason: None, run: handshake_timeout },
+    Flood { name: "protocol detection", reason: Some("unknown protocol"), run: protocol_detection },
 ];
 
 /// The key of a large value, which makes responses expensive.
-const LONG: &str = "long";
-const LONG_LEN: usize = 60_000;
+const LARGE_KEY: &str = "long";
+const LARGE_VALUE_LEN: usize = 60_000;
 /// The number of calls that a pattern opens on one connection. The connection's memory limit allows twice as
 /// many.
 const CALLS: u32 = 16_000;
 /// The number of bytes per write.
-const CHUNK: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// The delay after each write of a large buffer.
 const PAUSE: Duration = Duration::from_millis(2);
 /// The time after which a blocked write is taken to mean that the server has stopped reading.
-const WRITE_MAX: Duration = Duration::from_millis(500);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Writes the large value that some patterns read.
 ///
@@ -62,30 +62,30 @@ const WRITE_MAX: Duration = Duration::from_millis(500);
 ///
 /// Fails if the put fails.
 pub fn prepare(address: SocketAddr) -> io::Result<()> {
-    let answer = Client::open(address)?.put(LONG.as_bytes(), &vec![b'v'; LONG_LEN])?;
-    answer.map(drop).map_err(|status| io::Error::other(format!("{status:?}")))
+    let response = Client::open(address)?.put(LARGE_KEY.as_bytes(), &vec![b'v'; LARGE_VALUE_LEN])?;
+    response.map(drop).map_err(|status| io::Error::other(format!("{status:?}")))
 }
 
 /// A raw connection of a flooding client.
 struct Socket<'a> {
     stream: TcpStream,
-    over: &'a AtomicBool,
+    done: &'a AtomicBool,
     /// Whether incoming data is read and discarded. Otherwise it is left in the socket.
-    listens: bool,
+    reads_input: bool,
 }
 
 impl<'a> Socket<'a> {
-    fn connect(address: SocketAddr, over: &'a AtomicBool) -> io::Result<Socket<'a>> {
+    fn connect(address: SocketAddr, done: &'a AtomicBool) -> io::Result<Socket<'a>> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_write_timeout(Some(WRITE_MAX))?;
+        stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
         stream.set_read_timeout(Some(Duration::from_millis(1)))?;
-        Ok(Socket { stream, over, listens: true })
+        Ok(Socket { stream, done, reads_input: true })
     }
 
     /// Connects and sends the HTTP/2 preface, with `window` as the initial window size of its streams.
-    fn hello(address: SocketAddr, over: &'a AtomicBool, window: u32) -> io::Result<Socket<'a>> {
-        let mut socket = Socket::connect(address, over)?;
+    fn connect_http2(address: SocketAddr, done: &'a AtomicBool, window: u32) -> io::Result<Socket<'a>> {
+        let mut socket = Socket::connect(address, done)?;
         let setting = [&4u16.to_be_bytes()[..], &window.to_be_bytes()].concat();
         socket.send(&[PREFACE.to_vec(), frame(FrameKind::Settings, 0, 0, setting)].concat());
         Ok(socket)
@@ -93,11 +93,11 @@ impl<'a> Socket<'a> {
 
     /// Sends `bytes` at a limited rate. Returns false if the connection has failed or the flood is over.
     fn send(&mut self, bytes: &[u8]) -> bool {
-        for chunk in bytes.chunks(CHUNK) {
-            if self.over.load(Ordering::Relaxed) || self.stream.write_all(chunk).is_err() || !self.listen() {
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            if self.done.load(Ordering::Relaxed) || self.stream.write_all(chunk).is_err() || !self.drain() {
                 return false;
             }
-            if bytes.len() >= CHUNK {
+            if bytes.len() >= CHUNK_BYTES {
                 thread::sleep(PAUSE);
             }
         }
@@ -105,9 +105,9 @@ impl<'a> Socket<'a> {
     }
 
     /// Discards all available input. Returns false if the connection is closed.
-    fn listen(&mut self) -> bool {
-        let mut buffer = [0; CHUNK];
-        while self.listens {
+    fn drain(&mut self) -> bool {
+        let mut buffer = [0; CHUNK_BYTES];
+        while self.reads_input {
             match self.stream.read(&mut buffer) {
                 Ok(0) => return false,
                 Ok(_) => {}
@@ -122,11 +122,11 @@ impl<'a> Socket<'a> {
 /// server closes the current one.
 fn flood(
     address: SocketAddr,
-    over: &AtomicBool,
+    done: &AtomicBool,
     mut bytes: impl FnMut(u32) -> io::Result<Vec<u8>>,
 ) -> io::Result<()> {
-    while !over.load(Ordering::Relaxed) {
-        let mut socket = Socket::hello(address, over, 65_535)?;
+    while !done.load(Ordering::Relaxed) {
+        let mut socket = Socket::connect_http2(address, done, 65_535)?;
         for round in 0.. {
             if !socket.send(&bytes(round)?) {
                 break;
@@ -152,13 +152,13 @@ fn frame(kind: FrameKind, flags: u8, stream: u32, payload: impl Into<Vec<u8>>) -
 }
 
 /// Returns the header frames that open a call without ending the stream.
-fn head(path: &str, stream: u32) -> io::Result<Vec<u8>> {
+fn call_headers(path: &str, stream: u32) -> io::Result<Vec<u8>> {
     header_frames(stream, &Request::grpc(path, b""), 0)
 }
 
 /// Returns a complete `Range` request for the large value.
-fn long_get(stream: u32) -> io::Result<Vec<u8>> {
-    let request = Request::grpc(RANGE, &[&[0x0a, LONG.len() as u8], LONG.as_bytes()].concat());
+fn large_get(stream: u32) -> io::Result<Vec<u8>> {
+    let request = Request::grpc(RANGE, &[&[0x0a, LARGE_KEY.len() as u8], LARGE_KEY.as_bytes()].concat());
     let body = frame(FrameKind::Data, flag::END_STREAM, stream, request.body.clone());
     Ok([header_frames(stream, &request, 0)?, body].concat())
 }
@@ -168,125 +168,126 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const CANCEL: [u8; 4] = 8u32.to_be_bytes();
 
 /// Exceeds the limit on streams that the client resets.
-fn rapid_reset(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    flood(address, over, |round| {
-        streams(round, |id| Ok([long_get(id)?, frame(FrameKind::RstStream, 0, id, CANCEL)].concat()))
+fn client_resets(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    flood(address, done, |round| {
+        streams(round, |id| Ok([large_get(id)?, frame(FrameKind::RstStream, 0, id, CANCEL)].concat()))
     })
 }
 
 /// Exceeds the limit on streams that the server resets because of the client's errors.
-fn made_you_reset(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    flood(address, over, |round| {
-        streams(round, |id| Ok([long_get(id)?, frame(FrameKind::WindowUpdate, 0, id, [0; 4])].concat()))
+fn server_resets(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    flood(address, done, |round| {
+        streams(round, |id| Ok([large_get(id)?, frame(FrameKind::WindowUpdate, 0, id, [0; 4])].concat()))
     })
 }
 
 /// Exceeds the limit on CONTINUATION frames in one header block.
-fn continuation(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    flood(address, over, |round| {
+fn continuation_frames(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    flood(address, done, |round| {
         let start = if round == 0 { frame(FrameKind::Headers, 0, 1, []) } else { Vec::new() };
         Ok([start, frame(FrameKind::Continuation, 0, 1, [0x82; 100]).repeat(500)].concat())
     })
 }
 
 /// Exceeds the rate limit on SETTINGS frames.
-fn settings(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
+fn settings_frames(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     let pairs = [0, 4, 0, 0, 0, 1, 0, 4, 0, 0, 0xff, 0xff].repeat(100);
-    flood(address, over, |_| Ok(frame(FrameKind::Settings, 0, 0, pairs.clone()).repeat(50)))
+    flood(address, done, |_| Ok(frame(FrameKind::Settings, 0, 0, pairs.clone()).repeat(50)))
 }
 
 /// Exceeds the rate limit on PING frames.
-fn ping(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    flood(address, over, |_| Ok(frame(FrameKind::Ping, 0, 0, *b"flooding").repeat(4000)))
+fn ping_frames(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    flood(address, done, |_| Ok(frame(FrameKind::Ping, 0, 0, *b"flooding").repeat(4000)))
 }
 
 /// Exceeds the rate limit on frames that carry no work.
-fn empty_data(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    flood(address, over, |round| {
-        let start = if round == 0 { head(PUT, 1)? } else { Vec::new() };
+fn idle_frames(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    flood(address, done, |round| {
+        let start = if round == 0 { call_headers(PUT, 1)? } else { Vec::new() };
         Ok([start, frame(FrameKind::Data, 0, 1, []).repeat(7000)].concat())
     })
 }
 
 /// Exceeds the rate limit on WINDOW_UPDATE frames.
-fn window_updates(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    flood(address, over, |_| Ok(frame(FrameKind::WindowUpdate, 0, 0, 1u32.to_be_bytes()).repeat(5000)))
+fn window_updates(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    flood(address, done, |_| Ok(frame(FrameKind::WindowUpdate, 0, 0, 1u32.to_be_bytes()).repeat(5000)))
 }
 
 /// Exceeds the limit on the decoded size of a header list.
-fn hpack_bomb(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
+fn header_list_size(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     let mut entry = vec![0x40, 1, b'a', 0x7f, 0xa1, 0x1e];
     entry.resize(entry.len() + 4000, b'x');
-    flood(address, over, |round| {
+    flood(address, done, |round| {
         let block = |id| frame(FrameKind::Headers, flag::END_HEADERS | flag::END_STREAM, id, [0xbe; 1000]);
         let start = frame(FrameKind::Headers, flag::END_HEADERS | flag::END_STREAM, 1, entry.clone());
-        let bombs = streams(round, |id| Ok(block(id + 2)))?;
-        Ok(if round == 0 { [start, bombs].concat() } else { bombs })
+        let blocks = streams(round, |id| Ok(block(id + 2)))?;
+        Ok(if round == 0 { [start, blocks].concat() } else { blocks })
     })
 }
 
 /// Exceeds the limit on the size of a message, both as declared and after decompression.
-fn oversized(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    let bomb = frame_message(&compress(&vec![0; 8 << 20]), true);
+fn message_size(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    let oversized = frame_message(&compress(&vec![0; 8 << 20]), true);
     let mut packed = header_frames(1, &Request::grpc(PUT, b"").with("grpc-encoding", "gzip"), 0)?;
-    for part in bomb.chunks(16_384) {
+    for part in oversized.chunks(16_384) {
         packed.extend(frame(FrameKind::Data, 0, 1, part));
     }
-    flood(address, over, |round| {
+    flood(address, done, |round| {
         let prefix = [0, 0xff, 0xff, 0xff, 0xff, 1];
-        let large =
-            streams(
-                round,
-                |id| Ok([head(PUT, id + 2)?, frame(FrameKind::Data, 0, id + 2, prefix)].concat()),
-            )?;
+        let large = streams(round, |id| {
+            Ok([call_headers(PUT, id + 2)?, frame(FrameKind::Data, 0, id + 2, prefix)].concat())
+        })?;
         Ok(if round == 0 { [packed.clone(), large].concat() } else { large })
     })
 }
 
 /// Exercises the memory limit for responses that wait for flow control.
-fn zero_window(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    let mut socket = Socket::hello(address, over, 0)?;
+fn queued_responses(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    let mut socket = Socket::connect_http2(address, done, 0)?;
     for n in 0..CALLS {
-        if !socket.send(&long_get(2 * n + 1)?) {
+        if !socket.send(&large_get(2 * n + 1)?) {
             break;
         }
     }
-    wait(over);
+    wait(done);
     Ok(())
 }
 
 /// Exercises the limit on output that the socket has not accepted.
-fn deaf(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    let mut socket = Socket::hello(address, over, (1 << 31) - 1)?;
-    socket.listens = false;
+fn unsent_output(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    let mut socket = Socket::connect_http2(address, done, (1 << 31) - 1)?;
+    socket.reads_input = false;
     socket.send(&frame(FrameKind::WindowUpdate, 0, 0, (1u32 << 30).to_be_bytes()));
     for n in 0..CALLS {
-        if !socket.send(&long_get(2 * n + 1)?) {
+        if !socket.send(&large_get(2 * n + 1)?) {
             break;
         }
     }
-    wait(over);
+    wait(done);
     Ok(())
 }
 
 /// Exercises the memory limit for request messages that are incomplete.
-fn slow_body(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
+fn partial_messages(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     let part = [&[0, 0, 0x10, 0, 0][..], &[b'v'; 9000]].concat();
-    flood(address, over, |round| {
-        streams(round, |id| Ok([head(PUT, id)?, frame(FrameKind::Data, 0, id, part.clone())].concat()))
+    flood(address, done, |round| {
+        streams(
+            round,
+            |id| Ok([call_headers(PUT, id)?, frame(FrameKind::Data, 0, id, part.clone())].concat()),
+        )
     })
 }
 
 /// Exercises the timeouts for connections that have not completed their preface or first request.
-fn half_open(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
+fn handshake_timeout(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     let mut sockets = Vec::new();
     for n in 0..200 {
-        let mut socket = Socket::connect(address, over)?;
-        let hello = [&b""[..], b"P", b"G", b"GET /health HTTP/1.1\r\nHost: x\r\nX: ", PREFACE][n % 5];
-        socket.send(hello);
+        let mut socket = Socket::connect(address, done)?;
+        let first_bytes = [&b""[..], b"P", b"G", b"GET /health HTTP/1.1\r\nHost: x\r\nX: ", PREFACE][n % 5];
+        socket.send(first_bytes);
         sockets.push(socket);
     }
-    while !over.load(Ordering::Relaxed) {
+    while !done.load(Ordering::Relaxed) {
         // Keep the HTTP/1 connections active.
         sockets.iter_mut().skip(3).step_by(5).for_each(|socket| _ = socket.send(b"x"));
         thread::sleep(Duration::from_millis(200));
@@ -295,18 +296,20 @@ fn half_open(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
 }
 
 /// Exercises the rejection of connections that use neither HTTP/2 nor HTTP/1.
-fn other_protocols(address: SocketAddr, over: &AtomicBool) -> io::Result<()> {
-    while !over.load(Ordering::Relaxed) {
-        for hello in [&b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"[..], b"nonsense\r\n\r\n", &[0; 5000]] {
-            Socket::connect(address, over)?.send(hello);
+fn protocol_detection(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
+    while !done.load(Ordering::Relaxed) {
+        for first_bytes in
+            [&b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"[..], b"nonsense\r\n\r\n", &[0; 5000]]
+        {
+            Socket::connect(address, done)?.send(first_bytes);
         }
         thread::sleep(PAUSE);
     }
     Ok(())
 }
 
-fn wait(over: &AtomicBool) {
-    while !over.load(Ordering::Relaxed) {
+fn wait(done: &AtomicBool) {
+    while !done.load(Ordering::Relaxed) {
         thread::sleep(Duration::from_millis(10));
     }
 }

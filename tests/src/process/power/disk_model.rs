@@ -20,48 +20,48 @@ use std::path::Path;
 
 use crate::harness::random::Random;
 
-use super::recording::{Event, Op, What};
+use super::recording::{Event, EventKind, Op};
 
 /// The size in bytes of the unit that a disk writes atomically.
-const UNIT: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 /// The size in bytes of the chunks in which an image is written. Chunks of zeros become holes.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The index of a file in creation order. Like an inode number, it survives a rename.
-type Number = usize;
+type FileId = usize;
 
 /// The files and directory entries of a simulated disk.
 #[derive(Debug, Default)]
-pub struct Drive {
-    files: Vec<Contents>,
+pub struct DiskModel {
+    files: Vec<FileState>,
     /// The directory entries that a running server sees.
-    visible: BTreeMap<String, Number>,
+    visible: BTreeMap<String, FileId>,
     /// The directory entries that are guaranteed to survive a power failure.
-    stable: BTreeMap<String, Number>,
+    stable: BTreeMap<String, FileId>,
     /// The operations in flight, by ID. IDs increase in the order in which operations start.
-    under_way: BTreeMap<u64, UnderWay>,
+    in_flight: BTreeMap<u64, InFlight>,
     /// The directory changes that a killed process left in flight and that no sync has covered since.
-    unsynced: Vec<Change>,
+    unsynced: Vec<DirChange>,
 }
 
 #[derive(Debug, Default)]
-struct Contents {
+struct FileState {
     stable: Vec<u8>,
     /// The writes that are not stable yet, in the order in which they started.
-    pending: Vec<Pending>,
+    pending: Vec<PendingWrite>,
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingWrite {
     id: u64,
     offset: u64,
     data: Vec<u8>,
     ended: bool,
 }
 
-impl Pending {
-    fn overlaps(&self, other: &Pending) -> bool {
-        let end = |pending: &Pending| pending.offset + pending.data.len() as u64;
+impl PendingWrite {
+    fn overlaps(&self, other: &PendingWrite) -> bool {
+        let end = |pending: &PendingWrite| pending.offset + pending.data.len() as u64;
         self.offset < end(other) && other.offset < end(self)
     }
 }
@@ -69,16 +69,16 @@ impl Pending {
 /// An operation that has started but not completed. A sync `covers` the writes that had completed when it
 /// started.
 #[derive(Debug)]
-enum UnderWay {
-    Write { number: Number, durable: bool },
-    Sync { number: Number, covers: Vec<u64> },
-    Change(Change),
+enum InFlight {
+    Write { file_id: FileId, durable: bool },
+    Sync { file_id: FileId, covers: Vec<u64> },
+    DirChange(DirChange),
 }
 
 /// A change to a directory.
 #[derive(Clone, Debug)]
-enum Change {
-    Create { path: String, number: Number, len: u64 },
+enum DirChange {
+    Create { path: String, file_id: FileId, len: u64 },
     Rename { from: String, to: String },
     Remove { path: String },
 }
@@ -89,22 +89,22 @@ enum Loss {
     Nothing,
     Everything,
     /// Each sector is lost with this probability, in percent.
-    Units(u64),
+    Sectors(u64),
 }
 
 /// The contents of a data directory, by relative path.
 pub type Image = BTreeMap<String, Vec<u8>>;
 
-impl Drive {
+impl DiskModel {
     /// Creates a disk on which `files` are stable.
-    pub fn new(files: Image) -> Drive {
-        let mut drive = Drive::default();
+    pub fn new(files: Image) -> DiskModel {
+        let mut disk = DiskModel::default();
         for (path, stable) in files {
-            drive.stable.insert(path, drive.files.len());
-            drive.files.push(Contents { stable, pending: Vec::new() });
+            disk.stable.insert(path, disk.files.len());
+            disk.files.push(FileState { stable, pending: Vec::new() });
         }
-        drive.visible = drive.stable.clone();
-        drive
+        disk.visible = disk.stable.clone();
+        disk
     }
 
     /// Applies the next event of a recording.
@@ -114,23 +114,23 @@ impl Drive {
     /// Panics if the recording is inconsistent: an operation ends without having started, refers to a missing
     /// file, or is a durable write that overlaps a write in flight.
     pub fn handle(&mut self, event: &Event) {
-        match &event.what {
-            What::Begin(op) => {
-                let begun = self.begin(event.id, op);
-                self.under_way.insert(event.id, begun);
+        match &event.kind {
+            EventKind::Begin(op) => {
+                let operation = self.begin(event.id, op);
+                self.in_flight.insert(event.id, operation);
             }
             // A failed operation stops the server. It stays in flight, because it may have had a partial
             // effect.
-            What::End(false) => {}
-            What::End(true) => {
-                let begun = self.under_way.remove(&event.id);
-                self.end(event.id, begun.unwrap_or_else(|| panic!("operation {} never began", event.id)));
+            EventKind::End(false) => {}
+            EventKind::End(true) => {
+                let operation = self.in_flight.remove(&event.id);
+                self.end(event.id, operation.unwrap_or_else(|| panic!("operation {} never began", event.id)));
             }
         }
     }
 
-    fn begin(&mut self, id: u64, op: &Op) -> UnderWay {
-        let number = |path: &String| {
+    fn begin(&mut self, id: u64, op: &Op) -> InFlight {
+        let file_id = |path: &String| {
             *self
                 .visible
                 .get(path)
@@ -138,58 +138,58 @@ impl Drive {
         };
         match op {
             Op::Write { path, offset, data, durable } => {
-                let number = number(path);
-                let pending = Pending { id, offset: *offset, data: data.clone(), ended: false };
+                let file_id = file_id(path);
+                let pending = PendingWrite { id, offset: *offset, data: data.clone(), ended: false };
                 // A completed write, possibly from a killed process, is ordered before this one. Only an
                 // overlap with a write in flight has an undefined result.
-                let overlaps = |other: &Pending| *durable && !other.ended && other.overlaps(&pending);
-                let overlaps = self.files[number].pending.iter().any(overlaps);
+                let overlaps = |other: &PendingWrite| *durable && !other.ended && other.overlaps(&pending);
+                let overlaps = self.files[file_id].pending.iter().any(overlaps);
                 assert!(!overlaps, "durable write {id} to {path} overlaps a write in flight");
-                self.files[number].pending.push(pending);
-                UnderWay::Write { number, durable: *durable }
+                self.files[file_id].pending.push(pending);
+                InFlight::Write { file_id, durable: *durable }
             }
             Op::Sync { path } => {
-                let number = number(path);
-                let ended = self.files[number].pending.iter().filter(|pending| pending.ended);
-                UnderWay::Sync { number, covers: ended.map(|pending| pending.id).collect() }
+                let file_id = file_id(path);
+                let ended = self.files[file_id].pending.iter().filter(|pending| pending.ended);
+                InFlight::Sync { file_id, covers: ended.map(|pending| pending.id).collect() }
             }
             Op::Create { path, len } => {
-                self.files.push(Contents::default());
-                UnderWay::Change(Change::Create {
+                self.files.push(FileState::default());
+                InFlight::DirChange(DirChange::Create {
                     path: path.clone(),
-                    number: self.files.len() - 1,
+                    file_id: self.files.len() - 1,
                     len: *len,
                 })
             }
             Op::Rename { from, to } => {
-                UnderWay::Change(Change::Rename { from: from.clone(), to: to.clone() })
+                InFlight::DirChange(DirChange::Rename { from: from.clone(), to: to.clone() })
             }
-            Op::Remove { path } => UnderWay::Change(Change::Remove { path: path.clone() }),
+            Op::Remove { path } => InFlight::DirChange(DirChange::Remove { path: path.clone() }),
         }
     }
 
-    fn end(&mut self, id: u64, begun: UnderWay) {
-        match begun {
-            UnderWay::Write { number, durable: true } => {
-                self.files[number].supersede(id);
-                self.files[number].harden(&[id]);
+    fn end(&mut self, id: u64, operation: InFlight) {
+        match operation {
+            InFlight::Write { file_id, durable: true } => {
+                self.files[file_id].supersede(id);
+                self.files[file_id].make_stable(&[id]);
             }
-            UnderWay::Write { number, durable: false } => {
-                let pending = self.files[number].pending.iter_mut().find(|pending| pending.id == id);
+            InFlight::Write { file_id, durable: false } => {
+                let pending = self.files[file_id].pending.iter_mut().find(|pending| pending.id == id);
                 pending.expect("a write is pending from its start").ended = true;
             }
-            UnderWay::Sync { number, covers } => self.files[number].harden(&covers),
-            UnderWay::Change(change) => {
+            InFlight::Sync { file_id, covers } => self.files[file_id].make_stable(&covers),
+            InFlight::DirChange(change) => {
                 // The operation synced its directory, which also made the changes of earlier processes in
                 // that directory stable.
                 let (synced, others) =
                     self.unsynced.drain(..).partition(|earlier| earlier.directory() == change.directory());
                 self.unsynced = others;
-                let synced: Vec<Change> = synced;
+                let synced: Vec<DirChange> = synced;
                 synced.iter().chain([&change]).for_each(|change| change.apply(&mut self.stable));
                 change.apply(&mut self.visible);
-                if let Change::Create { number, len, .. } = change {
-                    self.files[number].stable = vec![0; len as usize];
+                if let DirChange::Create { file_id, len, .. } = change {
+                    self.files[file_id].stable = vec![0; len as usize];
                 }
             }
         }
@@ -204,37 +204,37 @@ impl Drive {
     ///
     /// The outer error is a failure to read `directory`. The inner error names the first file that differs
     /// from the recording.
-    pub fn settle(&mut self, directory: &Path) -> io::Result<Result<(), String>> {
+    pub fn reconcile(&mut self, directory: &Path) -> io::Result<Result<(), String>> {
         let found = read_tree(directory)?;
-        for (id, begun) in std::mem::take(&mut self.under_way) {
-            match begun {
-                UnderWay::Write { number, .. } => {
-                    let path = self.visible.iter().find(|(_, of)| **of == number).map(|(path, _)| path);
+        for (id, operation) in std::mem::take(&mut self.in_flight) {
+            match operation {
+                InFlight::Write { file_id, .. } => {
+                    let path = self.visible.iter().find(|(_, of)| **of == file_id).map(|(path, _)| path);
                     let bytes = path.and_then(|path| found.get(path)).map_or(&[][..], Vec::as_slice);
-                    let pending = self.files[number].pending.iter_mut().find(|pending| pending.id == id);
+                    let pending = self.files[file_id].pending.iter_mut().find(|pending| pending.id == id);
                     let pending = pending.expect("a write is pending from its start");
                     let start = bytes.len().min(pending.offset as usize);
                     let end = bytes.len().min(start + pending.data.len());
                     pending.data = bytes[start..end].to_vec();
                     pending.ended = true;
                 }
-                UnderWay::Sync { .. } => {}
-                UnderWay::Change(change) if change.has_happened(&found) => {
+                InFlight::Sync { .. } => {}
+                InFlight::DirChange(change) if change.has_happened(&found) => {
                     let mut change = change;
-                    if let Change::Create { path, number, len } = &mut change {
+                    if let DirChange::Create { path, file_id, len } = &mut change {
                         *len = found[path].len() as u64;
-                        self.files[*number].pending =
-                            vec![Pending { id, offset: 0, data: vec![0; *len as usize], ended: true }];
+                        self.files[*file_id].pending =
+                            vec![PendingWrite { id, offset: 0, data: vec![0; *len as usize], ended: true }];
                     }
                     change.apply(&mut self.visible);
                     self.unsynced.push(change);
                 }
-                UnderWay::Change(_) => {}
+                InFlight::DirChange(_) => {}
             }
         }
         // Renumber the pending writes, because the next process starts its IDs from the beginning.
         for (id, pending) in self.files.iter_mut().flat_map(|file| &mut file.pending).enumerate() {
-            pending.id = SETTLED + id as u64;
+            pending.id = RECONCILED_ID_BASE + id as u64;
         }
         Ok(self.compare(&found))
     }
@@ -244,7 +244,7 @@ impl Drive {
         let expected: Image = self
             .visible
             .iter()
-            .map(|(path, number)| (path.clone(), self.files[*number].after(|| true, true)))
+            .map(|(path, file_id)| (path.clone(), self.files[*file_id].contents_with(|| true, true)))
             .collect();
         let names = |image: &Image| image.keys().cloned().collect::<Vec<_>>();
         if names(&expected) != names(found) {
@@ -270,41 +270,41 @@ impl Drive {
     }
 
     /// Returns one image that a power failure could leave at this point, chosen by `random`.
-    pub fn cut(&self, random: &mut Random) -> Image {
+    pub fn power_failure(&self, random: &mut Random) -> Image {
         let mut names = self.stable.clone();
-        let under_way = self.under_way.values().filter_map(|begun| match begun {
-            UnderWay::Change(change) => Some(change),
+        let in_flight = self.in_flight.values().filter_map(|operation| match operation {
+            InFlight::DirChange(change) => Some(change),
             _ => None,
         });
         let mut skipped = BTreeSet::new();
         let mut lengths = BTreeMap::new();
-        for change in self.unsynced.iter().chain(under_way) {
+        for change in self.unsynced.iter().chain(in_flight) {
             // A change cannot survive unless all earlier changes to the same paths do.
             if random.percent(50) || change.paths().iter().any(|path| skipped.contains(path)) {
                 skipped.extend(change.paths());
                 continue;
             }
             change.apply(&mut names);
-            if let Change::Create { number, len, .. } = change {
-                lengths.insert(*number, length_between(0, *len, random));
+            if let DirChange::Create { file_id, len, .. } = change {
+                lengths.insert(*file_id, length_between(0, *len, random));
             }
         }
         let mut image = Image::new();
-        for (path, number) in names {
+        for (path, file_id) in names {
             let loss = match random.below(4) {
                 0 => Loss::Nothing,
                 1 => Loss::Everything,
-                _ => Loss::Units(random.below(101)),
+                _ => Loss::Sectors(random.below(101)),
             };
-            let file = &self.files[number];
+            let file = &self.files[file_id];
             let mut bytes = match loss {
-                Loss::Nothing => file.after(|| true, false),
+                Loss::Nothing => file.contents_with(|| true, false),
                 Loss::Everything => file.stable.clone(),
-                Loss::Units(percent) => file.after(|| !random.percent(percent), false),
+                Loss::Sectors(percent) => file.contents_with(|| !random.percent(percent), false),
             };
             let len = length_between(file.stable.len() as u64, bytes.len() as u64, random);
             bytes.truncate(len as usize);
-            if let Some(len) = lengths.get(&number) {
+            if let Some(len) = lengths.get(&file_id) {
                 bytes.resize(bytes.len().max(*len as usize), 0);
             }
             image.insert(path, bytes);
@@ -323,27 +323,27 @@ fn length_between(min: u64, max: u64, random: &mut Random) -> u64 {
 }
 
 /// The first ID for the pending writes of processes that have exited. It is above every recorded ID.
-const SETTLED: u64 = 1 << 63;
+const RECONCILED_ID_BASE: u64 = 1 << 63;
 
-impl Contents {
+impl FileState {
     /// Removes the bytes that write `id` overwrites from all earlier pending writes.
     fn supersede(&mut self, id: u64) {
         let newer = self.pending.iter().rposition(|pending| pending.id == id).expect("the write is pending");
         let (from, len) = (self.pending[newer].offset, self.pending[newer].data.len());
-        let behind = self.pending.split_off(newer);
-        for Pending { id, offset, data, ended } in std::mem::take(&mut self.pending) {
+        let later = self.pending.split_off(newer);
+        for PendingWrite { id, offset, data, ended } in std::mem::take(&mut self.pending) {
             let first = data.len().min(from.saturating_sub(offset) as usize);
             let last = data.len().min((from + len as u64).saturating_sub(offset) as usize).max(first);
             let rest = [(offset, &data[..first]), (offset + last as u64, &data[last..])];
             for (offset, data) in rest.into_iter().filter(|(_, data)| !data.is_empty()) {
-                self.pending.push(Pending { id, offset, data: data.to_vec(), ended });
+                self.pending.push(PendingWrite { id, offset, data: data.to_vec(), ended });
             }
         }
-        self.pending.extend(behind);
+        self.pending.extend(later);
     }
 
     /// Makes the pending writes with the given IDs stable.
-    fn harden(&mut self, ids: &[u64]) {
+    fn make_stable(&mut self, ids: &[u64]) {
         for pending in self.pending.extract_if(.., |pending| ids.contains(&pending.id)) {
             overlay(&mut self.stable, pending.offset, &pending.data);
         }
@@ -351,20 +351,21 @@ impl Contents {
 
     /// Returns the stable contents, overlaid with each pending sector for which `keeps` returns true. If
     /// `ended_only` is set, writes in flight are ignored.
-    fn after(&self, mut keeps: impl FnMut() -> bool, ended_only: bool) -> Vec<u8> {
+    fn contents_with(&self, mut keeps: impl FnMut() -> bool, ended_only: bool) -> Vec<u8> {
         let mut bytes = self.stable.clone();
-        for Pending { offset, data, .. } in self.pending.iter().filter(|pending| pending.ended || !ended_only)
+        for PendingWrite { offset, data, .. } in
+            self.pending.iter().filter(|pending| pending.ended || !ended_only)
         {
             let end = offset + data.len() as u64;
             let mut at = *offset;
             while at < end {
-                let unit_end = end.min((at / UNIT + 1) * UNIT);
+                let sector_end = end.min((at / SECTOR_BYTES + 1) * SECTOR_BYTES);
                 // A lost sector may still have extended the file.
-                bytes.resize(bytes.len().max(unit_end as usize), 0);
+                bytes.resize(bytes.len().max(sector_end as usize), 0);
                 if keeps() {
-                    overlay(&mut bytes, at, &data[(at - offset) as usize..(unit_end - offset) as usize]);
+                    overlay(&mut bytes, at, &data[(at - offset) as usize..(sector_end - offset) as usize]);
                 }
-                at = unit_end;
+                at = sector_end;
             }
         }
         bytes
@@ -382,11 +383,11 @@ fn overlay(bytes: &mut Vec<u8>, offset: u64, data: &[u8]) {
     bytes[start..end].copy_from_slice(data);
 }
 
-impl Change {
+impl DirChange {
     fn paths(&self) -> Vec<String> {
         match self {
-            Change::Create { path, .. } | Change::Remove { path } => vec![path.clone()],
-            Change::Rename { from, to } => vec![from.clone(), to.clone()],
+            DirChange::Create { path, .. } | DirChange::Remove { path } => vec![path.clone()],
+            DirChange::Rename { from, to } => vec![from.clone(), to.clone()],
         }
     }
 
@@ -396,17 +397,17 @@ impl Change {
         path.rsplit_once('/').map_or(String::new(), |(directory, _)| directory.to_owned())
     }
 
-    fn apply(&self, names: &mut BTreeMap<String, Number>) {
+    fn apply(&self, names: &mut BTreeMap<String, FileId>) {
         match self {
-            Change::Create { path, number, .. } => {
-                names.insert(path.clone(), *number);
+            DirChange::Create { path, file_id, .. } => {
+                names.insert(path.clone(), *file_id);
             }
-            Change::Rename { from, to } => {
-                if let Some(number) = names.remove(from) {
-                    names.insert(to.clone(), number);
+            DirChange::Rename { from, to } => {
+                if let Some(file_id) = names.remove(from) {
+                    names.insert(to.clone(), file_id);
                 }
             }
-            Change::Remove { path } => {
+            DirChange::Remove { path } => {
                 names.remove(path);
             }
         }
@@ -414,9 +415,9 @@ impl Change {
 
     fn has_happened(&self, found: &Image) -> bool {
         match self {
-            Change::Create { path, .. } => found.contains_key(path),
-            Change::Rename { from, to } => found.contains_key(to) && !found.contains_key(from),
-            Change::Remove { path } => !found.contains_key(path),
+            DirChange::Create { path, .. } => found.contains_key(path),
+            DirChange::Rename { from, to } => found.contains_key(to) && !found.contains_key(from),
+            DirChange::Remove { path } => !found.contains_key(path),
         }
     }
 }
@@ -453,9 +454,9 @@ pub fn write_tree(image: &Image, target: &Path) -> io::Result<()> {
     for (path, bytes) in image {
         let file = File::create_new(target.join(path))?;
         file.set_len(bytes.len() as u64)?;
-        for (piece, at) in bytes.chunks(PIECE).zip((0..).step_by(PIECE)) {
-            if piece != &[0; PIECE][..piece.len()] {
-                file.write_all_at(piece, at)?;
+        for (chunk, at) in bytes.chunks(CHUNK_BYTES).zip((0..).step_by(CHUNK_BYTES)) {
+            if chunk != &[0; CHUNK_BYTES][..chunk.len()] {
+                file.write_all_at(chunk, at)?;
             }
         }
     }
@@ -466,13 +467,13 @@ pub fn write_tree(image: &Image, target: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn drive(events: &[(u64, Option<Op>)]) -> Drive {
-        let mut drive = Drive::new([("old".to_owned(), vec![b'o'; 1024])].into());
+    fn disk_after(events: &[(u64, Option<Op>)]) -> DiskModel {
+        let mut disk = DiskModel::new([("old".to_owned(), vec![b'o'; 1024])].into());
         for (id, op) in events {
-            let what = op.clone().map_or(What::End(true), What::Begin);
-            drive.handle(&Event { at: 0, id: *id, what });
+            let kind = op.clone().map_or(EventKind::End(true), EventKind::Begin);
+            disk.handle(&Event { time_ns: 0, id: *id, kind });
         }
-        drive
+        disk
     }
 
     fn write(offset: u64, byte: u8, durable: bool) -> Option<Op> {
@@ -480,14 +481,14 @@ mod tests {
     }
 
     /// Returns the distinct images of 400 power failures, with each sector shown as its first byte.
-    fn cuts(drive: &Drive) -> BTreeSet<String> {
+    fn possible_images(disk: &DiskModel) -> BTreeSet<String> {
         let mut random = Random::new(1);
         let letters = |bytes: &Vec<u8>| -> String {
-            bytes.chunks(UNIT as usize).map(|unit| char::from(unit[0].max(b'0'))).collect()
+            bytes.chunks(SECTOR_BYTES as usize).map(|sector| char::from(sector[0].max(b'0'))).collect()
         };
         (0..400)
             .map(|_| {
-                let image = drive.cut(&mut random);
+                let image = disk.power_failure(&mut random);
                 image
                     .iter()
                     .map(|(path, bytes)| format!("{path}={}", letters(bytes)))
@@ -502,10 +503,11 @@ mod tests {
         let half = |offset, byte| {
             Some(Op::Write { path: "old".into(), offset, data: vec![byte; 512], durable: true })
         };
-        let cached = drive(&[(1, write(0, b'c', false)), (1, None), (2, half(512, b'd')), (2, None)]);
-        assert_eq!(cuts(&cached), BTreeSet::from(["old=od".to_owned(), "old=cd".to_owned()]));
-        let whole = drive(&[(1, write(0, b'c', false)), (1, None), (2, write(0, b'd', true)), (2, None)]);
-        assert_eq!(cuts(&whole), BTreeSet::from(["old=dd".to_owned()]));
+        let cached = disk_after(&[(1, write(0, b'c', false)), (1, None), (2, half(512, b'd')), (2, None)]);
+        assert_eq!(possible_images(&cached), BTreeSet::from(["old=od".to_owned(), "old=cd".to_owned()]));
+        let whole =
+            disk_after(&[(1, write(0, b'c', false)), (1, None), (2, write(0, b'd', true)), (2, None)]);
+        assert_eq!(possible_images(&whole), BTreeSet::from(["old=dd".to_owned()]));
     }
 
     #[test]
@@ -539,7 +541,7 @@ mod tests {
         ];
         for (name, events, expected) in cases {
             assert_eq!(
-                cuts(&drive(events)),
+                possible_images(&disk_after(events)),
                 expected.iter().map(|&text| text.to_owned()).collect(),
                 "{name}"
             );

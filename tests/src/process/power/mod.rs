@@ -30,28 +30,28 @@ use crate::harness::random::Random;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 
-use disk_model::Drive;
+use disk_model::DiskModel;
 use recording::Event;
 
 use super::kill9::set_alarm;
 use super::load::Load;
 use super::model::Model;
-use super::{Failure, Verdict, ensure, monotonic_ns};
+use super::{CheckResult, Failure, ensure, monotonic_ns};
 
 const CLIENTS: u64 = 4;
-const LIVES: u64 = 3;
+const INCARNATIONS: u64 = 3;
 /// The incarnation in which NOSPACE is activated and deactivated.
-const ALARM_LIFE: u64 = 1;
+const ALARM_INCARNATION: u64 = 1;
 /// The minimum duration of the load, in milliseconds, both before and after the compaction in each
 /// incarnation.
 const LOAD_MS: u64 = 900;
 /// The pause, in milliseconds, after an alarm change or an exit. Images whose last operation is an alarm, a
 /// seal or a checkpoint are worth testing too.
-const QUIET_MS: u64 = 150;
+const PAUSE_MS: u64 = 150;
 /// Makes checkpoints so frequent that some power failures interrupt one.
-const CHECKPOINT_ENTRIES: &str = "--kontiki-checkpoint-entries=700";
+const CHECKPOINT_FLAG: &str = "--kontiki-checkpoint-entries=700";
 /// The number of recent revisions that a compaction keeps.
-const KEPT: i64 = 300;
+const KEPT_REVISIONS: i64 = 300;
 /// The number of older revisions that are read in full from each image.
 const SAMPLES: u64 = 2;
 const OUT_OF_RANGE: i32 = 11;
@@ -63,10 +63,10 @@ const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 ///
 /// Fails if an image violates one of the requirements, or if the recording does not match the real files. The
 /// run and the failing image are kept.
-pub fn run(binary: &Binary, images: u64, seed: u64) -> Verdict {
+pub fn run(binary: &Binary, images: u64, seed: u64) -> CheckResult {
     let mut random = Random::new(seed);
     let mut run = Run::record(binary)?;
-    let checked = run.cut_often(binary, images, &mut random);
+    let checked = run.verify_images(binary, images, &mut random);
     if checked.is_err() {
         println!(
             "power: failed with seed {seed}; the run is kept in {}",
@@ -80,22 +80,22 @@ pub fn run(binary: &Binary, images: u64, seed: u64) -> Verdict {
 struct Run {
     site: Site,
     /// The disk events of each incarnation.
-    lives: Vec<Vec<Event>>,
+    recordings: Vec<Vec<Event>>,
     /// A copy of the data directory as each incarnation left it.
-    left: Vec<PathBuf>,
+    final_dirs: Vec<PathBuf>,
     model: Model,
     /// The time and the revision of each acknowledged write.
-    answered: Vec<(u64, i64)>,
-    compactions: Vec<Step<i64>>,
+    acknowledged: Vec<(u64, i64)>,
+    compactions: Vec<TimedRequest<i64>>,
     /// The activations (`true`) and deactivations (`false`) of NOSPACE.
-    alarms: Vec<Step<bool>>,
+    alarms: Vec<TimedRequest<bool>>,
 }
 
 /// A request for `value` that was sent at `started` and acknowledged at `ended`.
-struct Step<T> {
-    begun: u64,
+struct TimedRequest<T> {
+    started: u64,
     ended: u64,
-    what: T,
+    value: T,
 }
 
 impl Run {
@@ -103,15 +103,15 @@ impl Run {
     fn record(binary: &Binary) -> Result<Run, Failure> {
         let mut run = Run {
             site: Site::new("power")?,
-            lives: Vec::new(),
-            left: Vec::new(),
+            recordings: Vec::new(),
+            final_dirs: Vec::new(),
             model: Model::default(),
-            answered: Vec::new(),
+            acknowledged: Vec::new(),
             compactions: Vec::new(),
             alarms: Vec::new(),
         };
-        for life in 0..LIVES {
-            run = run.live(binary, life)?;
+        for incarnation in 0..INCARNATIONS {
+            run = run.run_incarnation(binary, incarnation)?;
         }
         let newest = run.model.newest();
         let gaps = run.model.gaps(newest);
@@ -119,112 +119,121 @@ impl Run {
         Ok(run)
     }
 
-    fn live(mut self, binary: &Binary, life: u64) -> Result<Run, Failure> {
+    fn run_incarnation(mut self, binary: &Binary, incarnation: u64) -> Result<Run, Failure> {
         let scratch = self.site.scratch().path().to_path_buf();
-        let recording = scratch.join(format!("{life}.recording"));
+        let recording = scratch.join(format!("{incarnation}.recording"));
         let flag = format!("--kontiki-record-disk={}", recording.display());
-        let server = Server::start_at(binary, self.site, &[&flag, CHECKPOINT_ENTRIES]).map_err(
-            |(error, mut site)| {
+        let server =
+            Server::start_at(binary, self.site, &[&flag, CHECKPOINT_FLAG]).map_err(|(error, mut site)| {
                 println!("power: data kept in {}", site.scratch().keep().display());
                 error
-            },
-        )?;
-        let load = Load::start(server.client(), CLIENTS, life);
+            })?;
+        let load = Load::start(server.client(), CLIENTS, incarnation);
         thread::sleep(Duration::from_millis(LOAD_MS));
         // The compaction needs revisions to discard, however slow the machine is.
-        load.wait_for_acknowledged(2 * KEPT as u64)?;
+        load.wait_for_acknowledged(2 * KEPT_REVISIONS as u64)?;
         self.compactions.push(compact(&server)?);
         thread::sleep(Duration::from_millis(LOAD_MS));
         for client in load.stop() {
-            let finished = client.wrong.is_none() && client.unknown.is_empty();
+            let finished = client.unexpected_error.is_none() && client.unknown.is_empty();
             ensure(finished, || {
-                format!("writes failed although the server was running: {:?}", client.wrong)
+                format!("writes failed although the server was running: {:?}", client.unexpected_error)
             })?;
-            for answer in client.acknowledged {
-                self.answered.push((answer.at, answer.revision));
-                self.model.record(answer.revision, answer.write.changes).map_err(Failure::Wrong)?;
+            for acknowledged_write in client.acknowledged {
+                self.acknowledged.push((acknowledged_write.acknowledged_ns, acknowledged_write.revision));
+                self.model
+                    .record(acknowledged_write.revision, acknowledged_write.write.changes)
+                    .map_err(Failure::Violation)?;
             }
         }
-        if life == ALARM_LIFE {
+        if incarnation == ALARM_INCARNATION {
             for (action, on) in [(AlarmAction::Activate, true), (AlarmAction::Deactivate, false)] {
-                let begun = monotonic_ns();
+                let started = monotonic_ns();
                 set_alarm(&server, action)?;
-                self.alarms.push(Step { begun, ended: monotonic_ns(), what: on });
-                thread::sleep(Duration::from_millis(QUIET_MS));
+                self.alarms.push(TimedRequest { started, ended: monotonic_ns(), value: on });
+                thread::sleep(Duration::from_millis(PAUSE_MS));
             }
         }
-        self.site = if life + 1 == LIVES { server.terminate()?.1 } else { server.kill()? };
+        self.site = if incarnation + 1 == INCARNATIONS { server.terminate()?.1 } else { server.kill()? };
         // A WAL write that was in flight may complete after its process has exited.
-        thread::sleep(Duration::from_millis(QUIET_MS));
-        self.lives.push(recording::parse(&fs::read(&recording)?)?);
-        let left = scratch.join(format!("{life}.left"));
-        disk_model::write_tree(&disk_model::read_tree(&self.site.data_dir())?, &left)?;
-        self.left.push(left);
+        thread::sleep(Duration::from_millis(PAUSE_MS));
+        self.recordings.push(recording::parse(&fs::read(&recording)?)?);
+        let final_dir = scratch.join(format!("{incarnation}.left"));
+        disk_model::write_tree(&disk_model::read_tree(&self.site.data_dir())?, &final_dir)?;
+        self.final_dirs.push(final_dir);
         Ok(self)
     }
 
     /// Replays the recording once, and verifies an image at each of the chosen times.
-    fn cut_often(&mut self, binary: &Binary, images: u64, random: &mut Random) -> Verdict {
-        self.answered.sort_unstable();
-        let mut moments = self.moments(images, random).into_iter().enumerate().peekable();
-        let mut drive = Drive::new(self.first_files()?);
-        let mut lost = 0;
-        for (life, events) in self.lives.iter().enumerate() {
+    fn verify_images(&mut self, binary: &Binary, images: u64, random: &mut Random) -> CheckResult {
+        self.acknowledged.sort_unstable();
+        let mut times = self.choose_times(images, random).into_iter().enumerate().peekable();
+        let mut disk = DiskModel::new(self.initial_files()?);
+        let mut unacknowledged = 0;
+        for (incarnation, events) in self.recordings.iter().enumerate() {
             for event in events {
-                while let Some((number, at)) = moments.next_if(|(_, at)| *at < event.at) {
-                    lost += self.cut(binary, &drive, at, random).inspect_err(|_| {
+                while let Some((number, at)) = times.next_if(|(_, at)| *at < event.time_ns) {
+                    unacknowledged += self.verify_image(binary, &disk, at, random).inspect_err(|_| {
                         println!(
-                            "power: failed at image {number}, in incarnation {life} before time \
+                            "power: failed at image {number}, in incarnation {incarnation} before time \
                              {event_at}",
-                            event_at = event.at
+                            event_at = event.time_ns
                         );
                     })?;
                 }
-                drive.handle(event);
+                disk.handle(event);
             }
-            drive.settle(&self.left[life])?.map_err(Failure::Wrong)?;
+            disk.reconcile(&self.final_dirs[incarnation])?.map_err(Failure::Violation)?;
         }
-        for (_, at) in moments {
-            lost += self.cut(binary, &drive, at, random)?;
+        for (_, at) in times {
+            unacknowledged += self.verify_image(binary, &disk, at, random)?;
         }
-        let operations = self.lives.iter().map(Vec::len).sum::<usize>() / 2;
+        let operations = self.recordings.iter().map(Vec::len).sum::<usize>() / 2;
         Ok(format!(
             "{images} images of a run with {operations} disk operations and {} revisions; the images also \
-             held {lost} unacknowledged writes",
+             held {unacknowledged} unacknowledged writes",
             self.model.newest()
         ))
     }
 
     /// Chooses the times of the power failures, in ascending order. About half are uniformly random, and the
     /// others directly follow a disk event.
-    fn moments(&self, images: u64, random: &mut Random) -> Vec<u64> {
-        let events = self.lives.concat();
-        let (first, last) = (events[0].at, events[events.len() - 1].at);
-        let mut moments: Vec<u64> = (0..images)
+    fn choose_times(&self, images: u64, random: &mut Random) -> Vec<u64> {
+        let events = self.recordings.concat();
+        let (first, last) = (events[0].time_ns, events[events.len() - 1].time_ns);
+        let mut times: Vec<u64> = (0..images)
             .map(|_| match random.percent(50) {
                 true => first + random.below(last - first),
-                false => random.pick(&events).at,
+                false => random.pick(&events).time_ns,
             })
             .collect();
-        moments.sort_unstable();
-        moments
+        times.sort_unstable();
+        times
     }
 
     /// Returns the files that the server wrote before the recording began, which hold the member's identity.
-    fn first_files(&self) -> Result<disk_model::Image, Failure> {
-        let read = |name: &str| fs::read(self.left[0].join(name));
+    fn initial_files(&self) -> Result<disk_model::Image, Failure> {
+        let read = |name: &str| fs::read(self.final_dirs[0].join(name));
         Ok([("member".to_owned(), read("member")?), ("identity.new".to_owned(), read("identity")?)].into())
     }
 
     /// Builds and verifies the image for time `at`. Returns the number of unacknowledged writes that it
     /// contains.
-    fn cut(&self, binary: &Binary, drive: &Drive, at: u64, random: &mut Random) -> Result<u64, Failure> {
-        let site = Site::around(Scratch::new("image")?)?;
-        let image = drive.cut(random);
+    fn verify_image(
+        &self,
+        binary: &Binary,
+        disk: &DiskModel,
+        at: u64,
+        random: &mut Random,
+    ) -> Result<u64, Failure> {
+        let site = Site::with_scratch(Scratch::new("image")?)?;
+        let image = disk.power_failure(random);
         disk_model::write_tree(&image, &site.data_dir())?;
         let (checked, mut site) = match Server::start_at(binary, site, &[]) {
             Ok(server) => (self.check(&server, at, random), server.kill()?),
-            Err((error, site)) => (Err(Failure::Wrong(format!("the image does not open: {error}"))), site),
+            Err((error, site)) => {
+                (Err(Failure::Violation(format!("the image does not open: {error}"))), site)
+            }
         };
         if checked.is_err() {
             // The server has modified its copy, so also keep the image as the power failure left it.
@@ -236,49 +245,55 @@ impl Run {
 
     fn check(&self, server: &Server, at: u64, random: &mut Random) -> Result<u64, Failure> {
         let mut client = Client::open(server.client())?;
-        let answered = &self.answered[..self.answered.partition_point(|(time, _)| *time <= at)];
-        let answered = answered.iter().map(|(_, revision)| *revision).max().unwrap_or(1);
-        let now = revision(&mut client)?;
-        ensure(now >= answered, || {
-            format!("revision {answered} was acknowledged, but the store is at {now}")
+        let acknowledged = &self.acknowledged[..self.acknowledged.partition_point(|(time, _)| *time <= at)];
+        let acknowledged = acknowledged.iter().map(|(_, revision)| *revision).max().unwrap_or(1);
+        let current = revision(&mut client)?;
+        ensure(current >= acknowledged, || {
+            format!("revision {acknowledged} was acknowledged, but the store is at {current}")
         })?;
         let newest = self.model.newest();
-        ensure(now <= newest, || format!("the store is at {now}, but the run ended at {newest}"))?;
-        self.check_revisions(&mut client, at, now, random)?;
+        ensure(current <= newest, || format!("the store is at {current}, but the run ended at {newest}"))?;
+        self.check_revisions(&mut client, at, current, random)?;
         self.check_alarm(server, at)?;
         let response =
-            client.put(b"after", b"the cut")?.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+            client.put(b"after", b"the cut")?.map_err(|status| Failure::Violation(format!("{status:?}")))?;
         let next = response.header.unwrap_or_default().revision;
-        ensure(next == now + 1, || format!("the first write after revision {now} got {next}"))?;
-        Ok((now - answered) as u64)
+        ensure(next == current + 1, || format!("the first write after revision {current} got {next}"))?;
+        Ok((current - acknowledged) as u64)
     }
 
     fn check_revisions(
         &self,
         client: &mut Client,
         at: u64,
-        now: i64,
+        current: i64,
         random: &mut Random,
     ) -> Result<(), Failure> {
-        let asked = self.compactions.iter().filter(|step| step.begun <= at).map(|step| step.what).max();
-        let done = self.compactions.iter().filter(|step| step.ended <= at).map(|step| step.what).max();
+        let requested = self
+            .compactions
+            .iter()
+            .filter(|request| request.started <= at)
+            .map(|request| request.value)
+            .max();
+        let done =
+            self.compactions.iter().filter(|request| request.ended <= at).map(|request| request.value).max();
         if let Some(compacted) = done {
-            let old = client.range(&pb::RangeRequest { revision: compacted - 1, ..all() })?;
+            let old = client.range(&pb::RangeRequest { revision: compacted - 1, ..all_keys() })?;
             ensure(old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE), || {
                 format!("revision {} is readable after compaction at {compacted}", compacted - 1)
             })?;
         }
-        let oldest = asked.unwrap_or(1);
+        let oldest = requested.unwrap_or(1);
         for sample in 0..=SAMPLES {
-            let revision = if sample == 0 { now } else { random.between(oldest.min(now), now) };
-            let found = client.range(&pb::RangeRequest { revision, ..all() })?;
+            let revision = if sample == 0 { current } else { random.between(oldest.min(current), current) };
+            let found = client.range(&pb::RangeRequest { revision, ..all_keys() })?;
             let found =
-                found.map_err(|status| Failure::Wrong(format!("revision {revision}: {status:?}")))?.kvs;
+                found.map_err(|status| Failure::Violation(format!("revision {revision}: {status:?}")))?.kvs;
             let expected = self.model.at(revision).into_values().collect::<Vec<_>>();
             ensure(found == expected, || {
                 let differs = found.iter().zip(&expected).position(|(a, b)| a != b);
                 format!(
-                    "revision {revision} of {now} differs from the recorded run: {} pairs, expected \
+                    "revision {revision} of {current} differs from the recorded run: {} pairs, expected \
                      {}; first difference at {differs:?}",
                     found.len(),
                     expected.len()
@@ -293,12 +308,13 @@ impl Run {
     fn check_alarm(&self, server: &Server, at: u64) -> Result<(), Failure> {
         let response = set_alarm(server, AlarmAction::Get)?;
         let found = response.alarms.iter().any(|alarm| alarm.alarm == NOSPACE);
-        let last = |is: fn(&Step<bool>, u64) -> bool| {
-            self.alarms.iter().rev().find(|step| is(step, at)).is_some_and(|step| step.what)
+        let last = |is: fn(&TimedRequest<bool>, u64) -> bool| {
+            self.alarms.iter().rev().find(|request| is(request, at)).is_some_and(|request| request.value)
         };
-        let (asked, done) = (last(|step, at| step.begun <= at), last(|step, at| step.ended <= at));
-        ensure(found == asked || found == done, || {
-            format!("NOSPACE was acknowledged as {done} and requested as {asked}, but is {found}")
+        let (requested, done) =
+            (last(|request, at| request.started <= at), last(|request, at| request.ended <= at));
+        ensure(found == requested || found == done, || {
+            format!("NOSPACE was acknowledged as {done} and requested as {requested}, but is {found}")
         })?;
         if found {
             set_alarm(server, AlarmAction::Deactivate)?;
@@ -307,20 +323,22 @@ impl Run {
     }
 }
 
-fn compact(server: &Server) -> Result<Step<i64>, Failure> {
+fn compact(server: &Server) -> Result<TimedRequest<i64>, Failure> {
     let mut client = Client::open(server.client())?;
-    let at = revision(&mut client)? - KEPT;
-    let begun = monotonic_ns();
-    client.compact(at, false)?.map_err(|status| Failure::Wrong(format!("compaction at {at}: {status:?}")))?;
-    Ok(Step { begun, ended: monotonic_ns(), what: at })
+    let at = revision(&mut client)? - KEPT_REVISIONS;
+    let started = monotonic_ns();
+    client
+        .compact(at, false)?
+        .map_err(|status| Failure::Violation(format!("compaction at {at}: {status:?}")))?;
+    Ok(TimedRequest { started, ended: monotonic_ns(), value: at })
 }
 
-fn all() -> pb::RangeRequest {
+fn all_keys() -> pb::RangeRequest {
     range("load/", "load0")
 }
 
 fn revision(client: &mut Client) -> Result<i64, Failure> {
-    let response = client.range(&pb::RangeRequest { limit: 1, ..all() })?;
-    let response = response.map_err(|status| Failure::Wrong(format!("{status:?}")))?;
+    let response = client.range(&pb::RangeRequest { limit: 1, ..all_keys() })?;
+    let response = response.map_err(|status| Failure::Violation(format!("{status:?}")))?;
     Ok(response.header.unwrap_or_default().revision)
 }

@@ -47,16 +47,16 @@ pub enum Op {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The time of the event, in nanoseconds of `CLOCK_MONOTONIC`.
-    pub at: u64,
+    pub time_ns: u64,
     /// The ID of the operation, which its start and its completion share.
     pub id: u64,
     /// Whether the operation started or completed.
-    pub what: What,
+    pub kind: EventKind,
 }
 
 /// The two kinds of [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum EventKind {
     /// The operation was submitted to the kernel.
     Begin(Op),
     /// The operation completed. The flag is true if it succeeded.
@@ -85,18 +85,18 @@ pub fn parse(mut bytes: &[u8]) -> io::Result<Vec<Event>> {
 fn event(record: &mut Cursor<'_>) -> Option<Event> {
     let kind = record.byte()?;
     let (at, id) = (record.number()?, record.number()?);
-    let what = match kind {
-        1 => What::Begin(op(record)?),
-        2 => What::End(record.byte()? == 1),
+    let variant = match kind {
+        1 => EventKind::Begin(op(record)?),
+        2 => EventKind::End(record.byte()? == 1),
         _ => return None,
     };
-    Some(Event { at, id, what })
+    Some(Event { time_ns: at, id, kind: variant })
 }
 
 fn op(record: &mut Cursor<'_>) -> Option<Op> {
-    let what = record.byte()?;
+    let variant = record.byte()?;
     let path = record.path()?;
-    Some(match what {
+    Some(match variant {
         1 => {
             let durable = record.byte()? == 1;
             Op::Write {
@@ -157,13 +157,13 @@ mod tests {
             record(2, 1, &[1]),
             record(1, 3, b"\x03\x01\0a\x02\0\0\0\0\0\0\0"),
         ];
-        let event = |id, what| Event { at: 7, id, what };
+        let event = |id, variant| Event { time_ns: 7, id, kind: variant };
         let write = Op::Write { path: "a/b.c".into(), offset: 3, data: b"xyz".into(), durable: true };
         let expected = [
-            event(1, What::Begin(write)),
-            event(2, What::Begin(Op::Rename { from: "a".into(), to: "b".into() })),
-            event(1, What::End(true)),
-            event(3, What::Begin(Op::Create { path: "a".into(), len: 2 })),
+            event(1, EventKind::Begin(write)),
+            event(2, EventKind::Begin(Op::Rename { from: "a".into(), to: "b".into() })),
+            event(1, EventKind::End(true)),
+            event(3, EventKind::Begin(Op::Create { path: "a".into(), len: 2 })),
         ];
         let bytes = whole.concat();
         assert_eq!(parse(&bytes).unwrap(), expected);

@@ -14,31 +14,31 @@ use std::time::{Duration, Instant};
 use super::Shared;
 
 /// The sleep between samples. It is short enough that no long delay of the host can go unnoticed.
-const EVERY: Duration = Duration::from_millis(20);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest wakeup delay or sync time at which the host still counts as idle.
-const QUIET_MAX: Duration = Duration::from_millis(25);
+const IDLE_DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// A handle to the samples of the probe thread.
 #[derive(Clone, Debug, Default)]
-pub struct Probe(Arc<Mutex<Notes>>);
+pub struct Probe(Arc<Mutex<Samples>>);
 
 #[derive(Debug, Default)]
-struct Notes {
-    all: Vec<Note>,
+struct Samples {
+    all: Vec<Sample>,
     /// The number of samples that earlier rows of the table have covered.
-    told: usize,
+    reported: usize,
 }
 
 /// The measurements of one iteration of the probe thread.
 #[derive(Clone, Copy, Debug)]
-pub struct Note {
-    begun: Instant,
+pub struct Sample {
+    started: Instant,
     ended: Instant,
     /// The time by which the sleep exceeded its requested duration.
-    pub overslept: Duration,
+    pub wakeup_delay: Duration,
     /// The time that writing and syncing the block took.
-    pub synced: Duration,
+    pub sync_time: Duration,
 }
 
 impl Probe {
@@ -50,19 +50,19 @@ impl Probe {
     pub fn start(path: &Path, shared: &Arc<Shared>) -> io::Result<Probe> {
         let file = File::create(path)?;
         let probe = Probe::default();
-        let (notes, shared) = (probe.clone(), Arc::clone(shared));
+        let (samples, shared) = (probe.clone(), Arc::clone(shared));
         thread::spawn(move || {
-            while !shared.is_over() {
-                let begun = Instant::now();
-                thread::sleep(EVERY);
-                let overslept = begun.elapsed() - EVERY;
+            while !shared.is_stopped() {
+                let started = Instant::now();
+                thread::sleep(SAMPLE_INTERVAL);
+                let wakeup_delay = started.elapsed() - SAMPLE_INTERVAL;
                 let writing = Instant::now();
                 // Overwrite the same block each time, so that the sync involves no file system metadata.
                 if file.write_all_at(&[1; 4096], 0).and_then(|()| file.sync_data()).is_err() {
                     return;
                 }
                 let ended = Instant::now();
-                notes.lock().all.push(Note { begun, ended, overslept, synced: ended - writing });
+                samples.lock().all.push(Sample { started, ended, wakeup_delay, sync_time: ended - writing });
             }
         });
         Ok(probe)
@@ -70,28 +70,28 @@ impl Probe {
 
     /// Returns the longest wakeup delay and the longest sync time since the previous call.
     pub fn take_worst(&self) -> (Duration, Duration) {
-        let mut notes = self.lock();
-        let count = notes.all.len();
-        let told = std::mem::replace(&mut notes.told, count);
-        worst(notes.all[told..].iter())
+        let mut samples = self.lock();
+        let count = samples.all.len();
+        let reported = std::mem::replace(&mut samples.reported, count);
+        worst(samples.all[reported..].iter())
     }
 
     /// Returns the longest wakeup delay and the longest sync time of the samples that overlap `from..=to`.
     pub fn worst_around(&self, from: Instant, to: Instant) -> (Duration, Duration) {
-        worst(self.lock().all.iter().filter(|note| note.ended >= from && note.begun <= to))
+        worst(self.lock().all.iter().filter(|sample| sample.ended >= from && sample.started <= to))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Notes> {
+    fn lock(&self) -> MutexGuard<'_, Samples> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Returns whether a wakeup delay and a sync time are both short enough for an idle host.
-pub fn is_quiet((overslept, synced): (Duration, Duration)) -> bool {
-    overslept.max(synced) <= QUIET_MAX
+pub fn is_idle((wakeup_delay, sync_time): (Duration, Duration)) -> bool {
+    wakeup_delay.max(sync_time) <= IDLE_DELAY_MAX
 }
 
-fn worst<'a>(notes: impl Iterator<Item = &'a Note> + Clone) -> (Duration, Duration) {
-    let overslept = notes.clone().map(|note| note.overslept).max();
-    (overslept.unwrap_or_default(), notes.map(|note| note.synced).max().unwrap_or_default())
+fn worst<'a>(samples: impl Iterator<Item = &'a Sample> + Clone) -> (Duration, Duration) {
+    let wakeup_delay = samples.clone().map(|sample| sample.wakeup_delay).max();
+    (wakeup_delay.unwrap_or_default(), samples.map(|sample| sample.sync_time).max().unwrap_or_default())
 }

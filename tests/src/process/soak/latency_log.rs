@@ -9,10 +9,10 @@ pub const SLOW: Duration = Duration::from_millis(100);
 
 /// The latency records, shared by all clients.
 #[derive(Debug, Default)]
-pub struct Journal(Mutex<Pages>);
+pub struct LatencyLog(Mutex<Records>);
 
 #[derive(Debug, Default)]
-struct Pages {
+struct Records {
     minute: Minute,
     stalls: Vec<Stall>,
 }
@@ -26,7 +26,7 @@ pub struct Minute {
     /// The duration of the slowest full list. It depends on the amount of data, so [`SLOW`] does not apply.
     pub list: Duration,
     /// The longest delay between the scheduled and the actual send time of a request.
-    pub late: Duration,
+    pub send_delay: Duration,
 }
 
 /// A group of overlapping requests that each took longer than [`SLOW`].
@@ -35,7 +35,7 @@ pub struct Stall {
     /// The time at which the first request was sent.
     pub sent: Instant,
     /// The time at which the last response arrived.
-    pub answered: Instant,
+    pub completed: Instant,
     /// The time from the start of the run to `sent`.
     since: Duration,
     count: usize,
@@ -44,10 +44,10 @@ pub struct Stall {
 
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, (took, what)) = (self.since.as_secs(), self.slowest);
+        let (seconds, (elapsed, operation)) = (self.since.as_secs(), self.slowest);
         write!(
             f,
-            "{}:{:02} {} slow requests, up to {took:.0?} ({what})",
+            "{}:{:02} {} slow requests, up to {elapsed:.0?} ({operation})",
             seconds / 60,
             seconds % 60,
             self.count
@@ -55,37 +55,37 @@ impl fmt::Display for Stall {
     }
 }
 
-impl Journal {
+impl LatencyLog {
     /// Records a request that was sent at `sent` and took `elapsed`. `since` is the time from the start of
     /// the run to `sent`.
-    pub fn note(&self, what: &'static str, since: Duration, sent: Instant, took: Duration) {
-        let mut pages = self.lock();
-        pages.minute.times.push(took);
-        let slowest = (took, what);
-        pages.minute.slowest = pages.minute.slowest.max(slowest);
-        if took <= SLOW {
+    pub fn record(&self, operation: &'static str, since: Duration, sent: Instant, elapsed: Duration) {
+        let mut records = self.lock();
+        records.minute.times.push(elapsed);
+        let slowest = (elapsed, operation);
+        records.minute.slowest = records.minute.slowest.max(slowest);
+        if elapsed <= SLOW {
             return;
         }
-        let answered = sent + took;
-        match pages.stalls.last_mut().filter(|stall| sent <= stall.answered) {
+        let completed = sent + elapsed;
+        match records.stalls.last_mut().filter(|stall| sent <= stall.completed) {
             Some(stall) => {
-                stall.answered = stall.answered.max(answered);
+                stall.completed = stall.completed.max(completed);
                 stall.count += 1;
                 stall.slowest = stall.slowest.max(slowest);
             }
-            None => pages.stalls.push(Stall { sent, answered, since, count: 1, slowest }),
+            None => records.stalls.push(Stall { sent, completed, since, count: 1, slowest }),
         }
     }
 
     /// Records the duration of a full list.
-    pub fn note_list(&self, took: Duration) {
+    pub fn record_list(&self, elapsed: Duration) {
         let list = &mut self.lock().minute.list;
-        *list = took.max(*list);
+        *list = elapsed.max(*list);
     }
 
     /// Records that a request was sent `late` after its scheduled time.
-    pub fn note_late(&self, late: Duration) {
-        let most = &mut self.lock().minute.late;
+    pub fn record_send_delay(&self, late: Duration) {
+        let most = &mut self.lock().minute.send_delay;
         *most = late.max(*most);
     }
 
@@ -99,7 +99,7 @@ impl Journal {
         self.lock().stalls.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pages> {
+    fn lock(&self) -> MutexGuard<'_, Records> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -26,16 +26,16 @@ use crate::harness::scratch::scratch_root;
 use crate::harness::server::{Binary, Server};
 
 use super::targets::Targets;
-use super::{Failure, Verdict, ensure};
-use host::{Probe, is_quiet};
-use latency_log::Journal;
+use super::{CheckResult, Failure, ensure};
+use host::{Probe, is_idle};
+use latency_log::LatencyLog;
 use table::{Table, Usage};
 use workload::EventLease;
 
 /// The number of clients, each with one request in flight. The rate drops only if all of them are waiting.
 const WORKERS: u64 = 64;
 /// The time before the first measured minute, in which the clients create their objects.
-const FILLING: Duration = Duration::from_secs(10);
+const FILL_DURATION: Duration = Duration::from_secs(10);
 /// The tuning flags that kubeadm passes to etcd.
 const FLAGS: [&str; 2] = ["--snapshot-count=10000", "--watch-progress-notify-interval=5s"];
 /// The maximum number of stalls that are printed.
@@ -43,7 +43,7 @@ const LISTED_MAX: usize = 100;
 
 /// The options of a soak run.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// The duration in minutes, which is also the number of rows in the table.
     pub minutes: u64,
     /// The number of requests per second.
@@ -57,7 +57,7 @@ pub struct Plan {
 /// # Errors
 ///
 /// Fails if a response is wrong, if the server exits, or if its use of a resource grows.
-pub fn run(binary: &Binary, plan: &Plan, targets: &mut Targets) -> Verdict {
+pub fn run(binary: &Binary, plan: &Options, targets: &mut Targets) -> CheckResult {
     let mut server = Server::start(binary, &FLAGS)?;
     let address = server.client();
     let shared = Arc::new(Shared::new(plan));
@@ -67,38 +67,40 @@ pub fn run(binary: &Binary, plan: &Plan, targets: &mut Targets) -> Verdict {
     let mut clients = watchers::start(address, &shared)?;
     clients.extend((0..WORKERS).map(|worker| workload::worker(address, worker, &shared)));
     clients.extend([
-        workload::housekeeper(address, &shared),
+        workload::periodic_client(address, &shared),
         workload::lister(address, &shared),
         workload::compactor(address, &shared),
     ]);
     for minute in 1..=plan.minutes {
-        if !shared.sleep_until(shared.begun + Duration::from_secs(60 * minute)) {
+        if !shared.sleep_until(shared.started + Duration::from_secs(60 * minute)) {
             break;
         }
         let usage = Usage::read(server.id(), &server.site().data_dir())?;
-        table.add(minute, usage, shared.journal.take_minute(), probe.take_worst())?;
+        table.add(minute, usage, shared.latencies.take_minute(), probe.take_worst())?;
     }
     shared.stop.store(true, Ordering::Relaxed);
     let outcomes: Vec<_> = clients.into_iter().map(join).collect();
-    let stalls = shared.journal.stalls();
-    let mut in_quiet = 0;
+    let stalls = shared.latencies.stalls();
+    let mut unexplained_stalls = 0;
     for (number, stall) in stalls.iter().enumerate() {
-        let host = probe.worst_around(stall.sent, stall.answered);
-        in_quiet += usize::from(is_quiet(host));
+        let host = probe.worst_around(stall.sent, stall.completed);
+        unexplained_stalls += usize::from(is_idle(host));
         if number < LISTED_MAX {
-            let (overslept, synced) = host;
-            table.say(&format!("{stall}; host wakeup delay {overslept:.0?}, host sync time {synced:.0?}"))?;
+            let (wakeup_delay, sync_time) = host;
+            table.write_line(&format!(
+                "{stall}; host wakeup delay {wakeup_delay:.0?}, host sync time {sync_time:.0?}"
+            ))?;
         }
     }
     let log = server.log();
     for line in log.iter().filter(|line| line.contains(r#""level":"warn""#)) {
-        table.say(line)?;
+        table.write_line(line)?;
     }
     ensure(server.is_running(), || format!("the server exited: {:?}", log.last()))?;
     outcomes.into_iter().collect::<Result<(), _>>()?;
     let growth = table.growth();
-    let numbers = format!(
-        "{} minutes at {} requests per second; stalls over {:?}: {}, {in_quiet} of them on an \
+    let summary = format!(
+        "{} minutes at {} requests per second; stalls over {:?}: {}, {unexplained_stalls} of them on an \
          idle host; {growth}; the table is in {}",
         table.minutes(),
         plan.rate,
@@ -106,43 +108,43 @@ pub fn run(binary: &Binary, plan: &Plan, targets: &mut Targets) -> Verdict {
         stalls.len(),
         path.display()
     );
-    table.say(&numbers)?;
-    targets.at_most("stalls on an idle host", in_quiet, 0);
-    ensure(growth.is_level(), || numbers.clone())?;
-    Ok(numbers)
+    table.write_line(&summary)?;
+    targets.at_most("stalls on an idle host", unexplained_stalls, 0);
+    ensure(growth.is_stable(), || summary.clone())?;
+    Ok(summary)
 }
 
 /// The handle of a client thread.
-type Client = JoinHandle<Result<(), Failure>>;
+type ClientThread = JoinHandle<Result<(), Failure>>;
 
-fn join(client: Client) -> Result<(), Failure> {
+fn join(client: ClientThread) -> Result<(), Failure> {
     client.join().expect("a client thread panicked")
 }
 
 /// The state shared by all client threads.
 struct Shared {
     /// The start of the first measured minute.
-    begun: Instant,
+    started: Instant,
     /// The schedule of the workload's requests.
-    timetable: Timetable,
+    schedule: Schedule,
     /// The TTL of event leases, in seconds.
     event_ttl: i64,
     event_lease: EventLease,
     stop: AtomicBool,
-    journal: Journal,
+    latencies: LatencyLog,
 }
 
 impl Shared {
-    fn new(plan: &Plan) -> Shared {
-        let begun = Instant::now() + FILLING;
+    fn new(plan: &Options) -> Shared {
+        let started = Instant::now() + FILL_DURATION;
         Shared {
-            begun,
-            timetable: Timetable { begun, rate: plan.rate.max(1), next: AtomicU64::new(0) },
+            started,
+            schedule: Schedule { started, rate: plan.rate.max(1), next: AtomicU64::new(0) },
             // The number of live events must reach its steady state within the first eighth of the run.
             event_ttl: (plan.minutes * 60 / 8).clamp(5, 600) as i64,
             event_lease: EventLease::default(),
             stop: AtomicBool::new(false),
-            journal: Journal::default(),
+            latencies: LatencyLog::default(),
         }
     }
 
@@ -150,7 +152,7 @@ impl Shared {
     fn spawn(
         self: &Arc<Shared>,
         work: impl FnOnce(&Arc<Shared>) -> Result<(), Failure> + Send + 'static,
-    ) -> Client {
+    ) -> ClientThread {
         let shared = Arc::clone(self);
         thread::spawn(move || {
             let outcome = work(&shared);
@@ -163,7 +165,7 @@ impl Shared {
 
     /// Sleeps until `end`. Returns false if the run stops first.
     fn sleep_until(&self, end: Instant) -> bool {
-        while !self.is_over() {
+        while !self.is_stopped() {
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return true;
@@ -173,32 +175,32 @@ impl Shared {
         false
     }
 
-    fn is_over(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
     /// Makes a call and records its latency under the name `operation`.
-    fn timed<R>(&self, what: &'static str, call: impl FnOnce() -> Reply<R>) -> Result<R, Failure> {
+    fn timed<R>(&self, operation: &'static str, call: impl FnOnce() -> Reply<R>) -> Result<R, Failure> {
         let sent = Instant::now();
-        let answer = call()?;
-        if sent >= self.begun {
-            self.journal.note(what, sent - self.begun, sent, sent.elapsed());
+        let response = call()?;
+        if sent >= self.started {
+            self.latencies.record(operation, sent - self.started, sent, sent.elapsed());
         }
-        answer.map_err(|status| Failure::Wrong(format!("{what}: {status:?}")))
+        response.map_err(|status| Failure::Violation(format!("{operation}: {status:?}")))
     }
 }
 
 /// Hands out send times at a constant rate to whichever client is free.
-struct Timetable {
-    begun: Instant,
+struct Schedule {
+    started: Instant,
     rate: u64,
     next: AtomicU64,
 }
 
-impl Timetable {
+impl Schedule {
     /// Claims the next send time.
     fn take(&self) -> Instant {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        self.begun + Duration::from_micros(number * 1_000_000 / self.rate)
+        self.started + Duration::from_micros(number * 1_000_000 / self.rate)
     }
 }

@@ -14,16 +14,16 @@ use crate::process::memory::{mapped_bytes, resident_bytes};
 use super::latency_log::Minute;
 
 /// Usage counts as growing if it exceeds this percentage of the earlier value plus the resource's tolerance.
-const LEVEL_PERCENT: u64 = 110;
+const STABLE_PERCENT_MAX: u64 = 110;
 /// The minimum number of rows for detecting growth.
-const LINES_MIN: usize = 8;
+const ROWS_MIN: usize = 8;
 
 /// The server's usage of each resource in `RESOURCES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage([u64; NEEDS.len()]);
+pub struct Usage([u64; RESOURCES.len()]);
 
 /// The measured resources, each with the amount by which it may fluctuate.
-const NEEDS: [Need; 5] =
+const RESOURCES: [Resource; 5] =
     [("disk MiB", 64), ("resident MiB", 24), ("file-backed MiB", 24), ("descriptors", 8), ("mappings", 16)];
 
 impl Usage {
@@ -51,8 +51,8 @@ fn disk_bytes(dir: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let Ok(about) = entry.metadata() else { continue };
-        sum += if about.is_dir() { disk_bytes(&entry.path())? } else { about.blocks() * 512 };
+        let Ok(metadata) = entry.metadata() else { continue };
+        sum += if metadata.is_dir() { disk_bytes(&entry.path())? } else { metadata.blocks() * 512 };
     }
     Ok(sum)
 }
@@ -62,9 +62,9 @@ fn removed_bytes(proc: &Path) -> io::Result<u64> {
     let mut removed = BTreeMap::new();
     for entry in fs::read_dir(proc.join("fd"))? {
         // `fs::metadata` follows the descriptor's link to the file itself.
-        let Ok(about) = fs::metadata(entry?.path()) else { continue };
-        if about.is_file() && about.nlink() == 0 {
-            removed.insert(about.ino(), about.blocks() * 512);
+        let Ok(metadata) = fs::metadata(entry?.path()) else { continue };
+        if metadata.is_file() && metadata.nlink() == 0 {
+            removed.insert(metadata.ino(), metadata.blocks() * 512);
         }
     }
     Ok(removed.into_values().sum())
@@ -74,7 +74,7 @@ fn removed_bytes(proc: &Path) -> io::Result<u64> {
 #[derive(Debug)]
 pub struct Table {
     file: File,
-    lines: Vec<Usage>,
+    rows: Vec<Usage>,
 }
 
 impl Table {
@@ -84,13 +84,13 @@ impl Table {
     ///
     /// Fails if the file cannot be written.
     pub fn create(path: &Path) -> io::Result<Table> {
-        let mut table = Table { file: File::create(path)?, lines: Vec::new() };
-        let needs = NEEDS.map(|(name, _)| name).join(" | ");
-        table.say(&format!(
-            "| minute | requests | p50 | p99 | slowest | slowest request | longest list | {needs} | send \
+        let mut table = Table { file: File::create(path)?, rows: Vec::new() };
+        let resources = RESOURCES.map(|(name, _)| name).join(" | ");
+        table.write_line(&format!(
+            "| minute | requests | p50 | p99 | slowest | slowest request | longest list | {resources} | send \
              delay | host wakeup delay | host sync time |"
         ))?;
-        table.say(&format!("|{}", "---|".repeat(10 + NEEDS.len())))?;
+        table.write_line(&format!("|{}", "---|".repeat(10 + RESOURCES.len())))?;
         Ok(table)
     }
 
@@ -99,7 +99,7 @@ impl Table {
     /// # Errors
     ///
     /// Fails if the file cannot be written.
-    pub fn say(&mut self, line: &str) -> io::Result<()> {
+    pub fn write_line(&mut self, line: &str) -> io::Result<()> {
         println!("{line}");
         writeln!(self.file, "{line}")
     }
@@ -114,60 +114,66 @@ impl Table {
         minute: u64,
         usage: Usage,
         mut requests: Minute,
-        (overslept, synced): (Duration, Duration),
+        (wakeup_delay, sync_time): (Duration, Duration),
     ) -> io::Result<()> {
         let (p50, p99) = (requests.percentile(50), requests.percentile(99));
-        let (slowest, what) = requests.slowest;
-        let needs = usage.0.map(|need| need.to_string()).join(" | ");
-        self.lines.push(usage);
-        self.say(&format!(
-            "| {minute} | {} | {p50:.1?} | {p99:.1?} | {slowest:.1?} | {what} | {:.0?} | {needs} | {:.1?} \
-             | {overslept:.1?} | {synced:.1?} |",
+        let (slowest, operation) = requests.slowest;
+        let resources = usage.0.map(|resource| resource.to_string()).join(" | ");
+        self.rows.push(usage);
+        self.write_line(&format!(
+            "| {minute} | {} | {p50:.1?} | {p99:.1?} | {slowest:.1?} | {operation} | {:.0?} | {resources} | {:.1?} \
+             | {wakeup_delay:.1?} | {sync_time:.1?} |",
             requests.count(),
             requests.list,
-            requests.late,
+            requests.send_delay,
         ))
     }
 
     /// Returns the number of rows.
     pub fn minutes(&self) -> usize {
-        self.lines.len()
+        self.rows.len()
     }
 
     /// Compares the median usage in the last quarter of the run with that in the second. The first quarter is
     /// ignored, because the store is still filling.
     pub fn growth(&self) -> Growth {
-        let quarter = self.lines.len() / 4;
-        if self.lines.len() < LINES_MIN {
+        let quarter = self.rows.len() / 4;
+        if self.rows.len() < ROWS_MIN {
             return Growth(Vec::new());
         }
         let [before, after] =
-            [quarter, self.lines.len() - quarter].map(|from| median(&self.lines[from..from + quarter]));
+            [quarter, self.rows.len() - quarter].map(|from| median(&self.rows[from..from + quarter]));
         Growth(
-            NEEDS.iter().zip(before.0.into_iter().zip(after.0)).map(|(need, pair)| (*need, pair)).collect(),
+            RESOURCES
+                .iter()
+                .zip(before.0.into_iter().zip(after.0))
+                .map(|(resource, pair)| (*resource, pair))
+                .collect(),
         )
     }
 }
 
-fn median(lines: &[Usage]) -> Usage {
-    Usage(std::array::from_fn(|need| {
-        let mut numbers: Vec<_> = lines.iter().map(|line| line.0[need]).collect();
-        numbers.sort_unstable();
-        numbers[numbers.len() / 2]
+fn median(rows: &[Usage]) -> Usage {
+    Usage(std::array::from_fn(|resource| {
+        let mut values: Vec<_> = rows.iter().map(|line| line.0[resource]).collect();
+        values.sort_unstable();
+        values[values.len() / 2]
     }))
 }
 
 /// The name of a resource and the amount by which its usage may fluctuate.
-type Need = (&'static str, u64);
+type Resource = (&'static str, u64);
 
 /// The usage of each resource in the second and the last quarter. It is empty if the run was too short.
 #[derive(Debug)]
-pub struct Growth(Vec<(Need, (u64, u64))>);
+pub struct Growth(Vec<(Resource, (u64, u64))>);
 
 impl Growth {
     /// Returns whether no resource has grown.
-    pub fn is_level(&self) -> bool {
-        self.0.iter().all(|((_, sway), (before, after))| *after <= before * LEVEL_PERCENT / 100 + sway)
+    pub fn is_stable(&self) -> bool {
+        self.0
+            .iter()
+            .all(|((_, tolerance), (before, after))| *after <= before * STABLE_PERCENT_MAX / 100 + tolerance)
     }
 }
 
@@ -179,7 +185,7 @@ impl fmt::Display for Growth {
         write!(
             f,
             "usage is {} (second and last quarter):",
-            if self.is_level() { "stable" } else { "GROWING" }
+            if self.is_stable() { "stable" } else { "GROWING" }
         )?;
         self.0.iter().try_for_each(|((name, _), (before, after))| write!(f, " {name} {before} {after}"))
     }
@@ -191,19 +197,19 @@ mod tests {
 
     #[test]
     fn only_growth_after_the_first_quarter_is_reported() {
-        let growth = |need: usize, grows: fn(u64) -> u64| {
+        let growth = |resource: usize, grows: fn(u64) -> u64| {
             let file = File::options().write(true).open("/dev/null").unwrap();
-            let lines = (0..40).map(|minute| {
+            let rows = (0..40).map(|minute| {
                 let mut usage = Usage([300, 100, 50, 90, 120]);
-                usage.0[need] += grows(minute);
+                usage.0[resource] += grows(minute);
                 usage
             });
-            Table { file, lines: lines.collect() }.growth().is_level()
+            Table { file, rows: rows.collect() }.growth().is_stable()
         };
-        for need in 0..NEEDS.len() {
-            assert!(growth(need, |minute| minute.min(10) * 50), "filling");
-            assert!(growth(need, |minute| minute % 3), "fluctuating");
-            assert!(!growth(need, |minute| minute * 10), "growing");
+        for resource in 0..RESOURCES.len() {
+            assert!(growth(resource, |minute| minute.min(10) * 50), "filling");
+            assert!(growth(resource, |minute| minute % 3), "fluctuating");
+            assert!(!growth(resource, |minute| minute * 10), "growing");
         }
     }
 }

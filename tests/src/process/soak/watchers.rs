@@ -16,10 +16,10 @@ use crate::process::{Failure, HANG_TIMEOUT, ensure};
 use pb::watch_request::RequestUnion;
 
 use super::Shared;
-use super::workload::{VOTE, end_of};
+use super::workload::{COMPACT_REV_KEY, end_of};
 
 /// The prefixes that the workload writes to.
-const BUSY: [&str; 5] = [
+const ACTIVE_PREFIXES: [&str; 5] = [
     "/registry/pods/",
     "/registry/leases/",
     "/registry/configmaps/",
@@ -27,28 +27,28 @@ const BUSY: [&str; 5] = [
     "/registry/masterleases/",
 ];
 /// The number of additional watchers, on prefixes that never change.
-const QUIET: usize = 56;
+const IDLE_WATCHERS: usize = 56;
 /// The interval between progress requests.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without any response after which a watcher is considered stuck. The server sends progress every 5
 /// s, and responds to a progress request immediately.
-const SILENCE_MAX: Duration = HANG_TIMEOUT;
+const IDLE_TIMEOUT: Duration = HANG_TIMEOUT;
 /// The minimum lifetime of a stream. The actual lifetime is up to twice as long.
-const LASTS: Duration = Duration::from_secs(180);
+const STREAM_LIFETIME: Duration = Duration::from_secs(180);
 
 /// Spawns all watchers.
 ///
 /// # Errors
 ///
 /// Currently never fails. A watcher reports its failure through its thread handle.
-pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::Client>, Failure> {
-    let busy = BUSY.iter().map(|prefix| watch_range(*prefix, end_of(prefix)));
-    let quiet = (0..QUIET).map(|number| {
+pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::ClientThread>, Failure> {
+    let active = ACTIVE_PREFIXES.iter().map(|prefix| watch_range(*prefix, end_of(prefix)));
+    let idle = (0..IDLE_WATCHERS).map(|number| {
         let prefix = format!("/registry/example.com/kind-{number}/");
         watch_range(prefix.as_str(), end_of(&prefix))
     });
-    let vote = watch_key(VOTE);
-    let watchers = busy.chain(quiet).chain([vote]).enumerate();
+    let compaction = watch_key(COMPACT_REV_KEY);
+    let watchers = active.chain(idle).chain([compaction]).enumerate();
     Ok(watchers
         .map(|(number, create)| shared.spawn(move |shared| watch(address, number, &create, shared)))
         .collect())
@@ -61,11 +61,11 @@ fn watch(
     shared: &Shared,
 ) -> Result<(), Failure> {
     let first = Client::open(address)?.range(&get("/registry/health"))?;
-    let header = first.map_err(|status| Failure::Wrong(format!("get: {status:?}")))?.header;
+    let header = first.map_err(|status| Failure::Violation(format!("get: {status:?}")))?.header;
     let mut known = header.unwrap_or_default().revision;
-    while !shared.is_over() {
+    while !shared.is_stopped() {
         // Stagger the reconnects. Doing them all at once would model a restart of the API server.
-        let until = Instant::now() + LASTS + LASTS * (number as u32 * 7 % 60) / 60;
+        let until = Instant::now() + STREAM_LIFETIME + STREAM_LIFETIME * (number as u32 * 7 % 60) / 60;
         let mut stream = Watch::open(address)?;
         let from = pb::WatchCreateRequest {
             start_revision: known + 1,
@@ -81,24 +81,24 @@ fn watch(
 
 /// Reads and checks responses until the time `until`, and returns the newest revision seen.
 fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -> Result<i64, Failure> {
-    let (mut heard, mut asked) = (Instant::now(), Instant::now());
-    while Instant::now() < until && !shared.is_over() {
-        if asked.elapsed() >= ASK_EVERY {
-            asked = Instant::now();
+    let (mut last_response, mut last_request) = (Instant::now(), Instant::now());
+    while Instant::now() < until && !shared.is_stopped() {
+        if last_request.elapsed() >= PROGRESS_INTERVAL {
+            last_request = Instant::now();
             let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-            stream.say(&pb::WatchRequest { request_union: Some(request) })?;
+            stream.send(&pb::WatchRequest { request_union: Some(request) })?;
         }
-        let Some(response) = stream.hear(ASK_EVERY / 2)? else {
-            ensure(!stream.has_ended() && heard.elapsed() < SILENCE_MAX, || {
+        let Some(response) = stream.recv(PROGRESS_INTERVAL / 2)? else {
+            ensure(!stream.has_ended() && last_response.elapsed() < IDLE_TIMEOUT, || {
                 format!(
                     "a watcher received nothing for {:.0?} (stream ended: {})",
-                    heard.elapsed(),
+                    last_response.elapsed(),
                     stream.has_ended()
                 )
             })?;
             continue;
         };
-        heard = Instant::now();
+        last_response = Instant::now();
         ensure(!response.canceled, || format!("a watcher was canceled at {known}: {response:?}"))?;
         let revisions: Vec<_> = response
             .events

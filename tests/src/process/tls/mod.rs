@@ -16,50 +16,58 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::harness::certificates::{self, Authority, Files, Issued};
+use crate::harness::certificates::{self, CertFiles, CertificateAuthority, IssuedCert};
 use crate::harness::client::Client;
 use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::secure::Secure;
+use crate::harness::secure::HttpsConn;
 use crate::harness::server::{Binary, Server, Site};
 use crate::harness::tunnel::Tunnel;
 use crate::harness::wire::Request;
 
 use super::targets::Targets;
-use super::{Failure, HANG_TIMEOUT, Verdict, answered, ensure, wait_until};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
 /// Runs all TLS scenarios. `full` uses more connections, and `is_etcd` skips the rotation of the CA.
 ///
 /// # Errors
 ///
 /// Returns the failure of the first scenario that does not pass.
-pub fn run(binary: &Binary, full: bool, is_etcd: bool, targets: &mut Targets) -> Verdict {
-    let mut said = vec![serves(binary)?];
-    said.push(rejections::run(binary)?);
-    said.push(rejections::of_members(binary)?);
-    said.push(rejections::every_listener_enforces_the_crl(binary)?);
-    said.push(own_certificate(binary)?);
-    said.push(rotation::certificates(binary, if full { 1000 } else { 100 }, is_etcd, targets)?);
-    said.push(handshakes::idle_connections_time_out(binary, targets)?);
-    said.push(handshakes::reconnects(binary, full, targets)?);
-    Ok(said.join("; "))
+pub fn run(binary: &Binary, full: bool, is_etcd: bool, targets: &mut Targets) -> CheckResult {
+    let mut summaries = vec![serves_all_protocols(binary)?];
+    summaries.push(rejections::invalid_clients_are_rejected(binary)?);
+    summaries.push(rejections::invalid_peers_are_rejected(binary)?);
+    summaries.push(rejections::every_listener_enforces_the_crl(binary)?);
+    summaries.push(auto_tls(binary)?);
+    summaries.push(rotation::rotates_without_restart(
+        binary,
+        if full { 1000 } else { 100 },
+        is_etcd,
+        targets,
+    )?);
+    summaries.push(handshakes::idle_connections_time_out(binary, targets)?);
+    summaries.push(handshakes::reconnects(binary, full, targets)?);
+    Ok(summaries.join("; "))
 }
 
 /// A server with a plain-text port and a TLS port, together with its CA and a valid client certificate.
-struct Rig {
+struct Fixture {
     server: Server,
-    secure: SocketAddr,
-    authority: Authority,
-    client: Issued,
-    client_files: Files,
+    tls_address: SocketAddr,
+    authority: CertificateAuthority,
+    client: IssuedCert,
+    client_files: CertFiles,
     dir: Scratch,
 }
 
-impl Rig {
+impl Fixture {
     /// Starts the server. `flags` receives the certificate directory and the CA, and returns additional
     /// flags.
-    fn start(binary: &Binary, flags: impl Fn(&Path, &Authority) -> Vec<String>) -> Result<Rig, Failure> {
+    fn start(
+        binary: &Binary,
+        flags: impl Fn(&Path, &CertificateAuthority) -> Vec<String>,
+    ) -> Result<Fixture, Failure> {
         let dir = Scratch::new("tls")?;
-        let authority = Authority::new("ours");
+        let authority = CertificateAuthority::new("ours");
         let client = authority.issue("root", &["client.test"]);
         let client_files = client.write(dir.path(), "client")?;
         authority.issue("server", &["localhost", "127.0.0.1"]).write(dir.path(), "server")?;
@@ -77,7 +85,7 @@ impl Rig {
         all.extend(flags(dir.path(), &authority));
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         let server = Server::start_at(binary, site, &all).map_err(|(error, _)| error)?;
-        Ok(Rig { server, secure, authority, client, client_files, dir })
+        Ok(Fixture { server, tls_address: secure, authority, client, client_files, dir })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -85,12 +93,12 @@ impl Rig {
     }
 
     /// Runs etcdctl against the TLS port, with `identity` as its client certificate.
-    fn etcdctl(&self, identity: Option<&Files>, args: &[&str]) -> Result<Output, Failure> {
+    fn etcdctl(&self, identity: Option<&CertFiles>, args: &[&str]) -> Result<Output, Failure> {
         let mut flags = vec![format!("--cacert={}", self.path("ca.crt").display())];
-        if let Some(Files { certificate, key }) = identity {
+        if let Some(CertFiles { certificate, key }) = identity {
             flags.extend([format!("--cert={}", certificate.display()), format!("--key={}", key.display())]);
         }
-        etcdctl(self.secure, &flags, args)
+        etcdctl(self.tls_address, &flags, args)
     }
 }
 
@@ -101,7 +109,7 @@ fn etcdctl(server: SocketAddr, flags: &[String], args: &[&str]) -> Result<Output
     Ok(Command::new(program).args(command).args(flags).args(args).output()?)
 }
 
-fn succeeds(output: Output) -> Result<String, Failure> {
+fn expect_success(output: Output) -> Result<String, Failure> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     ensure(output.status.success(), || format!("etcdctl: {}", text(&output.stderr)))?;
     Ok(text(&output.stdout))
@@ -109,40 +117,40 @@ fn succeeds(output: Output) -> Result<String, Failure> {
 
 /// Checks that the TLS port serves etcdctl, gRPC, and HTTP requests over both HTTP/2 and HTTP/1.1, and that
 /// ALPN selects the right protocol.
-fn serves(binary: &Binary) -> Result<String, Failure> {
-    let rig = Rig::start(binary, |_, _| Vec::new())?;
-    succeeds(rig.etcdctl(None, &["put", "a", "b"])?)?;
-    let got = succeeds(rig.etcdctl(None, &["get", "a", "--print-value-only"])?)?;
+fn serves_all_protocols(binary: &Binary) -> Result<String, Failure> {
+    let fixture = Fixture::start(binary, |_, _| Vec::new())?;
+    expect_success(fixture.etcdctl(None, &["put", "a", "b"])?)?;
+    let got = expect_success(fixture.etcdctl(None, &["get", "a", "--print-value-only"])?)?;
     ensure(got == "b\n", || format!("etcdctl got {got:?}"))?;
 
-    let config = certificates::client(&rig.authority, None, &["h2"]);
-    let tunnel = Tunnel::open(rig.secure, &config)?;
+    let config = certificates::client(&fixture.authority, None, &["h2"]);
+    let tunnel = Tunnel::open(fixture.tls_address, &config)?;
     let mut client = Client::open(tunnel.address())?;
     // The value is larger than the largest HTTP/2 frame and than a TLS record.
     let value = vec![7; 1 << 20];
-    answered(client.put(b"large", &value))?;
-    let got = answered(client.range(&crate::differential::build::range(b"large", b"")))?;
+    expect_ok(client.put(b"large", &value))?;
+    let got = expect_ok(client.range(&crate::differential::build::range(b"large", b"")))?;
     ensure(got.kvs.len() == 1 && got.kvs[0].value == value, || {
         "a large value was corrupted in transit".to_owned()
     })?;
     // This body is larger than the initial flow-control window of a stream.
     let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "QUFB".repeat(100_000));
-    for (request, status, says) in [
-        (Request::page("/version"), "200", "etcdserver"),
-        (Request::page("/health"), "200", r#""health":"true""#),
-        (Request::page("/metrics"), "200", "etcd_server_has_leader 1"),
-        (Request::page("/nope"), "404", "404 page not found"),
+    for (request, status, expected_text) in [
+        (Request::http_get("/version"), "200", "etcdserver"),
+        (Request::http_get("/health"), "200", r#""health":"true""#),
+        (Request::http_get("/metrics"), "200", "etcd_server_has_leader 1"),
+        (Request::http_get("/nope"), "404", "404 page not found"),
         (Request::json("/v3/kv/put", &put), "200", r#""revision":"#),
         (Request::json("/v3/kv/range", r#"{"key":"YQ=="}"#), "200", "QUFBQUFB"),
         (Request::json("/v3/kv/range", "{"), "400", r#""code":3"#),
         (Request::json("/v3/lease/keepalive", r#"{"ID":"9"}"#), "200", r#"{"result":{"#),
         (Request::json("/v3/nope", "{}"), "404", r#""code":5"#),
     ] {
-        let answer = client.conn().exchange(&request)?;
+        let response = client.conn().exchange(&request)?;
         let found =
-            answer.blocks[0].iter().find(|(name, _)| name == ":status").map(|(_, value)| value.as_str());
-        let body = String::from_utf8_lossy(&answer.body).into_owned();
-        ensure(found == Some(status) && body.contains(says), || {
+            response.blocks[0].iter().find(|(name, _)| name == ":status").map(|(_, value)| value.as_str());
+        let body = String::from_utf8_lossy(&response.body).into_owned();
+        ensure(found == Some(status) && body.contains(expected_text), || {
             let path = request.headers.iter().find(|(name, _)| name == ":path");
             format!("{path:?} over HTTP/2: {found:?} {body}")
         })?;
@@ -150,24 +158,28 @@ fn serves(binary: &Binary) -> Result<String, Failure> {
     for (offers, chosen) in
         [(&["h2"][..], Some("h2")), (&["http/1.1"], None), (&[], None), (&["http/1.1", "h2"], Some("h2"))]
     {
-        let secure = Secure::open(rig.secure, &certificates::client(&rig.authority, None, offers))?;
+        let secure =
+            HttpsConn::open(fixture.tls_address, &certificates::client(&fixture.authority, None, offers))?;
         ensure(secure.protocol().as_deref() == chosen, || {
             format!("ALPN offer {offers:?} selected {:?}", secure.protocol())
         })?;
     }
-    let mut pages = Secure::open(rig.secure, &certificates::client(&rig.authority, None, &["http/1.1"]))?;
-    for (path, status, says) in
+    let mut http1 =
+        HttpsConn::open(fixture.tls_address, &certificates::client(&fixture.authority, None, &["http/1.1"]))?;
+    for (path, status, expected_text) in
         [("/health", 200, "true"), ("/version", 200, "etcdserver"), ("/nope", 404, "404")]
     {
-        let (found, body) = pages.get(path)?;
-        ensure(found == status && body.contains(says), || format!("{path} over HTTP/1.1: {found} {body}"))?;
+        let (found, body) = http1.get(path)?;
+        ensure(found == status && body.contains(expected_text), || {
+            format!("{path} over HTTP/1.1: {found} {body}")
+        })?;
     }
-    drop(rig.server.terminate()?);
+    drop(fixture.server.terminate()?);
     Ok("etcdctl, gRPC and HTTP work".to_owned())
 }
 
 /// Checks `--auto-tls` on a TCP port and on a Unix socket. The generated certificate must survive a restart.
-fn own_certificate(binary: &Binary) -> Result<String, Failure> {
+fn auto_tls(binary: &Binary) -> Result<String, Failure> {
     let mut site = Site::new("auto-tls")?;
     let name = site.scratch().path().join("tls.sock");
     let server = site.client();
@@ -175,28 +187,29 @@ fn own_certificate(binary: &Binary) -> Result<String, Failure> {
     let advertise = format!("--advertise-client-urls=https://{server}");
     let flags = [urls.as_str(), &advertise, "--auto-tls"];
     let files = ["cert.pem", "key.pem"].map(|file| site.data_dir().join("fixtures/client").join(file));
-    let blind = ["--insecure-transport=false".to_owned(), "--insecure-skip-tls-verify".to_owned()];
-    let mut made = None;
+    let insecure_flags = ["--insecure-transport=false".to_owned(), "--insecure-skip-tls-verify".to_owned()];
+    let mut generated = None;
     for value in ["1", "2"] {
         let running = Server::start_at(binary, site, &flags).map_err(|(error, _)| error)?;
-        succeeds(etcdctl(server, &blind, &["put", "a", value])?)?;
+        expect_success(etcdctl(server, &insecure_flags, &["put", "a", value])?)?;
         let now = files.iter().map(std::fs::read).collect::<Result<Vec<_>, _>>()?;
-        ensure(made.replace(now.clone()).is_none_or(|made| made == now), || {
+        ensure(generated.replace(now.clone()).is_none_or(|generated| generated == now), || {
             "the certificate was generated again after a restart".to_owned()
         })?;
         // The handshake must get far enough to fail on the certificate. It is self-signed, and etcd's uses a
         // key type that not every client supports.
-        let config = certificates::client(&Authority::new("unrelated"), None, &[]);
-        let error = Secure::over(UnixStream::connect(&name)?, &config).err().map(|error| error.to_string());
+        let config = certificates::client(&CertificateAuthority::new("unrelated"), None, &[]);
+        let error =
+            HttpsConn::handshake(UnixStream::connect(&name)?, &config).err().map(|error| error.to_string());
         ensure(
             error
                 .as_ref()
                 .is_some_and(|error| error.contains("certificate") || error.contains("fatal alert")),
             || format!("{}: {error:?}", name.display()),
         )?;
-        let (status, left) = running.terminate()?;
+        let (status, stopped_site) = running.terminate()?;
         ensure(status.is_some(), || "the server did not exit on SIGTERM".to_owned())?;
-        site = left;
+        site = stopped_site;
     }
     Ok("--auto-tls works".to_owned())
 }

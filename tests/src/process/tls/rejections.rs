@@ -8,21 +8,21 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::{Failure, HANG_TIMEOUT, Rig, answered, ensure, succeeds, wait_until};
-use crate::harness::certificates::{self, Authority, Issued};
+use super::{Failure, Fixture, HANG_TIMEOUT, ensure, expect_ok, expect_success, wait_until};
+use crate::harness::certificates::{self, CertificateAuthority, IssuedCert};
 use crate::harness::client::Client;
 use crate::harness::scratch::free_ports;
-use crate::harness::secure::{Secure, connect_from};
+use crate::harness::secure::{HttpsConn, connect_from};
 use crate::harness::server::Binary;
 use crate::harness::tunnel::Tunnel;
 
-const SAID_MAX: Duration = HANG_TIMEOUT;
+const LOG_TIMEOUT: Duration = HANG_TIMEOUT;
 const REJECTED: &str = "rejected connection on ";
 
 /// Checks the client port with certificates that are missing, untrusted, expired, revoked or issued for
 /// another name, and with clients that use plain text, an unknown protocol or an old TLS version.
-pub(super) fn run(binary: &Binary) -> Result<String, Failure> {
-    let rig = Rig::start(binary, |dir, authority| {
+pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String, Failure> {
+    let fixture = Fixture::start(binary, |dir, authority| {
         // Start with an empty CRL. The certificate is revoked while the server runs.
         std::fs::write(dir.join("crl"), authority.revoke(&[])).expect("cannot write the CRL");
         vec![
@@ -32,70 +32,73 @@ pub(super) fn run(binary: &Binary) -> Result<String, Failure> {
             "--client-cert-allowed-hostname=client.test,other.test".to_owned(),
         ]
     })?;
-    succeeds(rig.etcdctl(Some(&rig.client_files), &["put", "a", "b"])?)?;
-    let revoked = rig.authority.issue("revoked", &["client.test"]);
-    std::fs::write(rig.path("crl"), rig.authority.revoke(&[&revoked]))?;
-    let config = certificates::client(&rig.authority, Some(&revoked), &["http/1.1"]);
-    let is_rejected =
-        || Secure::open(rig.secure, &config).and_then(|mut secure| secure.get("/health")).is_err();
+    expect_success(fixture.etcdctl(Some(&fixture.client_files), &["put", "a", "b"])?)?;
+    let revoked = fixture.authority.issue("revoked", &["client.test"]);
+    std::fs::write(fixture.path("crl"), fixture.authority.revoke(&[&revoked]))?;
+    let config = certificates::client(&fixture.authority, Some(&revoked), &["http/1.1"]);
+    let is_rejected = || {
+        HttpsConn::open(fixture.tls_address, &config).and_then(|mut secure| secure.get("/health")).is_err()
+    };
     ensure(wait_until(HANG_TIMEOUT, is_rejected).is_some(), || "the new CRL was not loaded".to_owned())?;
 
-    let strange = Authority::new("untrusted").issue("root", &["client.test"]);
-    let old = rig.authority.issue_expired("root");
-    let misnamed = rig.authority.issue("root", &["elsewhere.test"]);
+    let untrusted = CertificateAuthority::new("untrusted").issue("root", &["client.test"]);
+    let old = fixture.authority.issue_expired("root");
+    let misnamed = fixture.authority.issue("root", &["elsewhere.test"]);
     let unknown = "tls: failed to verify certificate: x509: certificate signed by unknown authority";
     let expired = "x509: certificate has expired or is not yet valid: current time ";
-    let cases: [(Option<&Issued>, &str); 5] = [
+    let cases: [(Option<&IssuedCert>, &str); 5] = [
         (None, "tls: client didn't provide a certificate"),
-        (Some(&strange), unknown),
+        (Some(&untrusted), unknown),
         (Some(&old), expired),
         (Some(&revoked), "transport: certificate serial "),
         (Some(&misnamed), "client certificate authentication failed"),
     ];
     let mut sources = (2..).map(|last| IpAddr::from([127, 0, 7, last]));
-    for (identity, why) in cases {
+    for (identity, reason) in cases {
         let source = sources.next().expect("the range is unbounded");
-        let config = certificates::client(&rig.authority, identity, &["http/1.1"]);
-        let asked =
-            Secure::over(connect_from(source, rig.secure)?, &config).and_then(|mut s| s.get("/health"));
-        ensure(asked.is_err(), || format!("a client was accepted, expected {why:?}"))?;
-        says(&rig, source, why)?;
+        let config = certificates::client(&fixture.authority, identity, &["http/1.1"]);
+        let result = HttpsConn::handshake(connect_from(source, fixture.tls_address)?, &config)
+            .and_then(|mut s| s.get("/health"));
+        ensure(result.is_err(), || format!("a client was accepted, expected {reason:?}"))?;
+        expect_rejection_logged(&fixture, source, reason)?;
     }
     let source = sources.next().expect("the range is unbounded");
-    let mut plain = connect_from(source, rig.secure)?;
+    let mut plain = connect_from(source, fixture.tls_address)?;
     plain.write_all(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // The server may close or reset the connection. Either is fine, as long as it sends nothing.
-    let _ = plain.read_to_end(&mut answer);
-    ensure(answer.is_empty(), || format!("the TLS port responded to plain HTTP: {}", answer.escape_ascii()))?;
-    says(&rig, source, "tls: first record does not look like a TLS handshake")?;
+    let _ = plain.read_to_end(&mut response);
+    ensure(response.is_empty(), || {
+        format!("the TLS port responded to plain HTTP: {}", response.escape_ascii())
+    })?;
+    expect_rejection_logged(&fixture, source, "tls: first record does not look like a TLS handshake")?;
 
     let source = sources.next().expect("the range is unbounded");
-    let config = certificates::client(&rig.authority, Some(&rig.client), &["foo"]);
-    ensure(Secure::over(connect_from(source, rig.secure)?, &config).is_err(), || {
+    let config = certificates::client(&fixture.authority, Some(&fixture.client), &["foo"]);
+    ensure(HttpsConn::handshake(connect_from(source, fixture.tls_address)?, &config).is_err(), || {
         "a client with an unknown ALPN protocol was accepted".to_owned()
     })?;
-    says(&rig, source, "tls: client requested unsupported application protocols")?;
+    expect_rejection_logged(&fixture, source, "tls: client requested unsupported application protocols")?;
 
     for minor in [1, 2] {
         let source = sources.next().expect("the range is unbounded");
-        let mut old = connect_from(source, rig.secure)?;
-        old.write_all(&hello_of_old(minor))?;
-        says(&rig, source, "tls: client offered only unsupported versions")?;
+        let mut old = connect_from(source, fixture.tls_address)?;
+        old.write_all(&legacy_client_hello(minor))?;
+        expect_rejection_logged(&fixture, source, "tls: client offered only unsupported versions")?;
     }
 
     // A TLS handshake on the plain-text port must fail too.
-    let config = certificates::client(&rig.authority, None, &["h2"]);
-    ensure(Secure::open(rig.server.client(), &config).is_err(), || {
+    let config = certificates::client(&fixture.authority, None, &["h2"]);
+    ensure(HttpsConn::open(fixture.server.client(), &config).is_err(), || {
         "the plain-text port accepted TLS".to_owned()
     })?;
-    succeeds(rig.etcdctl(Some(&rig.client_files), &["put", "a", "b"])?)?;
+    expect_success(fixture.etcdctl(Some(&fixture.client_files), &["put", "a", "b"])?)?;
     Ok(format!("{} kinds of invalid clients rejected", cases.len() + 5))
 }
 
 /// Returns a ClientHello for TLS 1.0 (`minor` 1) or 1.1 (`minor` 2), with one cipher suite and no extensions
 /// (RFC 4346 §7.4.1.2).
-fn hello_of_old(minor: u8) -> Vec<u8> {
+fn legacy_client_hello(minor: u8) -> Vec<u8> {
     let (record, handshake) = ([22, 3, 1, 0, 45], [1, 0, 0, 41]);
     let (session, suites, compressions) = ([0], [0, 2, 0xc0, 0x09], [1, 0]);
     [&record[..], &handshake, &[3, minor], &[7; 32], &session, &suites, &compressions].concat()
@@ -103,9 +106,9 @@ fn hello_of_old(minor: u8) -> Vec<u8> {
 
 /// Checks the peer port, where a certificate must also have the allowed common name and list the address from
 /// which the peer connects.
-pub(super) fn of_members(binary: &Binary) -> Result<String, Failure> {
+pub(super) fn invalid_peers_are_rejected(binary: &Binary) -> Result<String, Failure> {
     let [port] = free_ports()?;
-    let rig = Rig::start(binary, |dir, _| {
+    let fixture = Fixture::start(binary, |dir, _| {
         vec![
             format!("--listen-peer-urls=https://127.0.0.1:{port}"),
             format!("--peer-cert-file={}", dir.join("server.crt").display()),
@@ -115,33 +118,39 @@ pub(super) fn of_members(binary: &Binary) -> Result<String, Failure> {
             "--peer-cert-allowed-cn=member".to_owned(),
         ]
     })?;
-    let ask = |source, identity: Option<&Issued>| {
-        let config = certificates::client(&rig.authority, identity, &["http/1.1"]);
-        Secure::over(connect_from(source, ([127, 0, 0, 1], port).into())?, &config)?.get("/version")
+    let get_version = |source, identity: Option<&IssuedCert>| {
+        let config = certificates::client(&fixture.authority, identity, &["http/1.1"]);
+        HttpsConn::handshake(connect_from(source, ([127, 0, 0, 1], port).into())?, &config)?.get("/version")
     };
-    ask([127, 0, 8, 1].into(), Some(&rig.authority.issue("member", &["127.0.8.1"])))?;
+    get_version([127, 0, 8, 1].into(), Some(&fixture.authority.issue("member", &["127.0.8.1"])))?;
     let cases = [
         (None, "tls: client didn't provide a certificate"),
-        (Some(Authority::new("untrusted").issue("member", &["127.0.8.3"])), "signed by unknown authority"),
-        (Some(rig.authority.issue("other", &["127.0.8.4"])), "client certificate authentication failed"),
-        (Some(rig.authority.issue("member", &["127.0.8.1"])), "is valid for 127.0.8.1, not 127.0.8.5"),
+        (
+            Some(CertificateAuthority::new("untrusted").issue("member", &["127.0.8.3"])),
+            "signed by unknown authority",
+        ),
+        (Some(fixture.authority.issue("other", &["127.0.8.4"])), "client certificate authentication failed"),
+        (Some(fixture.authority.issue("member", &["127.0.8.1"])), "is valid for 127.0.8.1, not 127.0.8.5"),
     ];
-    for ((identity, why), last) in cases.iter().zip(2..) {
+    for ((identity, reason), last) in cases.iter().zip(2..) {
         let source = IpAddr::from([127, 0, 8, last]);
-        ensure(ask(source, identity.as_ref()).is_err(), || format!("a peer was accepted, expected {why:?}"))?;
-        says(&rig, source, why)?;
+        ensure(get_version(source, identity.as_ref()).is_err(), || {
+            format!("a peer was accepted, expected {reason:?}")
+        })?;
+        expect_rejection_logged(&fixture, source, reason)?;
     }
     Ok(format!("{} kinds of invalid peers rejected", cases.len()))
 }
 
 /// Waits for the log message that rejects `source`, and checks that it contains `reason`.
-fn says(rig: &Rig, source: IpAddr, why: &str) -> Result<(), Failure> {
+fn expect_rejection_logged(fixture: &Fixture, source: IpAddr, reason: &str) -> Result<(), Failure> {
     let from = format!("\"remote-addr\":\"{source}:");
-    let line = || rig.server.log().into_iter().find(|line| line.contains(REJECTED) && line.contains(&from));
-    wait_until(SAID_MAX, || line().is_some());
+    let line =
+        || fixture.server.log().into_iter().find(|line| line.contains(REJECTED) && line.contains(&from));
+    wait_until(LOG_TIMEOUT, || line().is_some());
     let line = line();
-    ensure(line.as_ref().is_some_and(|line| line.contains(why)), || {
-        format!("expected {why:?} in the log, found {line:?}")
+    ensure(line.as_ref().is_some_and(|line| line.contains(reason)), || {
+        format!("expected {reason:?} in the log, found {line:?}")
     })
 }
 
@@ -149,7 +158,7 @@ fn says(rig: &Rig, source: IpAddr, why: &str) -> Result<(), Failure> {
 pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String, Failure> {
     let [peer, metrics, http] = free_ports()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let revoked = OnceCell::new();
-    let rig = Rig::start(binary, |dir, authority| {
+    let fixture = Fixture::start(binary, |dir, authority| {
         let revoked = revoked.get_or_init(|| authority.issue("revoked", &["127.0.0.1"]));
         std::fs::write(dir.join("crl"), authority.revoke(&[revoked])).expect("cannot write the CRL");
         let path = |name| dir.join(name).display().to_string();
@@ -167,11 +176,11 @@ pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String,
             format!("--peer-crl-file={}", path("crl")),
         ]
     })?;
-    let valid = rig.authority.issue("valid", &["127.0.0.1"]);
+    let valid = fixture.authority.issue("valid", &["127.0.0.1"]);
 
     // A listener is probed with a GET of its HTTP path, or with a gRPC call if it has none.
     let listeners = [
-        ("client", rig.secure, None),
+        ("client", fixture.tls_address, None),
         ("peer", peer, Some("/version")),
         ("metrics", metrics, Some("/health")),
         ("HTTP", http, Some("/version")),
@@ -179,17 +188,17 @@ pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String,
     for (name, address, path) in listeners {
         let probe = |identity| -> Result<(), Failure> {
             let protocol = if path.is_some() { "http/1.1" } else { "h2" };
-            let config = certificates::client(&rig.authority, identity, &[protocol]);
+            let config = certificates::client(&fixture.authority, identity, &[protocol]);
             match path {
-                Some(path) => Ok(Secure::open(address, &config)?.get(path).map(drop)?),
+                Some(path) => Ok(HttpsConn::open(address, &config)?.get(path).map(drop)?),
                 None => {
                     let tunnel = Tunnel::open(address, &config)?;
-                    answered(Client::open(tunnel.address())?.status()).map(drop)
+                    expect_ok(Client::open(tunnel.address())?.status()).map(drop)
                 }
             }
         };
         probe(Some(&valid)).map_err(|failure| {
-            Failure::Wrong(format!("the {name} listener rejected a valid certificate: {failure}"))
+            Failure::Violation(format!("the {name} listener rejected a valid certificate: {failure}"))
         })?;
         ensure(probe(revoked.get()).is_err(), || {
             format!("the {name} listener accepted a revoked certificate")

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::pages::TestPages;
-use super::{Cursor, Error, From, Root, check, count, get, key_of, put, remove, value_of};
+use super::{Cursor, Error, Root, StartBound, check, count, get, key_of, put, remove, value_of};
 use crate::mvcc::index::layout::{FORMAT, FORMAT_VERSION, INNER, KIND, LEAF};
 use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
@@ -25,7 +25,7 @@ fn exercise(pages: &mut TestPages, root: Root) {
         let _ = get(pages, &root, key);
         let _ = count(pages, &root, b"", Some(key));
     }
-    let mut cursor = Cursor::new(pages, &root, From::At(b""), None);
+    let mut cursor = Cursor::new(pages, &root, StartBound::At(b""), None);
     for _ in 0..2000 {
         match cursor.next() {
             Ok(Some(_)) => {}
@@ -35,12 +35,12 @@ fn exercise(pages: &mut TestPages, root: Root) {
     let mut root = root;
     for (n, key) in keys.iter().enumerate() {
         // A batch must be abandoned after a corruption error, so stop here.
-        if let Err(Error::Damaged { .. }) = put(pages, &mut root, key, &value_of(n * 7), true) {
+        if let Err(Error::Corrupt { .. }) = put(pages, &mut root, key, &value_of(n * 7), true) {
             return;
         }
     }
     for key in &keys {
-        if let Err(Error::Damaged { .. }) = remove(pages, &mut root, key) {
+        if let Err(Error::Corrupt { .. }) = remove(pages, &mut root, key) {
             return;
         }
     }
@@ -56,8 +56,8 @@ proptest! {
         fields in proptest::collection::vec((KIND..KIND + 100, any::<u8>()), 1..4),
     ) {
         let (mut pages, root) = tree();
-        let no = PageNo(2 + (page * (pages.in_use() as f64)) as u32);
-        pages.damage(no, |page| for (at, byte) in fields.into_iter().chain(changes) { page[at] = byte });
+        let page_no = PageNo(2 + (page * (pages.in_use() as f64)) as u32);
+        pages.corrupt(page_no, |page| for (at, byte) in fields.into_iter().chain(changes) { page[at] = byte });
         exercise(&mut pages, root);
     }
 
@@ -69,8 +69,8 @@ proptest! {
     ) {
         let (mut pages, root) = tree();
         let mut random = super::Random(seed);
-        for (no, kind) in [root.page, PageNo(2)].into_iter().zip(kinds) {
-            pages.damage(no, |page| {
+        for (page_no, kind) in [root.page, PageNo(2)].into_iter().zip(kinds) {
+            pages.corrupt(page_no, |page| {
                 page[PAGE_HEADER..].fill_with(|| random.next() as u8);
                 (page[KIND], page[FORMAT]) = (kind, FORMAT_VERSION);
                 // Set the count, heap and prefix length so that the header is valid and the random entries
@@ -87,7 +87,7 @@ proptest! {
         let at = |part: f64| 2 + (part * (pages.in_use() as f64)) as u32;
         let (from, to) = (PageNo(at(from)), at(to));
         // Replace values that look like page numbers, which may be child pointers, with another page number.
-        pages.damage(from, |page| {
+        pages.corrupt(from, |page| {
             for at in PAGE_HEADER..PAGE_SIZE - 4 {
                 if page[at + 1..at + 4] == [0; 3] && page[at] > 1 && at % 3 == 0 {
                     page[at..at + 4].copy_from_slice(&to.to_le_bytes());
@@ -103,7 +103,7 @@ fn root_with_excessive_height_is_reported_as_corruption() {
     let (mut pages, root) = tree();
     let root = Root { height: root.height + 20, ..root };
     for key in [&b"a"[..], b"/registry"] {
-        assert!(matches!(get(&pages, &root, key), Err(Error::Damaged { .. })));
-        assert!(matches!(put(&mut pages, &mut { root }, key, b"", true), Err(Error::Damaged { .. })));
+        assert!(matches!(get(&pages, &root, key), Err(Error::Corrupt { .. })));
+        assert!(matches!(put(&mut pages, &mut { root }, key, b"", true), Err(Error::Corrupt { .. })));
     }
 }

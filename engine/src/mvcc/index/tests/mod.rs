@@ -9,9 +9,9 @@ use proptest::prelude::*;
 
 use super::bulk::Builder;
 use super::check::{Report, check};
-use super::cursor::{Cursor, From};
+use super::cursor::{Cursor, StartBound};
 use super::read::{count, get};
-use super::write::{Before, put, remove};
+use super::write::{PreviousEntry, put, remove};
 use super::{Error, Root};
 
 mod corrupt_pages;
@@ -40,7 +40,7 @@ impl World {
     fn put(&mut self, key: &[u8], value: &[u8], live: bool) {
         let before = loop {
             match put(&mut self.pages, &mut self.root, key, value, live) {
-                Err(Error::Miss(no)) => self.pages.bring_in(no),
+                Err(Error::Miss(page_no)) => self.pages.load(page_no),
                 done => break done.unwrap(),
             }
         };
@@ -51,7 +51,7 @@ impl World {
     fn remove(&mut self, key: &[u8]) {
         let before = loop {
             match remove(&mut self.pages, &mut self.root, key) {
-                Err(Error::Miss(no)) => self.pages.bring_in(no),
+                Err(Error::Miss(page_no)) => self.pages.load(page_no),
                 done => break done.unwrap(),
             }
         };
@@ -74,16 +74,16 @@ impl World {
 
     fn verify_snapshot(&mut self) {
         if let Some((root, model)) = &self.snapshot {
-            assert_eq!(scan(&mut self.pages, root, From::At(b""), None), *model);
+            assert_eq!(scan(&mut self.pages, root, StartBound::At(b""), None), *model);
         }
     }
 
     fn verify(&mut self) -> Report {
         let (root, model) = (self.root, &self.model);
-        assert_eq!(scan(&mut self.pages, &root, From::At(b""), None), *model);
+        assert_eq!(scan(&mut self.pages, &root, StartBound::At(b""), None), *model);
         assert_eq!(root.entries, model.len() as u64);
         assert_eq!(root.live, model.values().filter(|(_, live)| *live).count() as u64);
-        self.pages.bring_in_all();
+        self.pages.load_all();
         let report = check(&self.pages, &root, |_, _| {}).unwrap();
         assert_eq!(report.pages(), self.pages.in_use(), "the tree leaked pages");
         report
@@ -94,14 +94,14 @@ impl World {
         let root = self.root;
         let found = loop {
             match get(&self.pages, &root, a) {
-                Err(Error::Miss(no)) => self.pages.bring_in(no),
+                Err(Error::Miss(page_no)) => self.pages.load(page_no),
                 done => break done.unwrap().map(|found| (found.value.into_owned(), found.live)),
             }
         };
         assert_eq!(found.as_ref(), self.model.get(a));
         let counted = loop {
             match count(&self.pages, &root, a, Some(b)) {
-                Err(Error::Miss(no)) => self.pages.bring_in(no),
+                Err(Error::Miss(page_no)) => self.pages.load(page_no),
                 done => break done.unwrap(),
             }
         };
@@ -111,30 +111,30 @@ impl World {
             Model::new()
         };
         assert_eq!(counted, between.values().filter(|(_, live)| *live).count() as u64);
-        assert_eq!(scan(&mut self.pages, &root, From::At(a), Some(b)), between);
-        let mut behind = between;
-        behind.remove(a);
-        assert_eq!(scan(&mut self.pages, &root, From::After(a), Some(b)), behind);
+        assert_eq!(scan(&mut self.pages, &root, StartBound::At(a), Some(b)), between);
+        let mut after = between;
+        after.remove(a);
+        assert_eq!(scan(&mut self.pages, &root, StartBound::After(a), Some(b)), after);
     }
 }
 
-fn before_of(old: Option<(Vec<u8>, bool)>) -> Before {
+fn before_of(old: Option<(Vec<u8>, bool)>) -> PreviousEntry {
     match old {
-        None => Before::Absent,
-        Some((_, true)) => Before::Live,
-        Some((_, false)) => Before::Dead,
+        None => PreviousEntry::Absent,
+        Some((_, true)) => PreviousEntry::Live,
+        Some((_, false)) => PreviousEntry::NotLive,
     }
 }
 
 /// Collects all entries of a range, loading pages after misses, and checks that the keys ascend.
-fn scan(pages: &mut TestPages, root: &Root, from: From<'_>, end: Option<&[u8]>) -> Model {
+fn scan(pages: &mut TestPages, root: &Root, from: StartBound<'_>, end: Option<&[u8]>) -> Model {
     let mut all = Model::new();
-    let (mut key, mut behind) = match from {
-        From::At(key) => (key.to_vec(), false),
-        From::After(key) => (key.to_vec(), true),
+    let (mut key, mut after) = match from {
+        StartBound::At(key) => (key.to_vec(), false),
+        StartBound::After(key) => (key.to_vec(), true),
     };
     loop {
-        let from = if behind { From::After(&key) } else { From::At(&key) };
+        let from = if after { StartBound::After(&key) } else { StartBound::At(&key) };
         let mut cursor = Cursor::new(pages, root, from, end);
         let missed = loop {
             match cursor.next() {
@@ -143,15 +143,15 @@ fn scan(pages: &mut TestPages, root: &Root, from: From<'_>, end: Option<&[u8]>) 
                     all.insert(item.key.to_vec(), (item.value.into_owned(), item.live));
                 }
                 Ok(None) => return all,
-                Err(Error::Miss(no)) => break no,
-                Err(damaged) => panic!("{damaged}"),
+                Err(Error::Miss(page_no)) => break page_no,
+                Err(corrupt) => panic!("{corrupt}"),
             }
         };
-        (behind, key) = match cursor.resume() {
-            From::At(key) => (false, key.to_vec()),
-            From::After(key) => (true, key.to_vec()),
+        (after, key) = match cursor.resume() {
+            StartBound::At(key) => (false, key.to_vec()),
+            StartBound::After(key) => (true, key.to_vec()),
         };
-        pages.bring_in(missed);
+        pages.load(missed);
     }
 }
 

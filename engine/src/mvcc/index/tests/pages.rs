@@ -38,7 +38,7 @@ pub struct TestPages {
     /// Number of misses returned so far.
     pub misses: Cell<u64>,
     /// Whether a test has corrupted a page, in which case a page may be referenced and retired twice.
-    pub damaged: bool,
+    pub is_corrupted: bool,
 }
 
 impl TestPages {
@@ -47,18 +47,18 @@ impl TestPages {
         let meta = || Box::new([0xee; PAGE_SIZE]);
         let states = vec![State::Free; 2];
         let (resident, misses) = (vec![true; 2], Cell::new(0));
-        TestPages { pages: vec![meta(), meta()], states, resident, misses, damaged: false }
+        TestPages { pages: vec![meta(), meta()], states, resident, misses, is_corrupted: false }
     }
 
     /// Ends the batch, which makes its pages immutable.
     pub fn publish(&mut self) {
-        for (no, state) in self.states.iter_mut().enumerate() {
+        for (page_no, state) in self.states.iter_mut().enumerate() {
             if *state == State::Private {
                 *state = State::Published;
                 assert_eq!(
-                    self.pages[no][..PAGE_HEADER],
-                    header(no),
-                    "the tree modified the pager's header in page {no}"
+                    self.pages[page_no][..PAGE_HEADER],
+                    header(page_no),
+                    "the tree modified the pager's header in page {page_no}"
                 );
             }
         }
@@ -66,40 +66,41 @@ impl TestPages {
 
     /// Frees the retired pages. The caller must no longer read older versions.
     pub fn reclaim(&mut self) {
-        for no in 0..self.states.len() {
-            if self.states[no] == State::Retired {
-                self.free(no);
+        for page_no in 0..self.states.len() {
+            if self.states[page_no] == State::Retired {
+                self.free(page_no);
             }
         }
     }
 
-    fn free(&mut self, no: usize) {
-        self.states[no] = State::Free;
-        self.pages[no].fill(0xdd);
+    fn free(&mut self, page_no: usize) {
+        self.states[page_no] = State::Free;
+        self.pages[page_no].fill(0xdd);
     }
 
     /// Evicts each published page with a probability of 1 in `one_in`.
     pub fn evict(&mut self, random: &mut Random, one_in: usize) {
-        for no in 2..self.pages.len() {
-            if matches!(self.states[no], State::Published | State::Retired) && random.below(one_in) == 0 {
-                self.resident[no] = false;
+        for page_no in 2..self.pages.len() {
+            if matches!(self.states[page_no], State::Published | State::Retired) && random.below(one_in) == 0
+            {
+                self.resident[page_no] = false;
             }
         }
     }
 
-    pub fn bring_in(&mut self, no: PageNo) {
-        assert!(!self.resident[no.0 as usize], "page {} is already in memory", no.0);
-        self.resident[no.0 as usize] = true;
+    pub fn load(&mut self, page_no: PageNo) {
+        assert!(!self.resident[page_no.0 as usize], "page {} is already in memory", page_no.0);
+        self.resident[page_no.0 as usize] = true;
     }
 
-    pub fn bring_in_all(&mut self) {
+    pub fn load_all(&mut self) {
         self.resident.fill(true);
     }
 
     /// Modifies a page directly, bypassing the tree and the copy-on-write rules.
-    pub fn damage(&mut self, no: PageNo, change: impl FnOnce(&mut Page)) {
-        self.damaged = true;
-        change(&mut self.pages[no.0 as usize]);
+    pub fn corrupt(&mut self, page_no: PageNo, change: impl FnOnce(&mut Page)) {
+        self.is_corrupted = true;
+        change(&mut self.pages[page_no.0 as usize]);
     }
 
     /// Returns the number of pages in the newest version.
@@ -110,18 +111,18 @@ impl TestPages {
 }
 
 /// Returns the pattern that stands in for the pager's header, which the tree must leave unchanged.
-fn header(no: usize) -> [u8; PAGE_HEADER] {
-    [no as u8 ^ 0x5a; PAGE_HEADER]
+fn header(page_no: usize) -> [u8; PAGE_HEADER] {
+    [page_no as u8 ^ 0x5a; PAGE_HEADER]
 }
 
 impl ReadPages for TestPages {
-    fn page(&self, no: PageNo) -> Result<&Page, Miss> {
+    fn page(&self, page_no: PageNo) -> Result<&Page, Miss> {
         // A corrupt tree may reference any page. One that does not exist reads as zeroes, which is not a
         // valid page.
-        let at = no.0 as usize;
+        let at = page_no.0 as usize;
         if at < self.pages.len() && !self.resident[at] {
             self.misses.set(self.misses.get() + 1);
-            return Err(Miss { page: no });
+            return Err(Miss { page: page_no });
         }
         Ok(self.pages.get(at).map_or(&[0; PAGE_SIZE], |page| &**page))
     }
@@ -129,34 +130,34 @@ impl ReadPages for TestPages {
 
 impl WritePages for TestPages {
     fn allocate(&mut self) -> PageNo {
-        let free = (2..self.states.len()).find(|&no| self.states[no] == State::Free);
-        let no = free.unwrap_or_else(|| {
+        let free = (2..self.states.len()).find(|&page_no| self.states[page_no] == State::Free);
+        let page_no = free.unwrap_or_else(|| {
             self.pages.push(Box::new([0; PAGE_SIZE]));
             self.states.push(State::Free);
             self.resident.push(true);
             self.pages.len() - 1
         });
-        self.pages[no].fill(0);
-        self.pages[no][..PAGE_HEADER].copy_from_slice(&header(no));
-        (self.states[no], self.resident[no]) = (State::Private, true);
-        PageNo(no as u32)
+        self.pages[page_no].fill(0);
+        self.pages[page_no][..PAGE_HEADER].copy_from_slice(&header(page_no));
+        (self.states[page_no], self.resident[page_no]) = (State::Private, true);
+        PageNo(page_no as u32)
     }
 
-    fn is_private(&self, no: PageNo) -> bool {
-        self.states.get(no.0 as usize) == Some(&State::Private)
+    fn is_private(&self, page_no: PageNo) -> bool {
+        self.states.get(page_no.0 as usize) == Some(&State::Private)
     }
 
-    fn page_mut(&mut self, no: PageNo) -> &mut Page {
-        assert!(self.is_private(no), "page {} is {:?}", no.0, self.states[no.0 as usize]);
-        &mut self.pages[no.0 as usize]
+    fn page_mut(&mut self, page_no: PageNo) -> &mut Page {
+        assert!(self.is_private(page_no), "page {} is {:?}", page_no.0, self.states[page_no.0 as usize]);
+        &mut self.pages[page_no.0 as usize]
     }
 
-    fn retire(&mut self, no: PageNo) {
-        let at = no.0 as usize;
+    fn retire(&mut self, page_no: PageNo) {
+        let at = page_no.0 as usize;
         match self.states[at] {
             State::Private => self.free(at),
             State::Published => self.states[at] = State::Retired,
-            _ if self.damaged => {}
+            _ if self.is_corrupted => {}
             state => panic!("page {at} was retired in state {state:?}"),
         }
     }

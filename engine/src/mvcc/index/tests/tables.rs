@@ -4,7 +4,7 @@ use super::Root;
 use super::pages::TestPages;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::index::write::Before;
+use crate::mvcc::index::write::PreviousEntry;
 use crate::mvcc::index::{Error, Index, IndexView};
 use crate::request::KeyRange;
 use crate::types::{LeaseId, Revision, Seq};
@@ -27,7 +27,7 @@ fn scan(view: IndexView<'_, TestPages>, keys: KeyRange<'_>) -> Vec<String> {
 fn key_ranges_exclude_rows_of_other_tables() {
     let mut index = Index::new(TestPages::new(), Root::EMPTY);
     for (i, key) in [&b"a"[..], b"a\0", b"b", b"c", b"\xff\xff"].into_iter().enumerate() {
-        assert_eq!(index.put(key, &entry(i as i64 + 2, key == b"b")), Ok(Before::Absent));
+        assert_eq!(index.put(key, &entry(i as i64 + 2, key == b"b")), Ok(PreviousEntry::Absent));
     }
     for table in Table::ALL.into_iter().filter(|&table| table != Table::Keys) {
         index.put_row(table, b"b", b"row").unwrap();
@@ -48,8 +48,8 @@ fn key_ranges_exclude_rows_of_other_tables() {
     check("a", "a", "", 0);
     assert_eq!(index.root().live, 4);
     assert_eq!(index.get(b"b"), Ok(Some(entry(4, true))));
-    assert_eq!(index.put(b"b", &entry(9, false)), Ok(Before::Dead));
-    assert_eq!(index.remove(b"b"), Ok(Before::Live));
+    assert_eq!(index.put(b"b", &entry(9, false)), Ok(PreviousEntry::NotLive));
+    assert_eq!(index.remove(b"b"), Ok(PreviousEntry::Live));
     assert_eq!(index.get(b"b"), Ok(None));
 }
 
@@ -109,7 +109,7 @@ fn rows_of_a_table_are_listed_by_prefix() {
 fn malformed_key_entry_is_reported_as_corruption() {
     let (mut pages, mut root) = (TestPages::new(), Root::EMPTY);
     super::put(&mut pages, &mut root, b"kx", b"?", true).unwrap();
-    assert!(matches!(IndexView::new(&pages, root).get(b"x"), Err(Error::Damaged { .. })));
+    assert!(matches!(IndexView::new(&pages, root).get(b"x"), Err(Error::Corrupt { .. })));
 }
 
 #[test]

@@ -10,20 +10,20 @@ use raft::{ConfState, MemberId};
 
 use super::read::{self, Database};
 use crate::auth::Auth;
-use crate::auth::record::{self as auth, Entry};
+use crate::auth::record::{self as auth, AuthRow};
 use crate::disk::{Disk, Durability};
 use crate::lease::record::{self as lease, Lease, TTL_MAX};
 use crate::membership::record::Row;
-use crate::mvcc::history::import::Import;
+use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
-use crate::mvcc::history::{self, jump::Jumps};
+use crate::mvcc::history::{self, jump::JumpTable};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
-use crate::mvcc::store::{self, State};
+use crate::mvcc::store::{self, StoreState};
 use crate::mvcc::wire;
 use crate::pager;
-use crate::replica::maintenance::checkpoint_meta::Members;
-use crate::snapshot::transfer::build::Build;
+use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
+use crate::snapshot::transfer::build::StoreBuilder;
 use crate::snapshot::transfer::hint::Hint;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Member, Revision, Seq};
@@ -34,15 +34,15 @@ use crate::wal::{self, EntryId, Identity};
 const REVISION_MAX: i64 = i64::MAX / 2;
 
 /// The term of the entries that add the initial members.
-const FOUNDING_TERM: u64 = 1;
+const BOOTSTRAP_TERM: u64 = 1;
 
 /// The member and cluster for which a snapshot is restored.
 #[derive(Clone, Debug)]
-pub struct Founding {
+pub struct RestoreTarget {
     /// The IDs of the new cluster and of this member.
     pub identity: Identity,
     /// The initial members of the new cluster, including this member.
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
     /// The number of revisions to skip (`--bump-revision`), for clients that have seen revisions newer than
     /// the snapshot. If it is positive, all earlier revisions are marked as compacted. Zero changes nothing.
     pub bump: i64,
@@ -59,14 +59,14 @@ pub enum Error {
     Store(#[from] install::Error),
     /// The WAL could not be created.
     #[error(transparent)]
-    Log(RecoverError),
+    Wal(RecoverError),
 }
 
 /// Describes an error of the store builder, whose own messages refer to a Raft snapshot.
 fn store_error_message(error: &install::Error) -> String {
     match error {
-        install::Error::NoRoom => "cannot write the restored data: the disk is full".to_owned(),
-        install::Error::Damaged(what) => read::Error::Damaged(what.clone()).to_string(),
+        install::Error::DiskFull => "cannot write the restored data: the disk is full".to_owned(),
+        install::Error::Corrupt(reason) => read::Error::Corrupt(reason.clone()).to_string(),
         error => error.to_string(),
     }
 }
@@ -81,47 +81,47 @@ fn store_error_message(error: &install::Error) -> String {
 /// are unusable in that case.
 pub fn restore(
     database: &Database<'_>,
-    founding: &Founding,
+    target: &RestoreTarget,
     disk: &mut dyn Disk,
     nonce: u64,
-) -> Result<State, Error> {
-    let opened = pager::open_anew(disk, pager::Limits::default()).map_err(install::Error::Index)?;
+) -> Result<StoreState, Error> {
+    let opened = pager::open_for_rebuild(disk, pager::Limits::default()).map_err(install::Error::Index)?;
     // The file may still contain some compacted versions. Import them all and let reclaim remove them, as it
     // does after any compaction.
-    let floor = Revision::NEVER_COMPACTED;
-    let mut versions = Versions::new(Build::begin(opened.writer, floor));
-    database.each("key", |key, value| {
-        versions.add(key, value)?;
-        versions.flush(disk)
+    let watermark = Revision::NEVER_COMPACTED;
+    let mut importer = KeyImporter::new(StoreBuilder::begin(opened.writer, watermark));
+    database.for_each_row("key", |key, value| {
+        importer.add(key, value)?;
+        importer.flush(disk)
     })?;
-    let state = state(database, versions.last.0, founding.bump)?;
-    versions.end(state.revision)?;
-    versions.flush(disk)?;
-    let Versions { mut build, history, .. } = versions;
-    put_leases(database, &mut build)?;
-    put_alarms(database, &mut build)?;
-    for (key, value) in users(database)?.rows() {
-        build.row(Table::Auth, &key, &value);
+    let state = restored_state(database, importer.last.0, target.bump)?;
+    importer.finish(state.revision)?;
+    importer.flush(disk)?;
+    let KeyImporter { mut builder, history, .. } = importer;
+    restore_leases(database, &mut builder)?;
+    restore_alarms(database, &mut builder)?;
+    for (key, value) in read_auth(database)?.rows() {
+        builder.put_row(Table::Auth, &key, &value);
     }
-    for row in founding.founders.iter().cloned().map(Row::Member) {
-        build.row(Table::Member, &row.key(), &row.encode());
+    for row in target.initial_members.iter().cloned().map(Row::Member) {
+        builder.put_row(Table::Member, &row.key(), &row.encode());
     }
-    let applied = EntryId { index: founding.founders.len() as u64, term: FOUNDING_TERM };
-    let voters = founding.founders.iter().map(|founder| MemberId(founder.id));
-    let members = Members { conf_state: ConfState::new(voters, []), index: applied.index };
-    build.finish(disk, history.chunks(), state, applied, &members)?;
+    let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
+    let voters = target.initial_members.iter().map(|initial_member| MemberId(initial_member.id));
+    let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
+    builder.finish(disk, history.chunks(), state, applied, &members)?;
     // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
-    let mut log = wal::recover(disk, founding.identity, applied, Voters::Single).map_err(Error::Log)?;
-    log.hard_state.term = FOUNDING_TERM;
-    wal::open(disk, &log, wal::Config::default(), nonce).map_err(Error::Log)?;
+    let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
+    log.hard_state.term = BOOTSTRAP_TERM;
+    wal::open(disk, &log, wal::Config::default(), nonce).map_err(Error::Wal)?;
     Ok(state)
 }
 
 /// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.
-struct Versions {
-    build: Build,
-    history: Import,
-    jumps: Jumps,
+struct KeyImporter {
+    builder: StoreBuilder,
+    history: HistoryImporter,
+    jumps: JumpTable,
     /// The most recent record. It is held back because only the next row shows whether it ends its
     /// transaction.
     unsealed: Vec<u8>,
@@ -129,20 +129,26 @@ struct Versions {
     last: (Revision, u32),
 }
 
-impl Versions {
-    fn new(build: Build) -> Versions {
+impl KeyImporter {
+    fn new(builder: StoreBuilder) -> KeyImporter {
         // Write through the page cache, because the clients of a restored cluster start by listing their
         // keys.
-        let history = Import::new(history::Config::default(), 1, Durability::Cached);
-        Versions { build, history, jumps: Jumps::default(), unsealed: Vec::new(), last: (Revision(0), 0) }
+        let history = HistoryImporter::new(history::Config::default(), 1, Durability::Cached);
+        KeyImporter {
+            builder,
+            history,
+            jumps: JumpTable::default(),
+            unsealed: Vec::new(),
+            last: (Revision(0), 0),
+        }
     }
 
     /// Validates and imports one row of the `key` bucket.
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let damaged = || unreadable("key", key);
-        let (main, sub, tombstone) = RowKey::parse(key).ok_or_else(damaged)?;
+        let corrupt = || malformed_row("key", key);
+        let (main, sub, tombstone) = RowKey::parse(key).ok_or_else(corrupt)?;
         if (main, sub) <= self.last || main > Revision(REVISION_MAX) {
-            return Err(damaged());
+            return Err(corrupt());
         }
         let before = std::mem::replace(&mut self.last, (main, sub));
         if value.is_empty() && !tombstone {
@@ -151,23 +157,23 @@ impl Versions {
             return Ok(());
         }
         self.seal(main != before.0)?;
-        let kv = wire::KeyValue::parse(value).filter(|kv| !kv.key.is_empty()).ok_or_else(damaged)?;
+        let kv = wire::KeyValue::parse(value).filter(|kv| !kv.key.is_empty()).ok_or_else(corrupt)?;
         // The version cannot exceed the number of revisions since the key was created.
-        let is_sound = kv.mod_revision == main.0
+        let is_valid = kv.mod_revision == main.0
             && (1..=main.0).contains(&kv.create_revision)
             && (1..=main.0 - kv.create_revision + 1).contains(&kv.version);
         let change = match tombstone {
             true => Change::Delete,
-            false if is_sound => Change::Put {
+            false if is_valid => Change::Put {
                 value: kv.value,
                 created: Revision(kv.create_revision),
                 version: kv.version,
                 lease: LeaseId(kv.lease),
             },
-            false => return Err(damaged()),
+            false => return Err(corrupt()),
         };
-        let prev = self.build.newest(kv.key);
-        let seq = Seq(self.build.last().0.0 + 1);
+        let prev = self.builder.newest_seq(kv.key);
+        let seq = Seq(self.builder.last().0.0 + 1);
         let jump = self.jumps.push(prev, seq, kv.version);
         record::encode(&mut self.unsealed, seq, jump, &NewRecord { main, sub, prev, key: kv.key, change });
         Ok(())
@@ -178,7 +184,7 @@ impl Versions {
         if !self.unsealed.is_empty() {
             record::seal(&mut self.unsealed, ends_transaction);
             let record = Record::trusted(&self.unsealed);
-            self.build.add(Hint::of(&record).expect("the row was validated when it was added"))?;
+            self.builder.add(Hint::from_record(&record).expect("the row was validated when it was added"))?;
             assert!(
                 self.history.add(&record),
                 "the history rejected record {}, which is indexed",
@@ -193,7 +199,7 @@ impl Versions {
     fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Error> {
         while let Some(op) = self.history.poll() {
             disk.run(op)
-                .map_err(|error| if error.is_full() { install::Error::NoRoom } else { error.into() })?;
+                .map_err(|error| if error.is_full() { install::Error::DiskFull } else { error.into() })?;
         }
         Ok(())
     }
@@ -203,7 +209,7 @@ impl Versions {
     /// The history must end with a record that reclaim keeps. If it ends with a tombstone older than
     /// `revision`, a compaction at `revision` makes that record obsolete. A tombstone exactly at the
     /// compaction revision is kept, so the last deletion is repeated at `revision`.
-    fn end(&mut self, revision: Revision) -> Result<(), Error> {
+    fn finish(&mut self, revision: Revision) -> Result<(), Error> {
         let last = (!self.unsealed.is_empty()).then(|| Record::trusted(&self.unsealed));
         if let Some(last) = last.filter(|last| last.is_tombstone() && last.main() < revision) {
             let deleted = last.wire().to_vec();
@@ -221,67 +227,69 @@ impl Versions {
 ///
 /// `newest` is the revision of the last row. The compaction revision can be higher, if the compaction removed
 /// the newest rows.
-fn state(database: &Database<'_>, newest: Revision, bump: i64) -> Result<State, Error> {
+fn restored_state(database: &Database<'_>, newest: Revision, bump: i64) -> Result<StoreState, Error> {
     let meta = database.rows("meta")?;
     let mut compacted = Revision::NEVER_COMPACTED;
     // A compaction that etcd had scheduled but not finished takes effect as well.
     for name in ["finishedCompactRev", "scheduledCompactRev"] {
         if let Some(key) = meta.get(name.as_bytes()) {
-            let (main, _, _) = RowKey::parse(key).ok_or_else(|| unreadable("meta", name.as_bytes()))?;
+            let (main, _, _) = RowKey::parse(key).ok_or_else(|| malformed_row("meta", name.as_bytes()))?;
             compacted = compacted.max(main);
         }
     }
     let newest = newest.max(compacted).max(Revision::INITIAL);
     let revision = newest.0.checked_add(bump).filter(|revision| *revision <= REVISION_MAX);
     let revision = revision.map(Revision).ok_or_else(|| {
-        read::Error::Damaged(format!("revision {newest} plus a bump of {bump} exceeds the maximum"))
+        read::Error::Corrupt(format!("revision {newest} plus a bump of {bump} exceeds the maximum"))
     })?;
-    Ok(State { revision, compacted: if bump > 0 { revision } else { compacted } })
+    Ok(StoreState { revision, compacted: if bump > 0 { revision } else { compacted } })
 }
 
-fn put_leases(database: &Database<'_>, build: &mut Build) -> Result<(), Error> {
+fn restore_leases(database: &Database<'_>, builder: &mut StoreBuilder) -> Result<(), Error> {
     for (key, value) in database.rows("lease")? {
-        let times = 0..=TTL_MAX;
-        let [id, ttl, remaining] = integers::<3>(&value)
-            .filter(|[id, ttl, remaining]| *id != 0 && times.contains(ttl) && times.contains(remaining))
-            .ok_or_else(|| unreadable("lease", &key))?;
-        build.row(Table::Lease, &lease::row(LeaseId(id)), &Lease { ttl, remaining }.encode());
+        let valid_ttls = 0..=TTL_MAX;
+        let [id, ttl, remaining] = decode_varint_fields::<3>(&value)
+            .filter(|[id, ttl, remaining]| {
+                *id != 0 && valid_ttls.contains(ttl) && valid_ttls.contains(remaining)
+            })
+            .ok_or_else(|| malformed_row("lease", &key))?;
+        builder.put_row(Table::Lease, &lease::row(LeaseId(id)), &Lease { ttl, remaining }.encode());
     }
     Ok(())
 }
 
-fn put_alarms(database: &Database<'_>, build: &mut Build) -> Result<(), Error> {
+fn restore_alarms(database: &Database<'_>, builder: &mut StoreBuilder) -> Result<(), Error> {
     for key in database.rows("alarm")?.into_keys() {
-        let alarm = integers::<2>(&key).and_then(|[member, kind]| {
+        let alarm = decode_varint_fields::<2>(&key).and_then(|[member, kind]| {
             let row = [&member.to_be_bytes()[..], &[u8::try_from(kind).ok()?]].concat();
             store::parse_alarm_row(&row).map(|_| row)
         });
-        build.row(Table::Alarm, &alarm.ok_or_else(|| unreadable("alarm", &key))?, &[]);
+        builder.put_row(Table::Alarm, &alarm.ok_or_else(|| malformed_row("alarm", &key))?, &[]);
     }
     Ok(())
 }
 
 /// Reads the auth buckets. Users and roles have the same encoding there as in Kontiki's auth table.
-fn users(database: &Database<'_>) -> Result<Auth, Error> {
+fn read_auth(database: &Database<'_>) -> Result<Auth, Error> {
     let state = database.rows("auth")?;
     let enabled = state.get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1]);
     let revision: [u8; 8] = match state.get(&b"authRevision"[..]) {
-        Some(value) => value[..].try_into().map_err(|_| unreadable("auth", b"authRevision"))?,
+        Some(value) => value[..].try_into().map_err(|_| malformed_row("auth", b"authRevision"))?,
         None => [0; 8],
     };
     // As in etcd, the auth revision is 1 if authentication has never been configured.
-    let mut rows = vec![Entry::State(enabled, u64::from_be_bytes(revision).max(1))];
+    let mut rows = vec![AuthRow::State(enabled, u64::from_be_bytes(revision).max(1))];
     for (bucket, table) in [("authUsers", auth::USER), ("authRoles", auth::ROLE)] {
         for (name, value) in database.rows(bucket)? {
             let row = auth::parse_row(&[&[table][..], &name].concat(), &value);
-            rows.push(row.ok_or_else(|| unreadable(bucket, &name))?);
+            rows.push(row.ok_or_else(|| malformed_row(bucket, &name))?);
         }
     }
-    Ok(Auth::of_rows(rows))
+    Ok(Auth::from_rows(rows))
 }
 
 /// Decodes a protobuf message that has only varint fields numbered 1 to `N`. Missing fields are zero.
-fn integers<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> {
+fn decode_varint_fields<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> {
     let mut fields = [0; N];
     while let Some((&tag, rest)) = message.split_first() {
         let field = fields.get_mut(usize::from(tag >> 3).checked_sub(1)?)?;
@@ -291,8 +299,8 @@ fn integers<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> {
     Some(fields)
 }
 
-fn unreadable(bucket: &str, key: &[u8]) -> Error {
-    Error::Image(read::Error::Damaged(format!("row {} of bucket {bucket} is malformed", key.escape_ascii())))
+fn malformed_row(bucket: &str, key: &[u8]) -> Error {
+    Error::Image(read::Error::Corrupt(format!("row {} of bucket {bucket} is malformed", key.escape_ascii())))
 }
 
 #[cfg(test)]

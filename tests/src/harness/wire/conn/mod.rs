@@ -20,7 +20,7 @@ use super::grpc::{Message, Request, Status, messages};
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Default timeout for reads and writes. It only detects hangs, and is much longer than etcd's own request
 /// timeout of 7 s.
-pub const ANSWER_MAX: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTING_INITIAL_WINDOW_SIZE: u16 = 0x4;
 const WINDOW_DEFAULT: i64 = 65_535;
 const WINDOW_MAX: u32 = 0x7fff_ffff;
@@ -31,7 +31,7 @@ pub struct StreamId(u32);
 
 /// The way in which a stream ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum StreamEnd {
     /// The server sent END_STREAM.
     Stream,
     /// The server sent RST_STREAM with this error code.
@@ -44,7 +44,7 @@ pub enum End {
 
 /// Everything that was received on one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct StreamResponse {
     /// The header blocks in order. For a gRPC call, the last one holds the trailers.
     pub blocks: Vec<Vec<(String, String)>>,
     /// The contents of all DATA frames.
@@ -52,10 +52,10 @@ pub struct Answer {
     /// The sequence of frame types, with consecutive DATA frames listed once: `HEADERS DATA HEADERS+END`.
     pub shape: String,
     /// The way in which the stream ended.
-    pub end: End,
+    pub end: StreamEnd,
 }
 
-impl Answer {
+impl StreamResponse {
     /// Returns the gRPC status from the last header block, if it has one.
     pub fn status(&self) -> Option<Status> {
         Status::from_headers(self.blocks.last()?)
@@ -77,21 +77,21 @@ struct Stream {
     blocks: Vec<Vec<(String, String)>>,
     body: Vec<u8>,
     /// Number of bytes at the start of `body` that have already been returned as messages.
-    read: usize,
+    consumed: usize,
     shape: Vec<&'static str>,
-    end: Option<End>,
+    end: Option<StreamEnd>,
     /// The send window in bytes. It can become negative (RFC 9113 §6.9.2).
     window: i64,
 }
 
 impl Stream {
-    fn note(&mut self, part: &'static str) {
-        if part != "DATA" || self.shape.last() != Some(&"DATA") {
-            self.shape.push(part);
+    fn record_frame(&mut self, frame_type: &'static str) {
+        if frame_type != "DATA" || self.shape.last() != Some(&"DATA") {
+            self.shape.push(frame_type);
         }
     }
 
-    fn finish(&mut self, end: End) {
+    fn finish(&mut self, end: StreamEnd) {
         self.end.get_or_insert(end);
     }
 }
@@ -127,8 +127,8 @@ impl Conn {
     /// # Errors
     ///
     /// Fails if `timeout` is zero.
-    pub fn set_patience(&mut self, patience: Duration) -> io::Result<()> {
-        self.writer.set_read_timeout(Some(patience))
+    pub fn set_read_timeout(&mut self, timeout: Duration) -> io::Result<()> {
+        self.writer.set_read_timeout(Some(timeout))
     }
 
     /// Connects and sends the preface. The receive windows are set to their maximum, so that flow control
@@ -140,14 +140,14 @@ impl Conn {
     pub fn open(address: SocketAddr) -> io::Result<Conn> {
         let mut writer = TcpStream::connect(address)?;
         writer.set_nodelay(true)?;
-        writer.set_read_timeout(Some(ANSWER_MAX))?;
-        writer.set_write_timeout(Some(ANSWER_MAX))?;
-        let mut hello = PREFACE.to_vec();
+        writer.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        writer.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+        let mut handshake = PREFACE.to_vec();
         let mut settings = SETTING_INITIAL_WINDOW_SIZE.to_be_bytes().to_vec();
         settings.extend(WINDOW_MAX.to_be_bytes());
-        Frame::new(FrameKind::Settings, 0, 0, settings).write(&mut hello)?;
-        window_update(0, WINDOW_MAX - WINDOW_DEFAULT as u32).write(&mut hello)?;
-        writer.write_all(&hello)?;
+        Frame::new(FrameKind::Settings, 0, 0, settings).write(&mut handshake)?;
+        window_update(0, WINDOW_MAX - WINDOW_DEFAULT as u32).write(&mut handshake)?;
+        writer.write_all(&handshake)?;
         let reader = BufReader::with_capacity(64 << 10, writer.try_clone()?);
         Ok(Conn {
             writer,
@@ -168,7 +168,7 @@ impl Conn {
     /// # Errors
     ///
     /// Fails on an I/O or HTTP/2 error, including a timeout.
-    pub fn exchange(&mut self, request: &Request) -> io::Result<Answer> {
+    pub fn exchange(&mut self, request: &Request) -> io::Result<StreamResponse> {
         let stream = self.start(request)?;
         self.finish(stream)
     }
@@ -195,7 +195,7 @@ impl Conn {
             let allowed = self.window.min(self.streams[&id].window);
             if allowed <= 0 {
                 self.writer.write_all(&std::mem::take(&mut bytes))?;
-                self.pump()?;
+                self.process_frame()?;
                 continue;
             }
             let len = rest.len().min(FRAME_SIZE_MAX).min(allowed as usize);
@@ -220,13 +220,13 @@ impl Conn {
     /// # Panics
     ///
     /// Panics if `stream` has already been finished or cancelled.
-    pub fn finish(&mut self, stream: StreamId) -> io::Result<Answer> {
+    pub fn finish(&mut self, stream: StreamId) -> io::Result<StreamResponse> {
         while self.streams[&stream.0].end.is_none() {
-            self.pump()?;
+            self.process_frame()?;
         }
         let stream = self.streams.remove(&stream.0).expect("the loop above found the stream");
         let end = stream.end.expect("the loop above waited for the end");
-        Ok(Answer { blocks: stream.blocks, body: stream.body, shape: stream.shape.join(" "), end })
+        Ok(StreamResponse { blocks: stream.blocks, body: stream.body, shape: stream.shape.join(" "), end })
     }
 
     /// Returns the identifiers and values of all settings received so far, in order.
@@ -261,7 +261,7 @@ impl Conn {
     /// Fails on an I/O or HTTP/2 error, including a timeout.
     pub fn drain(&mut self) -> io::Result<()> {
         loop {
-            match self.pump() {
+            match self.process_frame() {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 Err(error) => return Err(error),
@@ -271,7 +271,7 @@ impl Conn {
 
     /// Reads and handles one frame. If the connection has closed, ends every open stream instead, or returns
     /// the error if there is none.
-    fn pump(&mut self) -> io::Result<()> {
+    fn process_frame(&mut self) -> io::Result<()> {
         let frame = match Frame::read(&mut self.reader) {
             Ok(frame) => frame,
             Err(error)
@@ -280,7 +280,7 @@ impl Conn {
                 if self.streams.values().all(|stream| stream.end.is_some()) {
                     return Err(error);
                 }
-                self.streams.values_mut().for_each(|stream| stream.finish(End::Closed));
+                self.streams.values_mut().for_each(|stream| stream.finish(StreamEnd::Closed));
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -306,10 +306,10 @@ impl Conn {
         }
         if let Some(stream) = self.streams.get_mut(&frame.stream) {
             stream.body.extend_from_slice(frame.content()?);
-            stream.note("DATA");
+            stream.record_frame("DATA");
             if frame.has(flag::END_STREAM) {
-                stream.note("END");
-                stream.finish(End::Stream);
+                stream.record_frame("END");
+                stream.finish(StreamEnd::Stream);
             }
         }
         Ok(())
@@ -330,18 +330,18 @@ impl Conn {
         let block = decode(&mut self.decoder, &whole.payload)?;
         if let Some(stream) = self.streams.get_mut(&whole.stream) {
             stream.blocks.push(block);
-            stream.note(if whole.has(flag::END_STREAM) { "HEADERS+END" } else { "HEADERS" });
+            stream.record_frame(if whole.has(flag::END_STREAM) { "HEADERS+END" } else { "HEADERS" });
             if whole.has(flag::END_STREAM) {
-                stream.finish(End::Stream);
+                stream.finish(StreamEnd::Stream);
             }
         }
         Ok(())
     }
 
     fn on_reset(&mut self, frame: &Frame) -> io::Result<()> {
-        let code = frame.word(0)?;
+        let code = frame.u32_at(0)?;
         if let Some(stream) = self.streams.get_mut(&frame.stream) {
-            stream.finish(End::Reset(code));
+            stream.finish(StreamEnd::Reset(code));
         }
         Ok(())
     }
@@ -371,16 +371,16 @@ impl Conn {
     }
 
     fn on_goaway(&mut self, frame: &Frame) -> io::Result<()> {
-        let (last, code) = (frame.word(0)? & WINDOW_MAX, frame.word(4)?);
+        let (last, code) = (frame.u32_at(0)? & WINDOW_MAX, frame.u32_at(4)?);
         let debug = String::from_utf8_lossy(&frame.payload[8..]).into_owned();
         for (_, stream) in self.streams.range_mut(last.saturating_add(1)..) {
-            stream.finish(End::GoAway(code, debug.clone()));
+            stream.finish(StreamEnd::GoAway(code, debug.clone()));
         }
         Ok(())
     }
 
     fn on_window_update(&mut self, frame: &Frame) -> io::Result<()> {
-        let credit = i64::from(frame.word(0)? & WINDOW_MAX);
+        let credit = i64::from(frame.u32_at(0)? & WINDOW_MAX);
         match self.streams.get_mut(&frame.stream) {
             Some(stream) => stream.window += credit,
             None if frame.stream == 0 => self.window += credit,

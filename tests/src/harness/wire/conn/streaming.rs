@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, Write};
 use std::time::{Duration, Instant};
 
-use super::{ANSWER_MAX, Conn, StreamId};
+use super::{Conn, RESPONSE_TIMEOUT, StreamId};
 use crate::harness::wire::frame::{FRAME_SIZE_MAX, Frame, FrameKind, flag};
 use crate::harness::wire::grpc::{Request, frame_message};
 
@@ -24,10 +24,10 @@ impl Conn {
     /// # Errors
     ///
     /// Fails if writing to the connection fails.
-    pub fn say(&mut self, stream: StreamId, message: &[u8]) -> io::Result<()> {
+    pub fn send_message(&mut self, stream: StreamId, message: &[u8]) -> io::Result<()> {
         let mut bytes = Vec::new();
-        for part in frame_message(message, false).chunks(FRAME_SIZE_MAX) {
-            Frame::new(FrameKind::Data, 0, stream.0, part).write(&mut bytes)?;
+        for chunk in frame_message(message, false).chunks(FRAME_SIZE_MAX) {
+            Frame::new(FrameKind::Data, 0, stream.0, chunk).write(&mut bytes)?;
         }
         self.writer.write_all(&bytes)
     }
@@ -62,7 +62,7 @@ impl Conn {
     /// # Errors
     ///
     /// Fails on an I/O or HTTP/2 error.
-    pub fn hear(&mut self, stream: StreamId, limit: Duration) -> io::Result<Option<Vec<u8>>> {
+    pub fn recv_message(&mut self, stream: StreamId, limit: Duration) -> io::Result<Option<Vec<u8>>> {
         let deadline = Instant::now() + limit;
         loop {
             if let Some(message) = self.take_message(stream) {
@@ -71,20 +71,20 @@ impl Conn {
             if self.has_ended(stream) || !self.has_input(deadline)? {
                 return Ok(None);
             }
-            self.pump()?;
+            self.process_frame()?;
         }
     }
 
     /// Returns the next message that has already been received in full, without reading from the socket.
     pub fn take_message(&mut self, stream: StreamId) -> Option<Vec<u8>> {
         let stream = self.streams.get_mut(&stream.0)?;
-        let rest = stream.body.get(stream.read..)?;
+        let rest = stream.body.get(stream.consumed..)?;
         let (prefix, rest) = rest.split_first_chunk::<5>()?;
         let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
         let message = rest.get(..len)?.to_vec();
-        stream.read += 5 + len;
-        if stream.read > READ_KEPT {
-            stream.body.drain(..std::mem::take(&mut stream.read));
+        stream.consumed += 5 + len;
+        if stream.consumed > CONSUMED_BYTES_MAX {
+            stream.body.drain(..std::mem::take(&mut stream.consumed));
         }
         Some(message)
     }
@@ -106,7 +106,7 @@ impl Conn {
             if stream.end.is_some() {
                 return Ok(None);
             }
-            self.pump()?;
+            self.process_frame()?;
         }
     }
 
@@ -116,7 +116,7 @@ impl Conn {
         let wait = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         self.writer.set_read_timeout(Some(wait))?;
         let filled = self.reader.fill_buf().map(|_| ());
-        self.writer.set_read_timeout(Some(ANSWER_MAX))?;
+        self.writer.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         match filled {
             Err(error) if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) => {
                 Ok(false)
@@ -127,4 +127,4 @@ impl Conn {
 }
 
 /// Consumed messages are removed from a stream's buffer once they exceed this many bytes.
-const READ_KEPT: usize = 1 << 20;
+const CONSUMED_BYTES_MAX: usize = 1 << 20;
