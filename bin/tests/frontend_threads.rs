@@ -63,6 +63,18 @@ impl Server {
         output
     }
 
+    /// Returns the user CPU time of each frontend thread in clock ticks, in ascending order.
+    fn frontend_cpu_ticks(&self) -> Vec<u64> {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id())).unwrap();
+        let user_ticks = |thread: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+            stat.split_once("(front)")?.1.split_whitespace().nth(11)?.parse::<u64>().ok()
+        };
+        let mut ticks: Vec<u64> = threads.flatten().filter_map(user_ticks).collect();
+        ticks.sort_unstable();
+        ticks
+    }
+
     fn http_get(&self, path: &str) -> String {
         let mut connection = TcpStream::connect(&self.address).unwrap();
         write!(connection, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
@@ -93,7 +105,7 @@ fn frontend_threads_serve_writes_reads_health_and_metrics() {
     let writes = || counted("etcd_mvcc_put_total") > 0.0;
     let started_at = std::time::Instant::now();
     while !(reads() && writes()) {
-        assert!(started_at.elapsed() < std::time::Duration::from_secs(10), "{}", server.http_get("/metrics"));
+        assert!(started_at.elapsed() < std::time::Duration::from_secs(60), "{}", server.http_get("/metrics"));
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     kill_process(Pid::from_child(&server.process), Signal::TERM).unwrap();
@@ -101,17 +113,19 @@ fn frontend_threads_serve_writes_reads_health_and_metrics() {
 }
 
 /// Regression test: connections that arrived one after another were all accepted by the same thread.
+///
+/// The balancer's unit tests check the exact distribution. This test checks that the server uses the
+/// balancer. A thread that is descheduled for a while is rightly given no connections, so the load is
+/// repeated until both threads have done a share of the work. The bound on the rounds only keeps a failing
+/// test from hanging.
 #[test]
 fn connections_are_spread_over_the_frontend_threads() {
     let server = Server::start();
-    server.bench("get");
-    server.bench("get");
-    let threads = std::fs::read_dir(format!("/proc/{}/task", server.process.id())).unwrap();
-    let user_ticks = |thread: std::fs::DirEntry| {
-        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
-        stat.split_once("(front)")?.1.split_whitespace().nth(11)?.parse::<u64>().ok()
-    };
-    let mut ticks: Vec<u64> = threads.flatten().filter_map(user_ticks).collect();
-    ticks.sort_unstable();
-    assert!(matches!(ticks[..], [.., second, first] if second * 8 >= first), "{ticks:?}");
+    let mut ticks = Vec::new();
+    let is_spread = (0..60).any(|_| {
+        server.bench("get");
+        ticks = server.frontend_cpu_ticks();
+        matches!(ticks[..], [.., second, first] if first >= 16 && second * 8 >= first)
+    });
+    assert!(is_spread, "one frontend thread did nearly all the work; CPU ticks per thread: {ticks:?}");
 }

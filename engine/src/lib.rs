@@ -20,6 +20,59 @@
 //! 5. The replica *publishes* the new version of the store, which makes it visible to readers, and returns a
 //!    [`response`] or an [`error::ApiError`]. The [`watch`] module delivers the change to watchers.
 //!
+//! # Example
+//!
+//! This example opens a cluster of one member on an in-memory disk, writes a key, and reads it back.
+//!
+//! ```
+//! use std::error::Error;
+//! use std::time::Instant;
+//!
+//! use engine::disk::{Disk, mem::MemDisk};
+//! use engine::replica::{CallId, Config, Event, Replica, Work, open::open};
+//! use engine::request::{Put, Write};
+//!
+//! /// Advances the replica once, and performs the work that it requests.
+//! fn run_once(replica: &mut Replica, disk: &mut MemDisk) -> Result<(), Box<dyn Error>> {
+//!     replica.advance(Instant::now())?;
+//!     while let Some(work) = replica.poll_work() {
+//!         match work {
+//!             Work::Disk(token, op) => replica.on_disk(token, disk.run(op))?,
+//!             Work::Checkpoint(mut job) => {
+//!                 let outcome = job.run(disk, || {});
+//!                 replica.on_checkpoint(job, outcome)?;
+//!             }
+//!             Work::Prefault(job) => replica.on_prefaulted(job.run()?),
+//!             Work::Populate(job) => replica.on_populated(job.run())?,
+//!         }
+//!     }
+//!     Ok(())
+//! }
+//!
+//! // A server chooses the seed and the nonce at random.
+//! let (cluster_id, member_id, seed, nonce) = (0xc1, 1, 7, 1 << 40);
+//! let config = Config::new(cluster_id, member_id, seed);
+//! let mut disk = MemDisk::new();
+//! let mut replica = open(config, &mut disk, None, nonce, Instant::now())?.replica;
+//! while !replica.raft().is_leader() {
+//!     run_once(&mut replica, &mut disk)?;
+//! }
+//!
+//! let put = Put { key: b"greeting", value: b"hello", ..Put::default() };
+//! let request_bytes = put.key.len() + put.value.len();
+//! replica.propose(Instant::now(), CallId(1), &Write::Put(put), request_bytes)?;
+//! while !matches!(replica.poll_event(), Some(Event::Applied { .. })) {
+//!     run_once(&mut replica, &mut disk)?;
+//! }
+//!
+//! // The index maps the key to a sequence number, which identifies its record in the history.
+//! let view = replica.view();
+//! let version = view.get(b"greeting").expect("the index is in memory").expect("the key exists");
+//! let record = view.history.record(version.seq).expect("the record is in memory").unwrap();
+//! assert_eq!(record.fields().value, b"hello");
+//! # Ok::<(), Box<dyn Error>>(())
+//! ```
+//!
 //! # Other modules
 //!
 //! - [`lease`], [`auth`] and [`membership`] hold the replicated state other than keys. It is stored in the

@@ -15,16 +15,16 @@ raft::seeded_bugs! {
     /// Recovery truncates corrupt acknowledged blocks as if they were torn writes.
     TruncateAtFirstBadBlock,
     /// Recovery uses the WAL contents that it read without syncing them first.
-    KeptIsNotDurable,
+    RecoverWithoutSync,
     /// WAL segments are released one checkpoint too early.
-    ReleaseLogEarly,
+    ReleaseWalEarly,
     /// The directory is not synced after a file is created or renamed. This would be a bug in an I/O backend,
     /// so the simulated disk implements it.
     SkipDirectorySync,
     /// The meta page is written before the pages that it references are synced.
     MetaBeforeData,
     /// A checkpoint records an applied index one higher than the last entry that it contains.
-    CheckpointClaimsMore,
+    CheckpointIndexTooHigh,
     /// A checkpoint does not wait until the history that it references is durable.
     CheckpointBeforeHistory,
     /// A checkpoint omits the compaction revision.
@@ -46,7 +46,7 @@ raft::seeded_bugs! {
     /// A linearizable read does not wait until its read index is applied.
     ReadBeforeApply,
     /// A response is sent before the write is visible to readers.
-    AnswerBeforePublish,
+    RespondBeforePublish,
     /// Request IDs restart from zero in every process run.
     ReuseRequestIds,
     /// A key that moves from one lease to another is not attached to the new lease.
@@ -62,7 +62,7 @@ raft::seeded_bugs! {
     /// Renewing a lease does not extend its expiry time.
     ForgetRenewal,
     /// A lease is renewed without first clearing its checkpoint, so the log still records a shorter TTL.
-    OutdatedNote,
+    KeepLeaseCheckpoint,
     /// A watcher that becomes unsynced misses the event at which that happened.
     SkipAtBoundary,
     /// A progress request is answered while watchers still have undelivered events.
@@ -73,34 +73,34 @@ raft::seeded_bugs! {
     /// cancelled.
     IgnoreWatchCompaction,
     /// The event for a re-created key reports the preceding tombstone as its `prev_kv`.
-    PrevOfCreation,
+    TombstoneAsPrevKv,
     /// Reclaim frees records that a pinned reader needs.
     IgnorePins,
     /// Reclaim frees records that a read view on a frontend thread is using.
-    IgnoreOutposts,
+    IgnoreReadViews,
     /// A frontend thread serves linearizable reads locally although other voters could have elected a new
     /// leader.
-    SureOfOthers,
+    LocalReadWithOtherVoters,
     /// History files are deleted while the older durable checkpoint still references chunks in them.
     RemoveFileEarly,
     /// A tombstone exactly at the compaction revision is freed by that compaction.
-    FreeTombstoneAtFloor,
+    FreeTombstoneAtCompaction,
     /// Reclaim frees a version that was only superseded after the compaction revision.
     FreeVisibleVersion,
     /// A live record is lost when reclaim rewrites its chunk.
-    LoseMovedRecord,
+    LoseRewrittenRecord,
     /// The WAL does not record the truncation of entries that a new leader replaced.
     ForgetTruncation,
     /// A follower serves linearizable reads without requesting a read index from the leader.
     ReadAtFollower,
     /// A member keeps expiring leases after it has lost leadership.
-    ExpireUnled,
+    ExpireWithoutLeadership,
     /// A duplicate snapshot chunk is processed a second time.
-    TakePieceTwice,
+    ProcessChunkTwice,
     /// A Raft snapshot reports an applied index one higher than the last entry that it contains.
-    TransferClaimsMore,
+    SnapshotIndexTooHigh,
     /// A Raft snapshot omits the leases.
-    TransferWithoutLeases,
+    SnapshotWithoutLeases,
     /// A Raft snapshot omits the users and roles.
-    TransferWithoutUsers,
+    SnapshotWithoutUsers,
 }

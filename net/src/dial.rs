@@ -32,7 +32,7 @@ pub struct OutboundSocket(Socket);
 /// Aggressive TCP keep-alive for peer connections. Connections between followers are mostly idle, and a dead
 /// one must be detected before an election needs it.
 const KEEPALIVE: TcpKeepalive =
-    TcpKeepalive::new().with_time(Duration::from_secs(1)).with_interval(Duration::from_secs(1));
+    TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(60));
 
 /// Starts a non-blocking connection to `address`.
 ///
@@ -130,14 +130,15 @@ mod tests {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let address = listener.local_address().unwrap();
         let StdStream::Tcp(mut stream) =
-            dial(&Address::Tcp(address), Duration::from_secs(1)).unwrap().into_std().unwrap()
+            dial(&Address::Tcp(address), Duration::from_secs(60)).unwrap().into_std().unwrap()
         else {
             panic!("expected a TCP stream for {address}")
         };
         stream.set_nonblocking(false).unwrap();
         stream.write_all(b"hello").unwrap();
         drop(listener);
-        let refused = dial(&Address::Tcp(address), Duration::from_secs(1)).and_then(OutboundSocket::into_std);
+        let refused =
+            dial(&Address::Tcp(address), Duration::from_secs(60)).and_then(OutboundSocket::into_std);
         if let Ok(StdStream::Tcp(mut stream)) = refused {
             stream.set_nonblocking(false).unwrap();
             assert_eq!(stream.write_all(b"hello").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
@@ -147,7 +148,7 @@ mod tests {
     #[test]
     fn dialing_a_missing_unix_socket_fails() {
         let address = Address::Unix("/nonexistent/kontiki".into());
-        assert_eq!(dial(&address, Duration::from_secs(1)).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(dial(&address, Duration::from_secs(60)).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]

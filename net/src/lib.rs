@@ -16,6 +16,29 @@
 //!    tokens), passes it to the engine, and writes the response.
 //! 6. [`api`] converts between etcd's protobuf messages, defined in [`pb`], and the engine's types.
 //!
+//! # Example
+//!
+//! This example decodes the headers of two requests on one connection. The decoder reads no socket. It keeps
+//! the state of the connection, so the second request can refer to a header of the first with a single byte.
+//!
+//! ```
+//! use net::hpack::{Decoder, FieldList, FieldName};
+//!
+//! let mut decoder = Decoder::new();
+//! let mut fields = FieldList::new(16 << 10);
+//! let expected = [(FieldName::Method, &b"POST"[..]), (FieldName::Path, b"/etcdserverpb.KV/Put")];
+//!
+//! // 0x83 stands for `:method: POST`. 0x44 starts a `:path` that the decoder must remember, and 0x14 is the
+//! // length of its value.
+//! decoder.decode(b"\x83\x44\x14/etcdserverpb.KV/Put", &mut fields)?;
+//! assert!(fields.iter().eq(expected));
+//!
+//! // 0xbe refers to the header that was remembered last.
+//! decoder.decode(b"\x83\xbe", &mut fields)?;
+//! assert!(fields.iter().eq(expected));
+//! # Ok::<(), net::hpack::DecodeError>(())
+//! ```
+//!
 //! # Other modules
 //!
 //! - [`http`] serves the health, version and metrics endpoints and the JSON gateway.
@@ -24,32 +47,18 @@
 //!   carry them.
 //! - [`gocompat`] reproduces Go's syntax and error texts where they are visible to etcd's users.
 
-pub mod listen;
-
-pub mod tls;
-
-pub mod jwt;
-
-pub mod dial;
-
-pub mod h2;
-
-pub mod hpack;
-
-pub mod grpc;
-
 pub mod api;
-
-pub mod pb;
-
 pub mod concurrency;
-
-pub mod http;
-
-pub mod service;
-
-pub mod peer;
-
-mod slot_key;
-
+pub mod dial;
 pub mod gocompat;
+pub mod grpc;
+pub mod h2;
+pub mod hpack;
+pub mod http;
+pub mod jwt;
+pub mod listen;
+pub mod pb;
+pub mod peer;
+pub mod service;
+mod slot_key;
+pub mod tls;

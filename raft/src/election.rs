@@ -160,9 +160,9 @@ impl Raft {
 
     /// Returns whether a majority has responded since the previous check, and starts a new check interval.
     fn check_quorum_active(&mut self) -> bool {
-        let own = self.config.id;
+        let local_id = self.config.id;
         let result = quorum::tally(&self.conf.voters, |id| {
-            Some(id == own || self.peers.get(&id).is_some_and(|peer| peer.active))
+            Some(id == local_id || self.peers.get(&id).is_some_and(|peer| peer.active))
         });
         for peer in self.peers.values_mut() {
             peer.active = false;
@@ -176,7 +176,7 @@ impl Raft {
         self.config.check_quorum
             && self.leader.is_some()
             && self.election_elapsed < self.config.election_ticks
-            && !seeded::is(Bug::IgnoreLoyalty)
+            && !seeded::is(Bug::IgnoreActiveLeader)
     }
 
     /// Returns whether this member is eligible to become leader.

@@ -165,8 +165,8 @@ impl RaftLog {
         let mut index = index;
         while index > self.boundary.0 {
             match self.term(index) {
-                Some(own) if own > term => index = index.prev(),
-                own => return (index, own),
+                Some(local_term) if local_term > term => index = index.prev(),
+                local_term => return (index, local_term),
             }
         }
         (index, self.term(index))

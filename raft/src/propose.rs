@@ -96,7 +96,7 @@ impl ForwardSequence {
     /// Records `number` as received from `from`, and returns whether it is higher than all earlier ones.
     fn accept(&mut self, from: MemberId, number: u64) -> bool {
         let last_accepted = self.last_accepted.entry(from).or_default();
-        let is_new = number > *last_accepted || seeded::is(Bug::TakeForwardsAgain);
+        let is_new = number > *last_accepted || seeded::is(Bug::ProposeDuplicateForwards);
         *last_accepted = number.max(*last_accepted);
         is_new
     }

@@ -29,7 +29,7 @@ pub(crate) fn majority_value<T: Ord + Copy + Default>(
 ) -> T {
     match voters {
         [] => T::default(),
-        [alone] => value_of(*alone),
+        [only_voter] => value_of(*only_voter),
         _ => {
             let mut values: Vec<T> = voters.iter().map(|&id| value_of(id)).collect();
             values.sort_unstable();

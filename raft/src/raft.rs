@@ -419,7 +419,7 @@ impl Raft {
     fn skips_durability_wait(&self, message: &Message) -> bool {
         let bug = match message.payload {
             Payload::VoteReply { .. } => Bug::VoteBeforeDurable,
-            Payload::Vote { .. } => Bug::AskBeforeDurable,
+            Payload::Vote { .. } => Bug::RequestVotesBeforeDurable,
             Payload::AppendReply { .. } => Bug::AckUnwritten,
             _ => return false,
         };

@@ -84,7 +84,7 @@ impl ReadRounds {
     /// Adds a local read to the open round, and returns the number of that round.
     fn join(&mut self) -> ReadRound {
         self.open.local = true;
-        if seeded::is(Bug::JoinAskedRound) { self.closed } else { self.closed.next() }
+        if seeded::is(Bug::JoinClosedRound) { self.closed } else { self.closed.next() }
     }
 
     fn has_readers(&self) -> bool {

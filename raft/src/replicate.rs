@@ -339,9 +339,9 @@ impl Raft {
     /// current term (thesis §3.6.2). If the commit index advances, this notifies the followers and returns
     /// `true`.
     pub(crate) fn maybe_commit(&mut self) -> bool {
-        let own = self.config.id;
+        let local_id = self.config.id;
         let majority_index = quorum::majority_value(&self.conf.voters, |id| {
-            if id == own {
+            if id == local_id {
                 if seeded::is(Bug::CountUnwritten) { self.log.last_index() } else { self.log.stable() }
             } else {
                 self.peers.get(&id).map_or(LogIndex(0), Progress::quorum_match_index)

@@ -50,7 +50,7 @@ seeded_bugs! {
     /// A voter sends its vote before the vote is durable.
     VoteBeforeDurable,
     /// A candidate requests votes before its own vote is durable.
-    AskBeforeDurable,
+    RequestVotesBeforeDurable,
     /// A follower acknowledges entries that are not durable.
     AckUnwritten,
     /// A member forgets its vote when it restarts.
@@ -60,7 +60,7 @@ seeded_bugs! {
     /// A pre-vote request raises the receiver's term.
     PreVoteRaisesTerm,
     /// A member processes vote requests although it has an active leader.
-    IgnoreLoyalty,
+    IgnoreActiveLeader,
     /// A leader does not step down when a majority stops responding.
     LeadWithoutQuorum,
     /// The leader counts its own entries toward a quorum before they are durable.
@@ -81,9 +81,9 @@ seeded_bugs! {
     /// Entries are applied as soon as they are durable locally, even if they are not committed.
     ApplyUncommitted,
     /// A read joins a round that has already been closed.
-    JoinAskedRound,
+    JoinClosedRound,
     /// The leader confirms reads without waiting for a quorum.
     ReadWithoutRound,
     /// The leader proposes a forwarded write again for each duplicate of its message.
-    TakeForwardsAgain,
+    ProposeDuplicateForwards,
 }

@@ -60,7 +60,7 @@ pub fn findings(dir: &Path) -> Vec<Finding> {
         direct::unit(dir).err().and_then(|error| {
             finding(
                 "the data directory does not support direct I/O",
-                "the portable I/O backend writes the WAL through the page cache, where a failed sync may \
+                "the epoll I/O backend writes the WAL through the page cache, where a failed sync may \
                  go unreported",
                 error.0,
             )
@@ -75,7 +75,7 @@ fn io_uring() -> Option<Finding> {
     let error = ring::allowed().and_then(|()| limits::check_memlock(limits::memlock_bytes())).err()?;
     finding(
         "io_uring cannot be used",
-        "the server falls back to the portable I/O backend, which lowers write throughput by up to a third",
+        "the server falls back to the epoll I/O backend, which lowers write throughput by up to a third",
         error.0,
     )
 }

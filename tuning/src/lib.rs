@@ -26,7 +26,7 @@
 //! let wal_dir = tempfile::tempdir()?;
 //! let host = Host::probe(wal_dir.path());
 //!
-//! // With no I/O backend requested, `decide` falls back to the portable one instead of failing.
+//! // With no I/O backend requested, `decide` falls back to epoll instead of failing.
 //! let profile = decide(&host, None)?;
 //! assert!(profile.executors.value >= 1);
 //! println!("using {} threads ({})", profile.executors.value, profile.executors.reason);

@@ -143,14 +143,14 @@ pub enum IoBackendKind {
     /// io_uring with direct I/O.
     IoUring,
     /// epoll with a separate WAL writer thread, for hosts without io_uring or direct I/O.
-    Portable,
+    Epoll,
 }
 
 impl fmt::Display for IoBackendKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             IoBackendKind::IoUring => "io_uring",
-            IoBackendKind::Portable => "portable",
+            IoBackendKind::Epoll => "epoll",
         })
     }
 }
@@ -179,7 +179,7 @@ pub struct Profile {
 /// Chooses the settings for `host`.
 ///
 /// `requested` is the I/O backend that the operator selected. If it is `None`, io_uring is chosen where it
-/// works, and the portable backend otherwise.
+/// works, and the epoll backend otherwise.
 ///
 /// # Errors
 ///
@@ -210,11 +210,11 @@ fn io_backend(host: &Host, requested: Option<IoBackendKind>) -> Result<Setting<I
         host.direct_unit.clone().map(drop),
     ];
     match (requested, results.into_iter().find_map(Result::err)) {
-        (Some(IoBackendKind::Portable), _) => {
-            Ok(Setting::new(IoBackendKind::Portable, "selected in the configuration"))
+        (Some(IoBackendKind::Epoll), _) => {
+            Ok(Setting::new(IoBackendKind::Epoll, "selected in the configuration"))
         }
         (Some(IoBackendKind::IoUring), Some(error)) => Err(error),
-        (None, Some(error)) => Ok(Setting::new(IoBackendKind::Portable, error.0)),
+        (None, Some(error)) => Ok(Setting::new(IoBackendKind::Epoll, error.0)),
         (_, None) => Ok(Setting::new(IoBackendKind::IoUring, "io_uring and direct I/O are available")),
     }
 }
@@ -252,7 +252,7 @@ fn replica_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Setting<Opti
 
 /// Chooses `O_DSYNC` unless it was measured to be slower than `fdatasync`.
 ///
-/// With io_uring it must be more than 1.5 times slower, because several writes can be in flight. The portable
+/// With io_uring it must be more than 1.5 times slower, because several writes can be in flight. The epoll
 /// backend performs one write at a time, so it uses whichever method is faster.
 pub fn log_mode(backend: IoBackendKind, times: Option<FlushTimes>) -> Setting<LogMode> {
     let Some(FlushTimes { dsync, fdatasync, samples }) = times else {
@@ -345,8 +345,8 @@ mod tests {
             (IoBackendKind::IoUring, 100, 100, LogMode::Dsync),
             (IoBackendKind::IoUring, 150, 100, LogMode::Dsync),
             (IoBackendKind::IoUring, 151, 100, LogMode::Fdatasync),
-            (IoBackendKind::Portable, 100, 100, LogMode::Dsync),
-            (IoBackendKind::Portable, 101, 100, LogMode::Fdatasync),
+            (IoBackendKind::Epoll, 100, 100, LogMode::Dsync),
+            (IoBackendKind::Epoll, 101, 100, LogMode::Fdatasync),
         ] {
             let [dsync, fdatasync] = [dsync, fdatasync].map(Duration::from_micros);
             let choice = log_mode(backend, Some(FlushTimes { dsync, fdatasync, samples: 9 }));
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_errors_select_the_portable_backend() {
+    fn probe_errors_select_the_epoll_backend() {
         let blocked = || Err(ProbeError("blocked".to_owned()));
         for host in [
             Host { io_uring: blocked(), ..host() },
@@ -364,14 +364,14 @@ mod tests {
             Host { direct_unit: Err(ProbeError("tmpfs".to_owned())), ..host() },
         ] {
             let profile = decide(&host, None).unwrap();
-            assert_eq!(profile.io_backend.value, IoBackendKind::Portable);
+            assert_eq!(profile.io_backend.value, IoBackendKind::Epoll);
             assert_eq!(profile.io_backend.reason, host.errors()[0].0);
             assert_eq!(profile.direct_io.value, host.direct_unit.is_ok());
             assert_eq!(decide(&host, Some(IoBackendKind::IoUring)), Err(host.errors()[0].clone()));
         }
         assert_eq!(
-            decide(&host(), Some(IoBackendKind::Portable)).unwrap().io_backend.value,
-            IoBackendKind::Portable
+            decide(&host(), Some(IoBackendKind::Epoll)).unwrap().io_backend.value,
+            IoBackendKind::Epoll
         );
         // A low limit on open files is a problem for either backend.
         assert_eq!(Host { open_files: Some(100), ..host() }.errors().len(), 1);

@@ -110,6 +110,7 @@ fn process_checks() -> Vec<Step> {
 fn nightly_checks() -> Vec<Step> {
     // Comparing etcd with itself shows that the differential test reports no false differences.
     let mut steps = vec![built("differential", &["cases", "--subject", "tests/borrowed/bin/etcd36/etcd"])];
+    steps.push(built("differential", &["timing"]));
     steps.extend(process_matrix(&NIGHTLY_DEFAULT_BACKEND, &NIGHTLY_EACH_BACKEND, &NIGHTLY_FRONTEND_THREAD));
     steps
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));

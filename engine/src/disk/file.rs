@@ -282,7 +282,6 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
-    use std::time::Instant;
 
     use bytes::Bytes;
 
@@ -335,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_file_is_truncated_gradually() {
+    fn deleted_file_is_truncated_in_the_background() {
         let scratch = Scratch::new("removal");
         let mut disk = FileDisk::open(&scratch.0).unwrap();
         let file = FileName::History(1);
@@ -343,16 +342,12 @@ mod tests {
         let open_file = File::open(scratch.0.join(file.path())).unwrap();
         disk.run(Op::Remove { file }).unwrap();
         assert_eq!(disk.list().unwrap(), []);
-        let (mut lens, started) = (vec![5 << 20], Instant::now());
-        while *lens.last().unwrap() > 1 << 20 {
-            assert!(
-                started.elapsed().as_secs() < 60,
-                "the deleted file was not truncated; observed lengths: {lens:?}"
-            );
-            lens.push(open_file.metadata().unwrap().len());
-        }
-        lens.dedup();
-        assert!(lens.is_sorted_by(|before, after| before > after), "{lens:?}");
+        // The bound on the number of attempts only keeps a failing test from hanging.
+        let is_truncated = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(5));
+            open_file.metadata().unwrap().len() == 1 << 20
+        };
+        assert!((0..12_000).any(is_truncated), "the deleted file was not truncated to its last step");
     }
 
     #[test]

@@ -29,7 +29,8 @@ impl FileDeleter {
     /// Starts the thread. It exits once all handles are dropped and all queued files are freed.
     pub fn start() -> FileDeleter {
         let (sender, files) = channel::<File>();
-        let run = move || files.into_iter().for_each(|file| truncate_gradually(&file));
+        let pause = || thread::sleep(TRUNCATE_PAUSE);
+        let run = move || files.into_iter().for_each(|file| truncate_gradually(&file, pause));
         // If the thread cannot be started, files are simply closed and the kernel frees each one all at once.
         let _ = thread::Builder::new().name("removal".into()).spawn(run);
         FileDeleter(sender)
@@ -41,8 +42,9 @@ impl FileDeleter {
     }
 }
 
-/// Truncates `file` in steps. After an error it stops, and closing the file frees the remainder.
-fn truncate_gradually(file: &File) {
+/// Truncates `file` in steps and calls `pause` after each. After an error it stops, and closing the file
+/// frees the remainder.
+fn truncate_gradually(file: &File, mut pause: impl FnMut()) {
     let mut len = file.metadata().map_or(0, |metadata| metadata.len());
     while len > TRUNCATE_STEP_BYTES {
         len = (len - 1) / TRUNCATE_STEP_BYTES * TRUNCATE_STEP_BYTES;
@@ -51,6 +53,22 @@ fn truncate_gradually(file: &File) {
         if file.set_len(len).and_then(|()| file.sync_all()).is_err() {
             return;
         }
-        thread::sleep(TRUNCATE_PAUSE);
+        pause();
+    }
+}
+
+#[cfg(all(test, not(miri)))]
+mod tests {
+    use rustix::fs::{MemfdFlags, memfd_create};
+
+    use super::*;
+
+    #[test]
+    fn deleted_file_is_truncated_gradually() {
+        let file = File::from(memfd_create("deleted", MemfdFlags::CLOEXEC).unwrap());
+        file.set_len((4 << 20) + 1).unwrap();
+        let mut lens_at_pauses = Vec::new();
+        truncate_gradually(&file, || lens_at_pauses.push(file.metadata().unwrap().len()));
+        assert_eq!(lens_at_pauses, [4 << 20, 3 << 20, 2 << 20, 1 << 20]);
     }
 }

@@ -52,7 +52,7 @@ pub fn check(
             Ok(())
         }
         MemberChange::Promote(_) => {
-            // The learner counts as started.
+            // The promoted learner adds one voter, which is counted as started.
             let (count, started) = (voters.len() + 1, voters.iter().filter(started).count() + 1);
             if started < quorum(count) { Err(ApiError::NotEnoughStartedMembers) } else { Ok(()) }
         }

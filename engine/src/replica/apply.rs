@@ -146,7 +146,7 @@ impl ApplyQueue {
                     Ok(Progress::Done(mut result)) => {
                         if let Ok(Response::Auth { response: AuthResponse::Token(token, _), .. }) =
                             &mut result
-                            && !seeded::is(Bug::AnswerBeforePublish)
+                            && !seeded::is(Bug::RespondBeforePublish)
                         {
                             // The suffix lets a member that is behind know which entry it has to wait for.
                             *token += &format!(".{}", id.index);
@@ -193,7 +193,7 @@ impl Replica {
             let Replica { applies, store, cluster, raft, loader, .. } = self;
             match applies.apply_first(&mut budget, store, &mut cluster.active_conf, raft)? {
                 EntryProgress::Applied => {}
-                EntryProgress::AppliedCommand if seeded::is(Bug::AnswerBeforePublish) => {
+                EntryProgress::AppliedCommand if seeded::is(Bug::RespondBeforePublish) => {
                     let (id, result) = applies.results.pop().expect("an applied command has a result");
                     self.deliver(now, id, result);
                 }
@@ -287,7 +287,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`Fatal::Damaged`] if publishing finds corrupt data.
+    /// Returns [`Fatal::Corrupt`] if publishing finds corrupt data.
     pub fn add_read_view(&mut self) -> Result<Option<ReadView>, Fatal> {
         if !self.applies.is_fully_published() || !self.publish_version()? {
             return Ok(None);
@@ -302,7 +302,7 @@ impl Replica {
 }
 
 fn undecodable(index: u64) -> Fatal {
-    Fatal::Damaged(format!(
+    Fatal::Corrupt(format!(
         "cannot decode committed Raft entry {index}: it is corrupt, or a newer version of kontiki wrote it"
     ))
 }

@@ -53,14 +53,14 @@ impl CacheLoader {
     ///
     /// # Errors
     ///
-    /// Returns [`Fatal::Damaged`] if `miss` reports corruption or names an index page that does not exist.
+    /// Returns [`Fatal::Corrupt`] if `miss` reports corruption or names an index page that does not exist.
     pub fn request_load(&mut self, store: &mut WritableStore, miss: &CacheMiss) -> Result<LoadState, Fatal> {
         match miss {
-            CacheMiss::Corrupt(description) => Err(Fatal::Damaged(description.clone())),
+            CacheMiss::Corrupt(description) => Err(Fatal::Corrupt(description.clone())),
             CacheMiss::Page(page) => match self.pages.request(store.pages(), *page) {
                 pager::LoadStatus::Ready => Ok(LoadState::Ready),
                 pager::LoadStatus::Pending => Ok(LoadState::LoadingPage),
-                pager::LoadStatus::NotLive => Err(Fatal::Damaged(format!(
+                pager::LoadStatus::NotLive => Err(Fatal::Corrupt(format!(
                     "the index is corrupt: it refers to page {}, which does not exist",
                     page.0
                 ))),

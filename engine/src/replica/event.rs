@@ -133,7 +133,7 @@ pub enum Fatal {
     Index(pager::PagerError),
     /// Stored data is corrupt or cannot be decoded. The text describes which data.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
 #[cfg(test)]

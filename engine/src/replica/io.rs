@@ -1,6 +1,6 @@
 //! The replica's inputs and outputs: disk work and its completions, peer messages, and events.
 //!
-//! These methods route each item to or from the component that owns it, and set the priority among the
+//! The methods route each item to or from the component that owns it, and set the priority among the
 //! outputs.
 
 use std::time::Instant;

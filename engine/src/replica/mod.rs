@@ -150,7 +150,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`Fatal::Damaged`] if stored data is corrupt or a committed entry cannot be decoded.
+    /// Returns [`Fatal::Corrupt`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
         if self.snapshot_receiver.is_installing() {
             // The store is about to be replaced. Only the WAL and the peers matter until the replica is
@@ -283,7 +283,7 @@ impl Replica {
         // Only a caught-up leader knows every lease, so only it may let leases expire.
         match (self.is_caught_up_leader(), self.leases.lessor().is_primary()) {
             (true, false) => self.leases.promote(now, &mut self.events),
-            (false, true) if !seeded::is(Bug::ExpireUnled) => {
+            (false, true) if !seeded::is(Bug::ExpireWithoutLeadership) => {
                 self.leases.demote(&mut self.proposals, &mut self.events);
             }
             _ => {}
@@ -308,7 +308,8 @@ impl Replica {
         self.views.set_status(self.status());
         // If the only voter is a caught-up leader, no other member can have committed anything.
         let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()];
-        let is_linearizable = self.is_caught_up_leader() && (is_sole_voter || seeded::is(Bug::SureOfOthers));
+        let is_linearizable =
+            self.is_caught_up_leader() && (is_sole_voter || seeded::is(Bug::LocalReadWithOtherVoters));
         self.views.set_local_reads_linearizable(is_linearizable && !self.is_removed());
     }
 
@@ -347,7 +348,7 @@ impl Replica {
             self.maintenance.reclaim.oldest_pin().filter(|_| !seeded::is(Bug::IgnorePins)),
             self.snapshot_sender.oldest_revision(),
             self.maintenance.corruption_checker.oldest_revision(),
-            self.views.watermark().filter(|_| !seeded::is(Bug::IgnoreOutposts)),
+            self.views.watermark().filter(|_| !seeded::is(Bug::IgnoreReadViews)),
             Some(self.hashed_up_to()),
         ];
         limits.into_iter().flatten().fold(compacted, Revision::min)

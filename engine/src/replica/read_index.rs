@@ -207,7 +207,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`Fatal::Damaged`] if the data is corrupt.
+    /// Returns [`Fatal::Corrupt`] if the data is corrupt.
     pub fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {
         let load = self.loader.request_load(&mut self.store, miss)?;
         self.loader.resume_after(load, call.into(), &mut self.events);

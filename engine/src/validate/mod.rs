@@ -161,7 +161,7 @@ mod tests {
         check(success(reads(4)), Err(ApiError::TooManyOps));
         check(failure(reads(4)), Err(ApiError::TooManyOps));
         check(Txn { compare: vec![compare(b"a"); 4], ..Txn::default() }, Err(ApiError::TooManyOps));
-        // The longest list counts, not the sum.
+        // The limit applies to the longest of the three lists, not to their sum.
         check(Txn { compare: vec![compare(b"a"); 3], success: reads(3), failure: reads(3) }, Ok(()));
         // A parent with one operation leaves two of the three for its nested transaction.
         check(success(vec![nest(success(reads(2)))]), Ok(()));

@@ -7,7 +7,7 @@ use crate::disk::{DiskError, FileName};
 
 /// The last resort that error messages suggest when no other copy of the data exists.
 const CUT_ADVICE: &str =
-    "accept the loss with `kontiki utl log cut --accept-data-loss DIR`, where DIR is the data directory";
+    "accept the loss with `kontiki utl wal cut --accept-data-loss DIR`, where DIR is the data directory";
 
 /// The reason why a WAL cannot be recovered or opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! Offline tools that check a WAL and truncate a corrupt one.
 //!
-//! `kontiki utl log check` prints the [`Report`] from [`check`], and `kontiki utl log cut` calls [`cut`].
+//! `kontiki utl wal check` prints the [`Report`] from [`check`], and `kontiki utl wal cut` calls [`cut`].
 //! Both apply the same rules as recovery, so they agree with the server about what counts as corruption.
 
 use std::collections::BTreeSet;
@@ -60,7 +60,7 @@ pub enum CheckResult {
     },
 }
 
-/// The findings of [`check`]. Its `Display` output is what `kontiki utl log check` prints.
+/// The findings of [`check`]. Its `Display` output is what `kontiki utl wal check` prints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The cluster and member that the WAL belongs to, or `None` if it has no valid head block.

@@ -141,7 +141,7 @@ pub fn recover(
         Voters::Multiple => LossPolicy::Recover,
     };
     let recovered = recover_with_policy(disk, identity, applied, policy)?;
-    if seeded::is(Bug::KeptIsNotDurable) {
+    if seeded::is(Bug::RecoverWithoutSync) {
         return Ok(recovered);
     }
     for segment in recovered.segments.iter().chain(&recovered.unused) {

@@ -6,7 +6,7 @@
 //! nonce check, a value that imitates a block could be mistaken for one after the real block around it was
 //! corrupted.
 //!
-//! [`full_scan`] reads every segment and is used by `kontiki utl log check`. Recovery uses
+//! [`full_scan`] reads every segment and is used by `kontiki utl wal check`. Recovery uses
 //! [`super::fast_scan`], which skips data that cannot affect the result.
 
 use std::collections::BTreeSet;

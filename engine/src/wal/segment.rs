@@ -252,7 +252,7 @@ impl SegmentAllocator {
     pub fn release(&mut self, upto: u64, low_on_space: bool) {
         assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
         self.cycle_bytes = (!low_on_space).then(|| self.retained_bytes());
-        self.releasable = if seeded::is(Bug::ReleaseLogEarly) { upto } else { self.checkpoint };
+        self.releasable = if seeded::is(Bug::ReleaseWalEarly) { upto } else { self.checkpoint };
         self.checkpoint = upto;
         self.disk_full = false;
     }

@@ -283,7 +283,7 @@ fn previous<'a>(
 ) -> Result<SearchResult<'a>, CacheMiss> {
     let main = record.main();
     let creates = |record: &Record<'_>| !record.is_tombstone() && record.fields().create_revision == main.0;
-    if (creates(record) && !seeded::is(Bug::PrevOfCreation)) || main.0 - 1 < compacted.0 {
+    if (creates(record) && !seeded::is(Bug::TombstoneAsPrevKv)) || main.0 - 1 < compacted.0 {
         return Ok(SearchResult::End);
     }
     // The transaction may have changed the key more than once, so follow the chain until it leaves this
@@ -293,7 +293,7 @@ fn previous<'a>(
     while let Some(seq) = newer.prev() {
         match history.record(seq)? {
             Some(prev) if prev.main() < main => {
-                let existed = !prev.is_tombstone() || seeded::is(Bug::PrevOfCreation);
+                let existed = !prev.is_tombstone() || seeded::is(Bug::TombstoneAsPrevKv);
                 return Ok(if existed { SearchResult::Found(prev) } else { SearchResult::End });
             }
             Some(prev) => newer = prev,

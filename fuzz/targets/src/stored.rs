@@ -83,8 +83,8 @@ fn put(replica: &mut Replica, disk: &mut MemDisk, n: u64) {
     loop {
         run(replica, disk);
         match replica.poll_event() {
-            Some(Event::Applied { result: answer, .. }) => {
-                answer.expect("the put must succeed");
+            Some(Event::Applied { result, .. }) => {
+                result.expect("the put must succeed");
                 return;
             }
             Some(other) => unreachable!("unexpected event for a put: {other:?}"),

@@ -47,8 +47,8 @@ impl HealthWatch {
 
 /// Encodes a `List` response, whose only entry is the whole server.
 pub fn list(serving: bool) -> Vec<u8> {
-    let whole = HealthCheckResponse { status: status(serving).into() };
-    HealthListResponse { statuses: [(String::new(), whole)].into() }.encode_to_vec()
+    let overall = HealthCheckResponse { status: status(serving).into() };
+    HealthListResponse { statuses: [(String::new(), overall)].into() }.encode_to_vec()
 }
 
 fn status(serving: bool) -> ServingStatus {

@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn accepts_what_etcd_accepts() {
-        // (input, text, address, host, port)
+        // Each case lists the input, and then the expected text, address, host and port.
         for (input, text, address, host, port) in [
             ("http://127.0.0.1:2379", "http://127.0.0.1:2379", "127.0.0.1:2379", "127.0.0.1", "2379"),
             (" HTTPS://a.b:1 ", "https://a.b:1", "a.b:1", "a.b", "1"),

@@ -19,7 +19,7 @@ type Body<'a> = (fb::Body, WIPOffset<UnionWIPOffset>, Data<'a>);
 /// shared rather than copied, unless it is small.
 ///
 /// A batch of proposals that exceeds [`frame::FRAME_LEN_MAX`] is dropped, just as the network might drop it.
-/// Its clients are later told that the outcome is unknown.
+/// The clients that sent them later receive an error that leaves the outcome unknown.
 ///
 /// # Panics
 ///

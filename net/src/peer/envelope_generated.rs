@@ -265,7 +265,7 @@ impl<'a> ::flatbuffers::Verifiable for Body {
 impl ::flatbuffers::SimpleToVerifyInSlice for Body {}
 pub struct BodyUnionTableOffset {}
 
-/// An entry of an `Append`; its index follows from its place.
+/// An entry of an `Append`. Its index is implied by its position after `prev_index`.
 // struct Entry, aligned to 8
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
@@ -2292,7 +2292,7 @@ impl ::core::fmt::Debug for LeaseQuestion<'_> {
 pub enum LeaseAnswerOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// `granted` and `left` in seconds, without meaning if there is no such lease.
+/// `granted` and `left` are the granted and remaining TTL in seconds. They are ignored if `exists` is false.
 pub struct LeaseAnswer<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -2440,7 +2440,7 @@ impl ::core::fmt::Debug for LeaseAnswer<'_> {
 pub enum MemberChangeOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// The change is the data behind the table.
+/// Asks the leader to propose the configuration change in the data section.
 pub struct MemberChange<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -2537,7 +2537,7 @@ impl ::core::fmt::Debug for MemberChange<'_> {
 pub enum MemberRefusedOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// `error` is the text that the client is told.
+/// Rejects a `MemberChange`. `error` is the error text to return to the client.
 pub struct MemberRefused<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -2807,7 +2807,7 @@ impl ::core::fmt::Debug for MemberRemoved<'_> {
 pub enum TransferPieceOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// The piece is the data behind the table.
+/// Carries one chunk of a Raft snapshot in the data section.
 pub struct TransferPiece<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -3148,7 +3148,7 @@ impl ::core::fmt::Debug for HashQuestion<'_> {
 pub enum HashAnswerOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// The rest is without meaning if there is no hash any more.
+/// `exists` is false if the revision has been compacted. The fields after it are then ignored.
 pub struct HashAnswer<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -3313,7 +3313,7 @@ impl ::core::fmt::Debug for HashAnswer<'_> {
 pub enum EnvelopeOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// A message with its sender and its receiver; `term` as in raft's messages, 0 where there is none.
+/// A message with the IDs of its sender and receiver. `term` is the Raft term, or 0 if the message has none.
 pub struct Envelope<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }

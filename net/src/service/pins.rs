@@ -72,8 +72,8 @@ pub fn revision_to_pin(response: &Response) -> Revision {
 
 fn txn_revision_to_pin(txn: &TxnResponse) -> Revision {
     // The transaction may have overwritten records that one of its own ranges returned.
-    let own = before(txn.revision);
-    txn.ops.iter().fold(own, |oldest, op| match op {
+    let oldest_of_txn = before(txn.revision);
+    txn.ops.iter().fold(oldest_of_txn, |oldest, op| match op {
         OpResponse::Range(range) => oldest.min(range.read_at),
         OpResponse::Txn(nested) => oldest.min(txn_revision_to_pin(nested)),
         OpResponse::Put(_) | OpResponse::DeleteRange(_) => oldest,

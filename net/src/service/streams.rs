@@ -1,8 +1,8 @@
 //! Calls with a request stream (`Watch` and `LeaseKeepAlive`): routes each message to its handler.
 //!
 //! A client may have obtained its token from another member that has applied more of the log than this one.
-//! Its stream then starts as a [`StreamAwaitingAuth`], and its messages are buffered until a read index is
-//! reached. By then this member knows every token that existed when the stream was opened.
+//! In that case the stream starts as a [`StreamAwaitingAuth`], and its messages are buffered until a read
+//! index is reached. By then this member knows every token that existed when the stream was opened.
 
 use std::time::Instant;
 

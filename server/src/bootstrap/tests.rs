@@ -38,7 +38,7 @@ fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Ve
     plan(&config, BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up, log: &log })
 }
 
-fn plan_alone(line: &str) -> Result<Identity, StartupError> {
+fn plan_without_peers(line: &str) -> Result<Identity, StartupError> {
     plan_with_peers(&[], line).map(|(identity, _)| identity)
 }
 
@@ -46,10 +46,10 @@ fn plan_alone(line: &str) -> Result<Identity, StartupError> {
 fn member_and_cluster_ids_match_etcd() {
     // Recorded from etcd with one member at `http://127.0.0.1:22001` and the default token.
     let urls = "--initial-advertise-peer-urls=http://127.0.0.1:22001";
-    let one = plan_alone(&format!("--name=a {urls}")).unwrap();
+    let one = plan_without_peers(&format!("--name=a {urls}")).unwrap();
     assert_eq!((one.member_id, one.cluster_id), (0xbe2d219f31d83897, 0xbe8a890b9c0f3327));
     // etcd logs these IDs when it is started without flags.
-    let bare = plan_alone("").unwrap();
+    let bare = plan_without_peers("").unwrap();
     assert_eq!(format!("{:x}", bare.member_id), "8e9e05c52164694d");
     assert_eq!(format!("{:x}", bare.cluster_id), "cdf818194e3a8c32");
 }
@@ -86,7 +86,7 @@ fn initial_cluster_errors_match_etcd() {
         ),
     ];
     for (line, error) in cases {
-        let failure = plan_alone(line).unwrap_err();
+        let failure = plan_without_peers(line).unwrap_err();
         assert_eq!((failure.error(), failure.error_log.level), (*error, Level::Fatal), "{line}");
     }
 }
@@ -94,20 +94,20 @@ fn initial_cluster_errors_match_etcd() {
 #[test]
 fn host_names_other_than_localhost_are_resolved() {
     let advertise = "--initial-advertise-peer-urls=http://a.example:1";
-    plan_alone(&format!("{advertise} --initial-cluster=default=http://10.0.0.7:1")).unwrap();
+    plan_without_peers(&format!("{advertise} --initial-cluster=default=http://10.0.0.7:1")).unwrap();
     let failure =
-        plan_alone(&format!("{advertise} --initial-cluster=default=http://b.example:1")).unwrap_err();
+        plan_without_peers(&format!("{advertise} --initial-cluster=default=http://b.example:1")).unwrap_err();
     assert!(
         failure
             .error()
             .ends_with("(failed to resolve \"http://b.example:1\" (lookup b.example: no such host))")
     );
-    assert!(plan_alone("--initial-cluster=default=http://127.0.0.1:2380").is_err());
+    assert!(plan_without_peers("--initial-cluster=default=http://127.0.0.1:2380").is_err());
 }
 
 #[test]
 fn url_mismatch_hints_at_the_missing_flag() {
-    let failure = plan_alone("--initial-advertise-peer-urls=http://127.0.0.1:31002").unwrap_err();
+    let failure = plan_without_peers("--initial-advertise-peer-urls=http://127.0.0.1:31002").unwrap_err();
     assert_eq!(failure.deferred_logs[0].msg, "forgot to set --initial-cluster?");
 }
 
@@ -120,7 +120,7 @@ const B: &str = "--name=b --initial-advertise-peer-urls=http://10.0.0.2:1 \
 
 #[test]
 fn member_that_was_already_bootstrapped_is_rejected() {
-    let id = plan_alone(B).unwrap().member_id;
+    let id = plan_without_peers(B).unwrap().member_id;
     let plan_with = |headers: Headers<'_>, client_urls: &str| {
         let members = format!(r#"[{{"id":{id},"peerURLs":["http://10.0.0.2:1"],"name":"b"{client_urls}}}]"#);
         plan_with_peers(&[("http://10.0.0.1:1/members", headers, &members)], B)
@@ -128,7 +128,7 @@ fn member_that_was_already_bootstrapped_is_rejected() {
     let failure = plan_with(KONTIKI_HEADERS, r#","clientURLs":["http://10.0.0.2:2"]"#).unwrap_err();
     assert_eq!(failure.error(), format!("member {id:x} has already been bootstrapped"));
     // A member without client URLs has never started, which is normal in a new cluster.
-    assert_eq!(plan_with(KONTIKI_HEADERS, "").unwrap(), (plan_alone(B).unwrap(), Vec::new()));
+    assert_eq!(plan_with(KONTIKI_HEADERS, "").unwrap(), (plan_without_peers(B).unwrap(), Vec::new()));
     let failure = plan_with(&[("x-etcd-cluster-id", "c1")], "").unwrap_err();
     assert!(
         failure.error().starts_with("http://10.0.0.1:1 is a member of an etcd cluster"),
@@ -169,18 +169,18 @@ fn joining_member_gets_its_id_from_the_running_cluster() {
 /// The expected messages were recorded from etcd 3.6.16.
 #[test]
 fn member_that_was_not_added_cannot_join() {
-    let alone =
+    let one_member =
         r#"[{"id":17,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#;
     let error = "error validating peerURLs {ClusterID:c1 Members:[&{ID:11 \
                  RaftAttributes:{PeerURLs:[http://10.0.0.1:1] IsLearner:false} Attributes:{Name:a \
                  ClientURLs:[http://10.0.0.1:2]}}] RemovedMemberIDs:[]}: member count is unequal";
-    assert_eq!(join(alone, VERSION), Err(error.into()));
-    let other = alone.replace("}]", r#"},{"id":18,"peerURLs":["http://10.0.0.3:1"]}]"#);
+    assert_eq!(join(one_member, VERSION), Err(error.into()));
+    let other = one_member.replace("}]", r#"},{"id":18,"peerURLs":["http://10.0.0.3:1"]}]"#);
     let error = join(&other, VERSION).unwrap_err();
     let expected = "PeerURLs: no match found for existing member (12, [http://10.0.0.3:1]), last resolver \
                     error (resolved urls: \"http://10.0.0.3:1\" != \"http://10.0.0.2:1\")";
     assert!(error.ends_with(expected), "{error}");
-    let failure = plan_alone("--initial-cluster-state=existing").unwrap_err();
+    let failure = plan_without_peers("--initial-cluster-state=existing").unwrap_err();
     let error = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the \
                  given URLs";
     assert_eq!(failure.error(), error);
@@ -189,7 +189,9 @@ fn member_that_was_not_added_cannot_join() {
 #[test]
 fn members_discovered_through_dns_have_no_names() {
     let discovered = |name: &str, url: &str| {
-        plan_alone(&format!("--name={name} --initial-advertise-peer-urls={url} --discovery-srv=example.com"))
+        plan_without_peers(&format!(
+            "--name={name} --initial-advertise-peer-urls={url} --discovery-srv=example.com"
+        ))
     };
     let (a, b) =
         (discovered("a", "http://a.example:1").unwrap(), discovered("b", "http://10.0.0.8:1").unwrap());

@@ -95,7 +95,7 @@ pub(super) enum ConfigError {
     #[error("--{0} must be >0 (set to {1})")]
     NonPositiveDuration(&'static str, GoDuration),
 
-    // TLS.
+    // Errors in the TLS settings.
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
     UnknownTlsVersion(String),
     #[error("min version ({min}) is greater than max version ({max})")]

@@ -233,7 +233,7 @@ fn build(
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),
         io_backend: match values.text("kontiki-driver") {
             "io_uring" => Some(IoBackendKind::IoUring),
-            "epoll" | "portable" => Some(IoBackendKind::Portable),
+            "epoll" | "portable" => Some(IoBackendKind::Epoll),
             _ => None,
         },
         executors: Some(values.uint("kontiki-executors") as usize).filter(|count| *count > 0),

@@ -401,8 +401,8 @@ fn flag_values_are_converted_to_settings() {
     check("--warning-unary-request-duration=0s", |c| c.warning_unary_request_duration.as_millis() == 300);
     check("--wal-dir=/w", |c| c.wal_dir.as_deref() == Some("/w".as_ref()));
     check("--kontiki-log-mode=dsync", |c| c.wal_sync_mode == WalSyncMode::Dsync);
-    check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Portable));
-    check("--kontiki-driver=portable", |c| c.io_backend == Some(IoBackendKind::Portable));
+    check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
+    check("--kontiki-driver=portable", |c| c.io_backend == Some(IoBackendKind::Epoll));
     check("--kontiki-driver=io_uring", |c| c.io_backend == Some(IoBackendKind::IoUring));
     check("--experimental-snapshot-catchup-entries=9", |c| c.snapshot_catchup_entries == 9);
     check("--heartbeat-interval=10 --election-timeout=105", |c| c.election_ticks() == 10);

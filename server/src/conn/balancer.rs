@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 pub(crate) struct AcceptBalancer {
     loads: Arc<[ThreadLoad]>,
     /// The index of this thread in `loads`.
-    own: usize,
+    index: usize,
     epoch: Instant,
 }
 
@@ -33,16 +33,16 @@ impl AcceptBalancer {
     /// Creates the handles for `count` threads. `epoch` must not be later than any time passed to them.
     pub fn for_threads(count: usize, epoch: Instant) -> impl Iterator<Item = AcceptBalancer> {
         let loads: Arc<[ThreadLoad]> = (0..count).map(|_| ThreadLoad::default()).collect();
-        (0..count).map(move |own| AcceptBalancer { loads: Arc::clone(&loads), own, epoch })
+        (0..count).map(move |index| AcceptBalancer { loads: Arc::clone(&loads), index, epoch })
     }
 
     /// Reports that this thread is running and has `connections` open connections. Call this before each
     /// accept and on every timer tick.
     pub fn report(&self, now: Instant, connections: u64) {
-        let own = &self.loads[self.own];
-        own.valid_until_ms.store(self.millis_since_epoch(now + STALLED_AFTER), Ordering::Relaxed);
-        if own.connections.swap(connections, Ordering::Relaxed) == connections {
-            own.changed.notify_waiters();
+        let load = &self.loads[self.index];
+        load.valid_until_ms.store(self.millis_since_epoch(now + STALLED_AFTER), Ordering::Relaxed);
+        if load.connections.swap(connections, Ordering::Relaxed) == connections {
+            load.changed.notify_waiters();
         } else {
             self.loads.iter().for_each(|load| load.changed.notify_waiters());
         }
@@ -51,7 +51,7 @@ impl AcceptBalancer {
     /// Waits until this thread may accept another connection.
     pub async fn wait(&self) {
         loop {
-            let notified = self.loads[self.own].changed.notified();
+            let notified = self.loads[self.index].changed.notified();
             if !self.is_ahead(Instant::now()) {
                 return;
             }
@@ -67,7 +67,7 @@ impl AcceptBalancer {
             .filter(|load| load.valid_until_ms.load(Ordering::Relaxed) > self.millis_since_epoch(now));
         running
             .map(connections)
-            .any(|other| connections(&self.loads[self.own]) > other + other / SLACK_DIVISOR)
+            .any(|other| connections(&self.loads[self.index]) > other + other / SLACK_DIVISOR)
     }
 
     fn millis_since_epoch(&self, time: Instant) -> u64 {
@@ -84,7 +84,27 @@ const SLACK_DIVISOR: u64 = 16;
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
     use super::*;
+
+    #[test]
+    fn connections_are_spread_evenly_although_the_kernel_prefers_one_thread() {
+        let epoch = Instant::now();
+        let threads: Vec<AcceptBalancer> = AcceptBalancer::for_threads(2, epoch).collect();
+        // The reports are dated in the future, so that neither thread can appear stalled.
+        let reported_at = epoch + Duration::from_secs(3600);
+        let may_accept = |thread: &AcceptBalancer| {
+            pin!(thread.wait()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        };
+        let mut connections = [0, 0];
+        for _ in 0..8 {
+            threads.iter().zip(connections).for_each(|(thread, count)| thread.report(reported_at, count));
+            connections[threads.iter().position(may_accept).expect("no thread accepts")] += 1;
+        }
+        assert_eq!(connections, [4, 4]);
+    }
 
     #[test]
     fn busier_thread_waits_unless_the_others_have_stalled() {

@@ -13,8 +13,9 @@ use super::identity::IdentityError;
 pub enum DataDirError {
     /// The directory holds etcd's data.
     #[error(
-        "data directory {0} contains etcd data (member/ is a directory), which Kontiki cannot open; leave \
-         it in place and set --data-dir to an empty directory"
+        "data directory {0} contains etcd data (member/ is a directory), which Kontiki cannot open; to keep \
+         the data, save a snapshot with etcdctl and restore it into a new directory with \
+         `kontiki utl snapshot restore`"
     )]
     Etcd(PathBuf),
     /// The directory has no identity file, and contains the listed files that do not belong to Kontiki.

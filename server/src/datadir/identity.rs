@@ -176,8 +176,11 @@ mod tests {
     #[test]
     fn format_1_decodes_as_a_single_member_cluster() {
         let file = [&FORMAT_1[..], &crc32fast::hash(&FORMAT_1).to_le_bytes()].concat();
-        let alone = Member { id: identity().member_id, ..Member::default() };
-        assert_eq!(Identity::decode(&file), Ok(Identity { initial_members: vec![alone], ..identity() }));
+        let only_member = Member { id: identity().member_id, ..Member::default() };
+        assert_eq!(
+            Identity::decode(&file),
+            Ok(Identity { initial_members: vec![only_member], ..identity() })
+        );
         assert_eq!(Identity::decode(&[&file[..], &[0]].concat()), Err(IdentityError::Length(37)));
     }
 

@@ -37,10 +37,10 @@ fn inspect_with(entries: &[&str]) -> Result<Inspection, DataDirError> {
 
 #[test]
 fn missing_or_empty_directory_is_fresh() {
-    for (entries, strangers) in [(&[] as &[&str], &[] as &[&str]), (&["lost+found/"], &["lost+found"])] {
+    for (entries, unknown_files) in [(&[] as &[&str], &[] as &[&str]), (&["lost+found/"], &["lost+found"])] {
         let inspection = inspect_with(entries).unwrap();
         assert_eq!(inspection.state, DirState::Fresh, "{entries:?}");
-        assert_eq!(inspection.unknown_files, strangers);
+        assert_eq!(inspection.unknown_files, unknown_files);
     }
     assert_eq!(inspect(Path::new("/nonexistent/data"), None).unwrap().state, DirState::Fresh);
 }

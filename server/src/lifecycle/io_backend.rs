@@ -28,9 +28,9 @@ const FALLBACK_COST: &str =
     "only one WAL write can be in flight instead of four, which lowers write throughput";
 
 /// The remedy, for the fallback warning.
-const FALLBACK_REMEDY: &str = "use tuning/host/seccomp.json for containers or \
-    tuning/host/kontiki.service for systemd (see docs/internals/io-backends.md), or set \
-    --kontiki-driver=portable to silence this warning";
+const FALLBACK_REMEDY: &str = "remove the cause given in the reason field (see docs/guides/tuning.md; if io_uring is blocked, \
+    use tuning/host/seccomp.json for containers or tuning/host/kontiki.service for systemd), or set \
+    --kontiki-driver=epoll to silence this warning";
 
 /// The I/O backend and the host-specific settings for this process.
 pub(super) struct IoBackend {
@@ -50,7 +50,7 @@ impl IoBackend {
             profile.executors = profile::Setting::new(count.min(THREADS_MAX), "set by --kontiki-executors");
         }
         let reason = &profile.io_backend.reason;
-        if profile.io_backend.value == IoBackendKind::Portable && config.io_backend.is_none() {
+        if profile.io_backend.value == IoBackendKind::Epoll && config.io_backend.is_none() {
             log.warn(
                 "io_uring is not available; falling back to the epoll backend",
                 &[("reason", reason), ("lost", &FALLBACK_COST), ("remedy", &FALLBACK_REMEDY)],
@@ -69,7 +69,7 @@ impl IoBackend {
         };
         let runtime = match profile.io_backend.value {
             IoBackendKind::IoUring => Runtime::Uring,
-            IoBackendKind::Portable => Runtime::Epoll,
+            IoBackendKind::Epoll => Runtime::Epoll,
         };
         log.info(
             "selected I/O settings for this host",

@@ -47,7 +47,7 @@ pub fn run(config: Config) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    config.deferred_logs.iter().for_each(|note| note.log(&log));
+    config.deferred_logs.iter().for_each(|message| message.log(&log));
     let error = match run_member(&config, &log) {
         Ok(reason) => {
             log.flush();

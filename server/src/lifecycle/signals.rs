@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     // Handlers are process-wide, and a second signal would terminate the test run, so only this test may
-    // raise one. `tests/end_of_process.rs` tests termination in child processes.
+    // raise one. `tests/integration/end_of_process.rs` tests termination in child processes.
     #[test]
     fn first_signal_becomes_pending() {
         let signals = Signals::install().unwrap();

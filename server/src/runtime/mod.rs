@@ -45,7 +45,7 @@ pub use tls_stream::TlsStream;
 pub enum Runtime {
     /// The io_uring backend.
     Uring,
-    /// The epoll backend, which `--kontiki-driver` calls `portable`.
+    /// The epoll backend, for hosts on which io_uring is not available.
     Epoll,
 }
 

@@ -230,8 +230,8 @@ mod tests {
         let begun = Instant::now();
         let at = |ms: Option<u64>| ms.map(|ms| begun + Duration::from_millis(ms));
         let check = |marks: [Option<u64>; 3], is_range, code, expected: &[(&str, u64)]| {
-            let [started, durable, answered] = marks.map(at);
-            let stages = CallTimings { started, durable, responded: answered };
+            let [started, durable, responded] = marks.map(at);
+            let stages = CallTimings { started, durable, responded };
             let ended = CompletedCall {
                 method: MethodId(0),
                 received_at: begun,
@@ -245,8 +245,8 @@ mod tests {
             assert_eq!(found, expected, "{marks:?}");
         };
         let write = |marks, code, expected: &[_]| check(marks, false, code, expected);
-        let whole = [("queued", 1), ("logged", 29), ("applied", 20), ("sent", 50)];
-        write([Some(1), Some(30), Some(50)], Code::Ok, &whole);
+        let all_stages = [("queued", 1), ("logged", 29), ("applied", 20), ("sent", 50)];
+        write([Some(1), Some(30), Some(50)], Code::Ok, &all_stages);
         write([Some(1), None, Some(99)], Code::Unavailable, &[("queued", 1), ("logged", 99)]);
         write([None, None, Some(99)], Code::Unavailable, &[("queued", 100)]);
         let read = |marks, code, expected: &[_]| check(marks, true, code, expected);

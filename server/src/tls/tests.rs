@@ -80,10 +80,10 @@ fn data_is_echoed_over_tls_on_both_io_backends() {
         SelfSignedCert { dir: dir.path().join("own"), hosts: vec!["localhost".to_owned()], years: 1 };
     let security = TlsInfo { self_signed: Some(self_signed), ..TlsInfo::default() };
     let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
-    for driver in [IoBackendKind::Portable, IoBackendKind::IoUring] {
+    for backend in [IoBackendKind::Epoll, IoBackendKind::IoUring] {
         // Some hosts do not allow io_uring.
-        let Ok(profile) = profile::decide(&profile::Host::probe(dir.path()), Some(driver)) else { continue };
-        let runtime = if driver == IoBackendKind::IoUring { Runtime::Uring } else { Runtime::Epoll };
+        let Ok(profile) = profile::decide(&profile::Host::probe(dir.path()), Some(backend)) else { continue };
+        let runtime = if backend == IoBackendKind::IoUring { Runtime::Uring } else { Runtime::Epoll };
         let files = TlsFiles::open(&security, &protocol, &log).unwrap();
         runtime.run(&profile, echo_over_tls(runtime, files, &log)).unwrap();
     }

@@ -22,13 +22,18 @@ const NAMES_MAX: usize = 64;
 /// A resolver that remembers the last successful result for each name.
 pub(super) struct DnsCache {
     limit: BlockingLimit,
+    lookup_timeout: Duration,
     /// The most recent addresses of each name. Lookups update it from blocking threads.
     addresses_by_name: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
 }
 
 impl DnsCache {
     pub fn new() -> DnsCache {
-        DnsCache { limit: BlockingLimit::new(LOOKUPS_MAX), addresses_by_name: Arc::default() }
+        DnsCache {
+            limit: BlockingLimit::new(LOOKUPS_MAX),
+            lookup_timeout: LOOKUP_TIMEOUT,
+            addresses_by_name: Arc::default(),
+        }
     }
 
     /// Resolves `name`, which has the form `host:port`. If there are several addresses, successive values of
@@ -67,7 +72,7 @@ impl DnsCache {
         });
         let timed_out =
             || Err(io::Error::new(io::ErrorKind::TimedOut, "DNS lookup of the peer's host name timed out"));
-        let resolved = runtime.timeout(LOOKUP_TIMEOUT, pending).await.unwrap_or_else(timed_out);
+        let resolved = runtime.timeout(self.lookup_timeout, pending).await.unwrap_or_else(timed_out);
         resolved.or_else(|error| {
             let addresses_by_name = self.addresses_by_name.lock().unwrap_or_else(PoisonError::into_inner);
             addresses_by_name.get(name).cloned().ok_or(error)
@@ -77,28 +82,54 @@ impl DnsCache {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc::channel;
+
     use super::*;
+
+    /// A timeout that never expires in a test that works.
+    const NO_TIMEOUT: Duration = Duration::from_secs(600);
+
+    /// Returns a cache that runs one lookup at a time, so that each waits until the previous one has
+    /// finished.
+    fn sequential_cache() -> DnsCache {
+        DnsCache { limit: BlockingLimit::new(1), lookup_timeout: NO_TIMEOUT, ..DnsCache::new() }
+    }
+
+    /// Resolves `name` with a lookup that returns `addresses` only after the cache has stopped waiting for
+    /// it.
+    async fn resolve_too_slowly(
+        cache: &mut DnsCache,
+        name: &str,
+        addresses: Vec<SocketAddr>,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let (release, released) = channel::<()>();
+        let lookup = move |_: &str| {
+            let _ = released.recv_timeout(NO_TIMEOUT);
+            Ok(addresses)
+        };
+        cache.lookup_timeout = Duration::from_millis(10);
+        let result = cache.resolve_with(Runtime::Epoll, name, lookup).await;
+        cache.lookup_timeout = NO_TIMEOUT;
+        drop(release);
+        result
+    }
+
+    async fn resolve_while_down(cache: &DnsCache, name: &str) -> Result<Vec<SocketAddr>, String> {
+        let failing = |_: &str| Err(io::Error::other("no such host"));
+        cache.resolve_with(Runtime::Epoll, name, failing).await.map_err(|error| error.to_string())
+    }
 
     #[test]
     fn last_result_is_used_when_dns_is_slow_or_down() {
-        let runtime = Runtime::Epoll;
-        let tested = runtime.run_frontend(async move {
-            let cache = DnsCache::new();
+        let tested = Runtime::Epoll.run_frontend(async {
+            let mut cache = sequential_cache();
             let [four, six] = ["10.0.0.1:2380", "[::1]:2380"].map(|address| address.parse().unwrap());
-            let failing = |_: &str| Err(io::Error::other("no such host"));
-            let slow = move |_: &str| {
-                std::thread::sleep(LOOKUP_TIMEOUT + Duration::from_millis(300));
-                Ok(vec![six, four])
-            };
-            let resolve =
-                async |name| cache.resolve_with(runtime, name, failing).await.map_err(|e| e.to_string());
-            assert_eq!(resolve("a:2380").await, Err("no such host".to_owned()));
-            let timed_out = cache.resolve_with(runtime, "a:2380", slow).await;
+            assert_eq!(resolve_while_down(&cache, "a:2380").await, Err("no such host".to_owned()));
+            let timed_out = resolve_too_slowly(&mut cache, "a:2380", vec![six, four]).await;
             assert_eq!(timed_out.unwrap_err().kind(), io::ErrorKind::TimedOut);
-            runtime.sleep(Duration::from_millis(600)).await;
-            assert_eq!(resolve("a:2380").await, Ok(vec![four, six]));
-            assert_eq!(cache.resolve_with(runtime, "a:2380", slow).await.unwrap(), [four, six]);
-            assert_eq!(resolve("b:2380").await, Err("no such host".to_owned()));
+            assert_eq!(resolve_while_down(&cache, "a:2380").await, Ok(vec![four, six]));
+            assert_eq!(resolve_too_slowly(&mut cache, "a:2380", vec![six]).await.unwrap(), [four, six]);
+            assert_eq!(resolve_while_down(&cache, "b:2380").await, Err("no such host".to_owned()));
         });
         tested.unwrap();
     }
@@ -108,7 +139,7 @@ mod tests {
     fn attempts_rotate_through_all_addresses() {
         let runtime = Runtime::Epoll;
         let tested = runtime.run_frontend(async move {
-            let cache = DnsCache::new();
+            let cache = sequential_cache();
             let expected: Vec<SocketAddr> = "localhost:2380".to_socket_addrs().unwrap().collect();
             for attempt in 0..2 * expected.len() {
                 let address = cache.resolve(runtime, "localhost:2380", attempt).await.unwrap();

@@ -160,8 +160,9 @@ impl<P: PeerSink> Transport<P> {
         if self.membership_changes.replace(changes) == changes && !self.has_new_announcements.take() {
             return;
         }
-        if let Some(own) = members.get(self.local.member_id).filter(|own| !own.peer_urls.is_empty()) {
-            self.local.peer_urls.borrow_mut().clone_from(&own.peer_urls);
+        if let Some(member) = members.get(self.local.member_id).filter(|member| !member.peer_urls.is_empty())
+        {
+            self.local.peer_urls.borrow_mut().clone_from(&member.peer_urls);
         }
         let mut peers = merge_urls(members, &mut self.announced.borrow_mut());
         peers.remove(&self.local.member_id);

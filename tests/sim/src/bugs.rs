@@ -26,12 +26,12 @@ pub enum SeededBug {
 const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
-    Bug::ExpireUnled,
-    Bug::SureOfOthers,
-    Bug::TakePieceTwice,
-    Bug::TransferClaimsMore,
-    Bug::TransferWithoutLeases,
-    Bug::TransferWithoutUsers,
+    Bug::ExpireWithoutLeadership,
+    Bug::LocalReadWithOtherVoters,
+    Bug::ProcessChunkTwice,
+    Bug::SnapshotIndexTooHigh,
+    Bug::SnapshotWithoutLeases,
+    Bug::SnapshotWithoutUsers,
 ];
 
 impl SeededBug {

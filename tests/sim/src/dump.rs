@@ -1,6 +1,6 @@
 //! Reads everything that a replica stores into a [`Dump`], and checks its structure on the way.
 //!
-//! These checks need no knowledge of the clients' calls:
+//! The following checks need no knowledge of the clients' calls:
 //!
 //! - Sequence numbers and revisions have no gaps, and transactions are complete.
 //! - Each record links to the previous version of its key.

@@ -264,8 +264,8 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::ForeignPeers => foreign_peers::run(subject, args.count_or(200, 2000), args.seed),
         Check::H2spec => h2spec::run(subject),
         Check::Health => {
-            let drivers: &[&str] = if args.driver.is_some() { &[] } else { &["io_uring", "epoll"] };
-            start::health(subject, drivers, targets)
+            let backends: &[&str] = if args.driver.is_some() { &[] } else { &["io_uring", "epoll"] };
+            start::health(subject, backends, targets)
         }
         Check::Hostile => hostile::run(subject),
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),

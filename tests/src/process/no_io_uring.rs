@@ -30,7 +30,7 @@ const RESTRICTIONS: [(&str, &str); 2] =
 const WARNING: &str = "io_uring is not available; falling back to the epoll backend";
 /// The files that the warning must refer the operator to.
 const REMEDIES: [&str; 3] =
-    ["tuning/host/seccomp.json", "tuning/host/kontiki.service", "docs/internals/io-backends.md"];
+    ["tuning/host/seccomp.json", "tuning/host/kontiki.service", "docs/guides/tuning.md"];
 
 /// The maximum wait for a server to exit when io_uring is required but unavailable.
 const EXIT_TIMEOUT: Duration = HANG_TIMEOUT;

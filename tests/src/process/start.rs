@@ -40,22 +40,23 @@ pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
     Ok(costs.to_string())
 }
 
-/// Evaluates the median start on each of `drivers`, or with the flags of `binary` alone if the list is empty.
+/// Evaluates the median start on each of `backends`, or with the flags of `binary` alone if the list is
+/// empty.
 ///
 /// # Errors
 ///
 /// Fails if the server does not become healthy, writes too much, or uses too much disk space.
-pub fn health(binary: &Binary, drivers: &[&str], targets: &mut Targets) -> CheckResult {
-    if drivers.is_empty() {
+pub fn health(binary: &Binary, backends: &[&str], targets: &mut Targets) -> CheckResult {
+    if backends.is_empty() {
         let costs = StartupCosts::measure(binary, HEALTH_STARTS)?;
         costs.check(HEALTH_STARTS / 2, targets)?;
         return Ok(costs.to_string());
     }
     let mut all = Vec::new();
-    for driver in drivers {
+    for backend in backends {
         let mut binary = binary.clone();
-        binary.flags.push(format!("--kontiki-driver={driver}"));
-        all.push(format!("{driver}: {}", health(&binary, &[], targets)?));
+        binary.flags.push(format!("--kontiki-driver={backend}"));
+        all.push(format!("{backend}: {}", health(&binary, &[], targets)?));
     }
     Ok(all.join("; "))
 }

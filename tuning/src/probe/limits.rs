@@ -32,7 +32,7 @@ pub struct DescriptorBudget {
     /// The maximum number of history files that are kept open for reads from the page cache. This covers at
     /// most 16 GiB of history.
     ///
-    /// The same number of descriptors is left for WAL segments and for deleted files whose space is still
+    /// An equal number of descriptors is left for WAL segments and for deleted files whose space is still
     /// being freed.
     pub history_files: usize,
 }
@@ -78,7 +78,7 @@ pub fn check_memlock(bytes: Option<u64>) -> Result<(), ProbeError> {
     match bytes {
         Some(bytes) if bytes < MEMLOCK_BYTES_MIN => Err(ProbeError(format!(
             "the locked memory limit is {} KiB, but io_uring needs {} KiB: raise the limit \
-             (ulimit -l, LimitMEMLOCK=) or grant the IPC_LOCK capability",
+             (ulimit -l, LimitMEMLOCK=)",
             bytes / 1024,
             MEMLOCK_BYTES_MIN / 1024
         ))),

@@ -293,7 +293,7 @@ impl Lessor {
         if expires_at <= now {
             return Renewal::Blocked(RenewalBlocker::Revocation);
         }
-        if (timer.checkpoint_proposed || timer.remaining > 0) && !seeded::is(Bug::OutdatedNote) {
+        if (timer.checkpoint_proposed || timer.remaining > 0) && !seeded::is(Bug::KeepLeaseCheckpoint) {
             return Renewal::Blocked(RenewalBlocker::CheckpointClear);
         }
         if !seeded::is(Bug::ForgetRenewal) {

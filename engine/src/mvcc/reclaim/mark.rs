@@ -57,7 +57,7 @@ impl ObsoleteScan {
 /// Returns whether a tombstone at revision `main` is obsolete. One exactly at the watermark is still needed
 /// by watches.
 pub fn is_obsolete_tombstone(main: Revision, watermark: Revision) -> bool {
-    main < watermark || (main == watermark && seeded::is(Bug::FreeTombstoneAtFloor))
+    main < watermark || (main == watermark && seeded::is(Bug::FreeTombstoneAtCompaction))
 }
 
 impl Reclaim {

@@ -124,7 +124,7 @@ pub fn is_record_needed<W: WritePages>(
     watermark: Revision,
     watermark_last_seq: Seq,
 ) -> Result<bool, CacheMiss> {
-    if seeded::is(Bug::LoseMovedRecord) && record.seq().0.is_multiple_of(5) {
+    if seeded::is(Bug::LoseRewrittenRecord) && record.seq().0.is_multiple_of(5) {
         return Ok(false);
     }
     if record.main() > watermark {

@@ -140,8 +140,8 @@ impl ProcessRun<'_> {
     fn reload_batch(&mut self) {
         while let Err(miss) = values(&self.writer, self.root) {
             assert!(self.may_miss, "{miss:?} although nothing was evicted");
-            let wanted = self.loader.load(&mut self.writer, &mut self.disk, miss.page);
-            assert_eq!(wanted, Ok(LoadStatus::Ready));
+            let status = self.loader.load(&mut self.writer, &mut self.disk, miss.page);
+            assert_eq!(status, Ok(LoadStatus::Ready));
         }
     }
 }

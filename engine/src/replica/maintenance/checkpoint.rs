@@ -206,7 +206,7 @@ impl Checkpointer {
         let (root, state) = store.publish_for_checkpoint()?;
         views.publish(store, root, state);
         let mut meta = CheckpointMeta { root, state, applied: status.published, mark };
-        if seeded::is(Bug::CheckpointClaimsMore) {
+        if seeded::is(Bug::CheckpointIndexTooHigh) {
             meta.applied.index += 1;
         }
         if seeded::is(Bug::ForgetCompaction) {

@@ -350,8 +350,8 @@ fn build_header(
     let view = store.view();
     let mut rows = Vec::new();
     let is_omitted = |table: &Table| match table {
-        Table::Lease => seeded::is(Bug::TransferWithoutLeases),
-        Table::Auth => seeded::is(Bug::TransferWithoutUsers),
+        Table::Lease => seeded::is(Bug::SnapshotWithoutLeases),
+        Table::Auth => seeded::is(Bug::SnapshotWithoutUsers),
         _ => false,
     };
     for table in METADATA_TABLES.into_iter().filter(|table| !is_omitted(table)) {
@@ -360,7 +360,7 @@ fn build_header(
             rows.push((table, key.to_vec(), value.to_vec()));
         }
     }
-    if seeded::is(Bug::TransferClaimsMore) {
+    if seeded::is(Bug::SnapshotIndexTooHigh) {
         applied.index += 1;
     }
     Ok(SnapshotHeader {

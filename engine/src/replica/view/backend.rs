@@ -50,7 +50,7 @@ pub trait ReadStore {
     ///
     /// # Errors
     ///
-    /// Returns [`Fatal::Damaged`] if the data is corrupt.
+    /// Returns [`Fatal::Corrupt`] if the data is corrupt.
     fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal>;
 
     /// Begins a linearizable read; see [`Replica::read_index`].

@@ -110,7 +110,7 @@ impl Spool {
             // Repeat the last acknowledgement so that the sender does not time out during the final sync.
             return Some(self.acknowledged);
         }
-        let accept_duplicate = seeded::is(Bug::TakePieceTwice) && chunk.start() < self.next;
+        let accept_duplicate = seeded::is(Bug::ProcessChunkTwice) && chunk.start() < self.next;
         if chunk.start() != self.next && !accept_duplicate {
             // If writes are pending, the acknowledgement is sent when they complete.
             return self.actions.is_empty().then_some(self.next);

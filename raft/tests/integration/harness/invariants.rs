@@ -231,9 +231,9 @@ impl Invariants {
             assert!(peer.inflight_count <= config.inflight_count_max, "{peer:?}");
             assert!(peer.state == ProgressState::Replicate || peer.inflight_count == 0, "{peer:?}");
         }
-        let own = |index: LogIndex| raft.term_at(index) == Some(raft.term());
+        let is_current_term = |index: LogIndex| raft.term_at(index) == Some(raft.term());
         let last = status.last_index;
-        if own(last) && own(last.prev()) {
+        if is_current_term(last) && is_current_term(last.prev()) {
             let bytes = |index| {
                 let term = raft.term_at(LogIndex(index)).expect("uncommitted entries are in memory");
                 self.entries.get(&(LogIndex(index), term)).map_or(0, |known| known.entry.data.len() as u64)

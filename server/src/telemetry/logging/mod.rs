@@ -154,8 +154,12 @@ impl Logger {
     ///
     /// Call this only before the process exits. It must not be called from a running event loop.
     pub fn flush(&self) {
+        self.flush_within(FLUSH_WAIT);
+    }
+
+    fn flush_within(&self, timeout: Duration) {
         // Both steps have a deadline, so that a blocked output cannot prevent the process from exiting.
-        let deadline = Instant::now() + FLUSH_WAIT;
+        let deadline = Instant::now() + timeout;
         let (done, wait) = sync_channel(1);
         let mut message = Message::Flush(done);
         while let Err(TrySendError::Full(rejected)) = self.queue.try_send(message) {
@@ -217,6 +221,9 @@ impl Writer {
 mod tests {
     use super::*;
 
+    /// A timeout that never expires in a test that works.
+    const NO_TIMEOUT: Duration = Duration::from_secs(600);
+
     fn lines_of(path: &std::path::Path) -> Vec<serde_json::Value> {
         let text = std::fs::read_to_string(path).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -232,7 +239,7 @@ mod tests {
     fn json_line_has_etcds_keys() {
         let (log, file) = file_logger(Level::Info);
         log.named("raft").info("closing etcd server", &[("name", &"a"), ("count", &3u64), ("on", &true)]);
-        log.flush();
+        log.flush_within(NO_TIMEOUT);
         let line = &lines_of(file.path())[0];
         assert_eq!(line["level"], "info");
         assert_eq!(line["logger"], "raft");
@@ -249,7 +256,7 @@ mod tests {
         log.info("b", &[]);
         log.warn("c", &[]);
         log.error("d", &[]);
-        log.flush();
+        log.flush_within(NO_TIMEOUT);
         let messages: Vec<_> = lines_of(file.path()).iter().map(|line| line["msg"].clone()).collect();
         assert_eq!(messages, ["c", "d"]);
     }
@@ -281,7 +288,7 @@ mod tests {
                 scope.spawn(move || (0..200).for_each(|n| log.info("line", &[("n", &n)])));
             }
         });
-        log.flush();
+        log.flush_within(NO_TIMEOUT);
         assert_eq!(lines_of(file.path()).len(), 800);
     }
 

@@ -100,30 +100,30 @@ impl ThreadMetrics {
     /// Adds everything that this thread and its `dispatcher` have counted to the shared registry.
     pub fn flush(&self, dispatcher: &Dispatcher) {
         self.flush_local();
-        let (shared, own) = (&self.shared, &self.dispatcher);
+        let (shared, local) = (&self.shared, &self.dispatcher);
         for row in dispatcher.client_versions().rows() {
             for (kind, total) in [("unary", row.unary), ("stream", row.streams)] {
-                let series = own.client_requests.get([row.version.clone(), kind.to_owned()], |labels| {
+                let series = local.client_requests.get([row.version.clone(), kind.to_owned()], |labels| {
                     (shared.client_requests.with_label_values(labels), Contribution::default())
                 });
                 series.1.update_counter(&series.0, total);
             }
         }
         let (watches, events) = dispatcher.watch_counts();
-        own.watch_streams.update_gauge(&shared.watch_streams, watches.streams as u64);
-        own.watchers.update_gauge(&shared.watchers, watches.watchers as u64);
-        own.slow_watchers.update_gauge(&shared.slow_watchers, watches.unsynced as u64);
-        own.pending_events.update_gauge(&shared.pending_events, watches.queued as u64);
-        own.events.update_counter(&shared.events, events);
+        local.watch_streams.update_gauge(&shared.watch_streams, watches.streams as u64);
+        local.watchers.update_gauge(&shared.watchers, watches.watchers as u64);
+        local.slow_watchers.update_gauge(&shared.slow_watchers, watches.unsynced as u64);
+        local.pending_events.update_gauge(&shared.pending_events, watches.queued as u64);
+        local.events.update_counter(&shared.events, events);
         let operations = dispatcher.operation_counts();
-        own.ranges.update_counter(&shared.ranges, operations.ranges);
-        own.puts.update_counter(&shared.puts, operations.puts);
-        own.deletes.update_counter(&shared.deletes, operations.deletes);
-        own.txns.update_counter(&shared.txns, operations.txns);
+        local.ranges.update_counter(&shared.ranges, operations.ranges);
+        local.puts.update_counter(&shared.puts, operations.puts);
+        local.deletes.update_counter(&shared.deletes, operations.deletes);
+        local.txns.update_counter(&shared.txns, operations.txns);
         let stats = dispatcher.call_stats();
         let (received, sent) = stats.bytes();
-        own.received_bytes.update_counter(&shared.client_received_bytes, received);
-        own.sent_bytes.update_counter(&shared.client_sent_bytes, sent);
+        local.received_bytes.update_counter(&shared.client_received_bytes, received);
+        local.sent_bytes.update_counter(&shared.client_sent_bytes, sent);
         for (route, counts) in stats.counts().iter().enumerate() {
             self.grpc.update_counts(route, counts);
         }

@@ -111,7 +111,7 @@ const SLOW_REQUESTS: &str = r#"
 
 A KV request that takes longer than `--warning-apply-duration` (default 100 ms) is logged as
 `apply request took too long`. Any other unary request that takes longer than
-`--warning-unary-request-duration` (default 300 ms) is logged as `request stats`. Visitor thread logs at most
+`--warning-unary-request-duration` (default 300 ms) is logged as `request stats`. Each thread logs at most
 ten requests per second, and `suppressed` gives the number that were skipped since the previous
 message. Keys and values are never logged.
 

@@ -131,6 +131,7 @@ macro_rules! metrics {
         }
 
         impl Default for Metrics {
+            #[allow(clippy::needless_update, reason = "some metrics set every field of their definition")]
             fn default() -> Metrics {
                 let registry = Registry::new();
                 Metrics {
@@ -145,6 +146,7 @@ macro_rules! metrics {
 
         /// The title of each section, with the Prometheus type and the definition of each of its metrics.
         #[cfg(test)]
+        #[allow(clippy::needless_update, reason = "some metrics set every field of their definition")]
         pub(super) const SECTIONS: &[(&str, &[(&str, Definition)])] = &[$(($section, &[$((
             <$type as Metric>::TYPE,
             Definition { name: $name, help: $help, $($($key: $value,)*)? ..Definition::PLAIN },

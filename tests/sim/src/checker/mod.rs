@@ -642,8 +642,8 @@ impl Checker {
     fn alarm_may_be(&self, call: &Call, raised: bool) -> bool {
         let flips = |to: bool| {
             self.calls.iter().filter(move |other| {
-                let wanted = if to { AlarmAction::Activate } else { AlarmAction::Deactivate };
-                matches!(&other.request, Request::Alarm(action, AlarmKind::NoSpace) if *action == wanted)
+                let expected = if to { AlarmAction::Activate } else { AlarmAction::Deactivate };
+                matches!(&other.request, Request::Alarm(action, AlarmKind::NoSpace) if *action == expected)
                     && !matches!(other.reply, Some(Reply::Error(_)))
             })
         };

@@ -1,7 +1,7 @@
 //! Cases for users, roles, tokens and permissions (rows `auth`).
 //!
-//! The first cases create the users that the later ones need: `root`, and `ann`, who may read the keys in
-//! `[a, c)`, write `b`, and read and write all keys from `x` on.
+//! The first cases create the users that the later ones need: `root`, and `ann`. The user `ann` may read the
+//! keys in `[a, c)`, write `b`, and read and write all keys from `x` on.
 
 use crate::harness::proto::authpb::permission::Type;
 use crate::harness::proto::authpb::{Permission, UserAddOptions};

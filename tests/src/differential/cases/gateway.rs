@@ -27,8 +27,8 @@ pub const CASES: &[Case] = &[
                 ("kv/deleterange", r#"{"key":"Zm9v","prev_kv":true}"#),
                 ("kv/compaction", r#"{"revision":"2"}"#),
                 ("kv/compaction", r#"{"revision":"2"}"#),
-                ("lease/grant", r#"{"ID":"7","DEFAULT_TTL_SECONDS":"100"}"#),
-                ("lease/grant", r#"{"ID":7,"DEFAULT_TTL_SECONDS":100}"#),
+                ("lease/grant", r#"{"ID":"7","TTL":"100"}"#),
+                ("lease/grant", r#"{"ID":7,"TTL":100}"#),
                 ("kv/lease/timetolive", r#"{"ID":7,"keys":true}"#),
                 ("lease/leases", "{}"),
                 ("kv/lease/revoke", r#"{"ID":7}"#),
@@ -60,8 +60,7 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["http/4/lines"],
         run: |p| {
-            let _ =
-                p.post("/v3/lease/grant", &[], r#"{"ID":"8","DEFAULT_TTL_SECONDS":"100"}"#, normalize_json);
+            let _ = p.post("/v3/lease/grant", &[], r#"{"ID":"8","TTL":"100"}"#, normalize_json);
             let _ = p.post("/v3/lease/keepalive", &[], r#"{"ID":"8"}"#, normalize_json);
             let _ = p.post("/v3/lease/keepalive", &[], r#"{"ID":"9"}"#, normalize_json);
             let _ = p.post("/v3/lease/revoke", &[], r#"{"ID":"8"}"#, normalize_json);

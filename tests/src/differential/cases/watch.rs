@@ -94,8 +94,8 @@ pub const CASES: &[Case] = &[
             let mut w = WatchPair::open(p);
             let rejected = w.create(watch_range("b", "a"));
             w.pair().expect(
-                rejected.cancel_reason == "an empty range is rejected with etcd's cancel reason",
-                "the reason",
+                rejected.cancel_reason == "mvcc: watcher range is empty",
+                "an empty range is rejected with etcd's cancel reason",
             );
             w.create(watch_range("b", "b"));
             w.create(watch_range("", "\0\0"));

@@ -114,7 +114,7 @@ pub struct Call {
 pub struct ClientRecord {
     /// The calls, in the order in which they were made.
     pub calls: Vec<Call>,
-    /// The errors that directly followed another error. A user who retries once would still see them.
+    /// The errors that directly followed another error. A client that retries once would still see them.
     pub failed_twice: Vec<String>,
     /// A description of an error that no fault can explain, if there was one.
     pub unexpected_error: Option<String>,

@@ -29,7 +29,8 @@ struct Line {
     value: String,
     from: String,
     found: String,
-    refused: bool,
+    #[serde(rename = "refused")]
+    compare_failed: bool,
 }
 
 /// The time at which the writes of the initial state end. Writes left pending by earlier rounds may take
@@ -154,7 +155,7 @@ fn lines(state: &BTreeMap<Bytes, KeyValue>, history: &History, calls: &[Call]) -
                 kind: "swap",
                 from: by_revision.get(&(&change.key, *from)).map(|value| text(value)).unwrap_or_default(),
                 found: found(&change.key),
-                refused: compare_failed,
+                compare_failed,
                 ..write(&change.key, change.value.as_ref())
             }],
         };

@@ -1,11 +1,10 @@
 //! Measures the time that WAL recovery takes with a cold page cache.
 //!
-//! Usage: `cargo run --release -p kontiki-engine --example recover_bench [WAL MiB] [bytes per block]`. Run it
-//! as root, or the page cache cannot be dropped.
+//! Usage: `cargo run --release -p kontiki-microbenches --bin recover_bench [WAL MiB] [bytes per block]`. Run
+//! it as root, or the page cache cannot be dropped.
 //!
 //! The benchmark writes a WAL in the temporary directory. It recovers the WAL after a simulated kill and
 //! after a graceful shutdown, each time with 100%, 80% and 0% of the entries already applied.
-#![allow(clippy::disallowed_methods, reason = "the benchmark measures time and drops the page cache")]
 
 use std::time::Instant;
 

@@ -1,14 +1,13 @@
 //! Tests of individual gRPC calls as a client sees them. They cover the behaviour of grpc-go on etcd's
 //! plaintext port that Kontiki reproduces.
 
-mod support;
-
 use net::grpc::{CallStats, Code, Config, Server, Status};
 use net::h2::frame::{flag, kind};
 use net::h2::{self, abuse};
 use std::rc::Rc;
 use std::time::Duration;
-use support::*;
+
+use crate::support::*;
 
 const HEAD: &str = ":status=200, content-type=application/grpc";
 const OK: &str = "grpc-status=0, grpc-message= end";

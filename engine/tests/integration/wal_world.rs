@@ -1,8 +1,6 @@
 //! A test harness that runs a WAL on a simulated disk, together with a model of the states that recovery may
 //! return after a crash.
 
-#![allow(dead_code, reason = "each test binary uses a different subset")]
-
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Benchmarks the index B+tree in isolation: random puts in batches, gets, a scan and range counts.
 //!
-//! Run it with `cargo run --release -p kontiki-engine --example index_bench [KEYS]`. Results are in CPU time
-//! of one thread.
+//! Run it with `cargo run --release -p kontiki-microbenches --bin index_bench [KEYS]`. Results are in CPU
+//! time of one thread.
 //!
 //! Pages are held in a vector, and publishing only advances the batch number. A retired page is reused in the
 //! next batch, as it would be in a store without readers.

@@ -2,8 +2,6 @@
 //!
 //! Every fault must be either detected or harmless. Recovery must never return an entry that was not written.
 
-mod wal_world;
-
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -15,7 +13,8 @@ use engine::wal::inspect::{self, CheckResult};
 use engine::wal::layout::{HEADER_BYTES, Header};
 use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Mode, Recovered, Writer, open, recover};
-use wal_world::{IDENTITY, World, config, segments};
+
+use crate::wal_world::{IDENTITY, World, config, segments};
 
 const DSYNC: Mode = Mode::Dsync { depth: 4 };
 
@@ -84,8 +83,8 @@ fn recover_and_classify(world: &World, disk: &mut MemDisk) -> FaultEffect {
     match recover(disk, IDENTITY, world.applied, Voters::Single) {
         Ok(recovered) => {
             assert!(prefix(&recovered), "recovery returned entries that were never written");
-            let whole = recovered.last() == state.last() && recovered.hard_state.term == state.term;
-            if whole { FaultEffect::Harmless } else { FaultEffect::MistakenForTorn }
+            let is_complete = recovered.last() == state.last() && recovered.hard_state.term == state.term;
+            if is_complete { FaultEffect::Harmless } else { FaultEffect::MistakenForTorn }
         }
         Err(RecoverError::Corrupt { .. } | RecoverError::CommitLost { .. } | RecoverError::Format { .. }) => {
             let recovered = recover(disk, IDENTITY, world.applied, Voters::Multiple);
@@ -221,11 +220,11 @@ fn crash_during_startup_preserves_the_recovering_status() {
         open(disk, &recovered, config(DSYNC), 11)?;
         Ok(recovered.status)
     };
-    let mut whole = world.disk.clone();
-    let status = start(&mut whole).unwrap();
+    let mut intact = world.disk.clone();
+    let status = start(&mut intact).unwrap();
     assert!(matches!(status, RecoveryStatus::Recovering { .. }));
     // Only the last operations of a startup modify the disk.
-    let operations = whole.operations() - 20..whole.operations();
+    let operations = intact.operations() - 20..intact.operations();
     for (nth, seed) in operations.flat_map(|nth| (0..8).map(move |seed| (nth, seed))) {
         let mut disk = world.disk.clone();
         disk.inject(nth, Fault::PowerCut);
@@ -493,9 +492,9 @@ fn nothing_is_acknowledged_after_any_operation_fails() {
         }
         (world, false)
     };
-    let (whole, _) = trace(None);
+    let (intact, _) = trace(None);
     let mut failures = 0;
-    for operation in 4..whole.disk.operations() {
+    for operation in 4..intact.disk.operations() {
         let (mut world, failed) = trace(Some(operation));
         failures += usize::from(failed);
         world.disk.crash(&mut Pcg::new(operation));
@@ -680,8 +679,8 @@ fn entry_is_discarded_if_the_block_that_replaced_it_is_lost() {
     world.writer.push_truncate(50, keep);
     world.writer.push_entries(51, &[Entry { term: 5, index: 3, kind: 0, data: "final".into() }]);
     write_all(&mut world.writer, &mut world.disk);
-    let whole = recover(&mut world.disk, IDENTITY, applied, Voters::Multiple).unwrap();
-    assert_eq!((whole.entries.len(), whole.status), (0, RecoveryStatus::Intact));
+    let intact = recover(&mut world.disk, IDENTITY, applied, Voters::Multiple).unwrap();
+    assert_eq!((intact.entries.len(), intact.status), (0, RecoveryStatus::Intact));
     let recovered = recover(&mut before, IDENTITY, applied, Voters::Multiple).unwrap();
     assert_eq!((recovered.last(), recovered.entries), (applied, vec![]));
     // Entry 4 has an earlier term than the applied entry, so it is not part of the recovery target.

@@ -3,13 +3,12 @@
 //! Recovery must find everything that was reported as durable, must return nothing that was not written, and
 //! must never report a torn tail as corruption.
 
-mod wal_world;
-
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
 use engine::wal::recover::Voters;
 use engine::wal::{EntryId, Mode, open, recover};
-use wal_world::{IDENTITY, World, config};
+
+use crate::wal_world::{IDENTITY, World, config};
 
 const MODES: [Mode; 3] = [Mode::Dsync { depth: 4 }, Mode::Dsync { depth: 1 }, Mode::Fdatasync];
 

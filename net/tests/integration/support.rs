@@ -7,7 +7,6 @@
 //! - `Hold` does not respond, so that the test can.
 //! - `Big` responds with the number of bytes given in its request.
 //! - `Chat` is a bidirectional stream that echoes each message.
-#![allow(dead_code, reason = "each test file uses only some of these helpers")]
 
 use net::grpc::{CallId, Config, Event, Lookup, MethodId, MethodKind, Server, Status};
 use net::h2::frame::{self, Frame, flag, kind};

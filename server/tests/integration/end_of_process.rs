@@ -52,7 +52,7 @@ struct ChildProcess {
 
 fn child_as(role: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "child", "--nocapture"]).env(ROLE, role);
+    command.args(["--exact", "end_of_process::child", "--nocapture"]).env(ROLE, role);
     command
 }
 

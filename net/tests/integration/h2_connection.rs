@@ -1,14 +1,13 @@
 //! Tests of connection-level behaviour: the handshake, limits, timeouts and shutdown. They also check that no
 //! input, however it is split, makes the server panic, hang or use unbounded memory.
 
-mod support;
-
 use net::grpc::{Code, Status};
 use net::h2::abuse;
 use net::h2::frame::{flag, kind};
 use proptest::prelude::*;
 use std::time::{Duration, Instant};
-use support::*;
+
+use crate::support::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -441,17 +440,17 @@ fn events_and_headers(client: &mut Client) -> (Vec<String>, Vec<String>) {
 #[test]
 fn result_does_not_depend_on_how_the_input_is_split() {
     let bytes = conversation();
-    let mut whole = Client::with(config());
-    whole.feed(&bytes);
-    assert!(whole.error.is_none());
-    let expected = events_and_headers(&mut whole);
+    let mut unsplit = Client::with(config());
+    unsplit.feed(&bytes);
+    assert!(unsplit.error.is_none());
+    let expected = events_and_headers(&mut unsplit);
     assert_eq!((expected.0.len(), expected.1.len()), (9, 8), "{expected:?}");
     for cut in 1..bytes.len() {
         let mut client = Client::with(config());
         client.feed(&bytes[..cut]);
         client.feed(&bytes[cut..]);
         assert_eq!(events_and_headers(&mut client), expected, "cut at {cut}");
-        assert_eq!(client.body.len(), whole.body.len(), "cut at {cut}");
+        assert_eq!(client.body.len(), unsplit.body.len(), "cut at {cut}");
     }
     let mut client = Client::with(config());
     for byte in &bytes {
@@ -465,11 +464,11 @@ proptest! {
 
     #[test]
     fn corrupted_input_never_panics(
-        damage in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
+        corruptions in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         cuts in proptest::collection::vec(any::<prop::sample::Index>(), 0..8),
     ) {
         let mut bytes = conversation();
-        for (at, byte) in damage {
+        for (at, byte) in corruptions {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
