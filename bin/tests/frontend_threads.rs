@@ -68,7 +68,7 @@ impl Server {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id())).unwrap();
         let user_ticks = |thread: std::fs::DirEntry| {
             let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
-            stat.split_once("(front)")?.1.split_whitespace().nth(11)?.parse::<u64>().ok()
+            stat.split_once("(frontend)")?.1.split_whitespace().nth(11)?.parse::<u64>().ok()
         };
         let mut ticks: Vec<u64> = threads.flatten().filter_map(user_ticks).collect();
         ticks.sort_unstable();

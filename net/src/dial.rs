@@ -1,10 +1,10 @@
 //! Outgoing sockets for connections to other members.
 //!
-//! The sockets are created here because neither I/O backend can set the required options before connecting.
-//! [`dial`] starts a non-blocking connect and returns immediately. The first write then waits until the
-//! connection is established, or returns the connect error. The same code therefore serves both backends, and
-//! both TCP and Unix sockets. Like [`listen`](crate::listen), this module is an exception to the rule that
-//! this crate does no I/O.
+//! The sockets are created here because neither I/O backend (io_uring through glommio, or epoll through
+//! tokio) can set the required options before connecting. [`dial`] starts a non-blocking connect and returns
+//! immediately. The first write then waits until the connection is established, or returns the connect error.
+//! The same code therefore serves both backends, and both TCP and Unix sockets. Like
+//! [`listen`](crate::listen), this module is an exception to the rule that this crate does no I/O.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,8 +29,9 @@ pub enum Address {
 #[derive(Debug)]
 pub struct OutboundSocket(Socket);
 
-/// Aggressive TCP keep-alive for peer connections. Connections between followers are mostly idle, and a dead
-/// one must be detected before an election needs it.
+/// TCP keep-alive for peer connections: the kernel probes a connection after 60 seconds of silence, and then
+/// every 60 seconds. Connections between followers are mostly idle, so without the probes a dead one could go
+/// unnoticed until an election needs it.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(60));
 

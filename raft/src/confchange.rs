@@ -11,6 +11,8 @@
 //!
 //! This module rejects only changes that would break consensus. Checking whether members are started,
 //! connected or allowed to join is the caller's responsibility.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -5,6 +5,9 @@
 //! to that text. It has no clock, disk, socket or thread, and its random numbers come from a seed. The caller
 //! supplies events and carries out the resulting work, so the server and the simulator run the same code.
 //!
+//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
+//! `raft::read_index`).
+//!
 //! # Driving a member
 //!
 //! Create a [`Raft`] with [`Raft::bootstrap`] for a new cluster, or with [`Raft::new`] after a restart or to

@@ -16,6 +16,9 @@
 //!
 //! The transport may lose, duplicate, delay and reorder messages. The caller chooses the encoding, and
 //! streams the data of a snapshot separately from the `Snapshot` message.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
+//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use bytes::Bytes;
 
@@ -98,7 +101,7 @@ pub enum Payload {
         round: ReadRound,
         /// Whether the reply counts toward a quorum. It is `false` while the follower is recovering from data
         /// loss, although the follower still stores entries.
-        counting: bool,
+        counts_for_quorum: bool,
     },
     /// Tells a follower that the leader is still active.
     Heartbeat {

@@ -64,9 +64,9 @@ struct OpenWrite {
 }
 
 impl Outbox {
-    /// Opens a write if none is open, and returns its position. That is enough to persist a new term or vote,
-    /// because every write carries the hard state.
-    pub(crate) fn open(&mut self) -> LogPosition {
+    /// Opens a WAL write if none is open, and returns its position. That is enough to persist a new term or
+    /// vote, because every write carries the hard state.
+    pub(crate) fn open_write(&mut self) -> LogPosition {
         if self.open.is_none() {
             self.open = Some(OpenWrite::default());
             self.tail = self.tail.next();
@@ -76,7 +76,7 @@ impl Outbox {
 
     /// Returns the entries of the open write, opening one if necessary.
     pub(crate) fn entries(&mut self) -> &mut Vec<Entry> {
-        &mut self.open_write().entries
+        &mut self.open_write_mut().entries
     }
 
     /// Discards the entries at `from` and later.
@@ -85,7 +85,7 @@ impl Outbox {
     /// them is enough. Otherwise earlier writes may contain some of them, so the write also carries a
     /// truncation.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
-        let open = self.open_write();
+        let open = self.open_write_mut();
         let kept = open.entries.partition_point(|entry| entry.index < from);
         open.entries.truncate(kept);
         if kept == 0 {
@@ -95,7 +95,7 @@ impl Outbox {
 
     /// Adds a snapshot to the open write. It supersedes the entries and the truncation already in that write.
     pub(crate) fn snapshot(&mut self, meta: SnapshotMeta) {
-        let open = self.open_write();
+        let open = self.open_write_mut();
         open.truncate_from = None;
         open.entries.clear();
         open.conf_state = Some(meta.conf_state.clone());
@@ -103,7 +103,7 @@ impl Outbox {
     }
 
     pub(crate) fn conf_state(&mut self, conf_state: ConfState) {
-        self.open_write().conf_state = Some(conf_state);
+        self.open_write_mut().conf_state = Some(conf_state);
     }
 
     /// Returns the position of the newest write. When it is durable, so is every change made up to now.
@@ -177,8 +177,8 @@ impl Outbox {
         self.snapshot_requests.pop_front()
     }
 
-    fn open_write(&mut self) -> &mut OpenWrite {
-        self.open();
+    fn open_write_mut(&mut self) -> &mut OpenWrite {
+        self.open_write();
         self.open.as_mut().expect("a write was just opened")
     }
 }
@@ -203,13 +203,13 @@ mod tests {
     fn changes_join_the_open_write_until_it_is_polled() {
         let mut outbox = Outbox::default();
         assert_eq!(outbox.poll_append(HardState::default()), None);
-        assert_eq!(outbox.open(), LogPosition(1));
+        assert_eq!(outbox.open_write(), LogPosition(1));
         outbox.entries().push(entry(1));
-        assert_eq!(outbox.open(), LogPosition(1));
+        assert_eq!(outbox.open_write(), LogPosition(1));
         outbox.entries().push(entry(2));
         let taken = outbox.poll_append(HardState::default()).unwrap();
         assert_eq!((taken.position, taken.entries.len()), (LogPosition(1), 2));
-        assert_eq!(outbox.open(), LogPosition(2));
+        assert_eq!(outbox.open_write(), LogPosition(2));
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
     fn held_messages_are_released_by_position_then_insertion_order() {
         let mut outbox = Outbox::default();
         for _ in 0..2 {
-            outbox.open();
+            outbox.open_write();
             outbox.poll_append(HardState::default());
         }
         outbox.hold(LogPosition(2), message(2));
@@ -253,7 +253,7 @@ mod tests {
     #[should_panic(expected = "write 1 was reported durable, but the last polled write is 0")]
     fn reporting_an_unpolled_write_as_durable_panics() {
         let mut outbox = Outbox::default();
-        outbox.open();
+        outbox.open_write();
         outbox.persisted(LogPosition(1));
     }
 }

@@ -14,6 +14,9 @@
 //! state.
 //!
 //! This module corresponds to `tracker/progress.go` in etcd's Raft library.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
+//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use crate::config::Config;
 use crate::inflights::Inflights;
@@ -41,7 +44,7 @@ pub(crate) struct Progress {
     /// Whether the follower has responded since the last quorum check.
     pub(crate) active: bool,
     /// Whether the follower's log counts toward a quorum. It does not while the follower is recovering.
-    pub(crate) counting: bool,
+    pub(crate) counts_for_quorum: bool,
     /// The newest read round that was sent to the follower.
     pub(crate) round_sent: ReadRound,
     /// The newest read round that the follower has echoed.
@@ -64,7 +67,7 @@ impl Progress {
             next,
             state: ProgressState::Probe,
             active: false,
-            counting: true,
+            counts_for_quorum: true,
             round_sent: ReadRound(0),
             round_acked: ReadRound(0),
             sent_commit: LogIndex(0),
@@ -82,7 +85,7 @@ impl Progress {
 
     /// Returns the match index to use for quorum decisions, which is zero while the follower is recovering.
     pub(crate) fn quorum_match_index(&self) -> LogIndex {
-        if self.counting { self.match_index } else { LogIndex(0) }
+        if self.counts_for_quorum { self.match_index } else { LogIndex(0) }
     }
 
     pub(crate) fn is_paused(&self) -> bool {

@@ -8,6 +8,10 @@
 //!
 //! etcd enforces only the second limit (`server/etcdserver/v3_server.go`). Its Raft library offers the first
 //! as an option, but ignores the leader's own disk, which can fall far behind the followers.
+//!
+//! A member's *incarnation* is the number of times that it has been started before. A `seeded::is` condition
+//! selects a deliberate bug that the simulator must detect. It is always false in normal builds (see
+//! `raft::seeded`).
 
 use std::collections::BTreeMap;
 
@@ -221,7 +225,7 @@ impl Raft {
 
     /// Appends an entry of the current term to the log and to the open write, and returns its index.
     pub(crate) fn append_entry(&mut self, kind: EntryKind, data: Bytes) -> LogIndex {
-        let position = self.outbox.open();
+        let position = self.outbox.open_write();
         let entry = self.log.push(self.term, kind, data);
         let index = entry.index;
         self.pending_bytes += entry_bytes(entry);

@@ -11,6 +11,12 @@
 //!         a leader or a higher term appears; the election is lost; a quorum stops responding
 //! ```
 //! See thesis §3.3 and §9.6. This module corresponds to `raft.go` in etcd's Raft library.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A member's
+//! *incarnation* is the number of times that it has been started before. A *read round* is a numbered batch
+//! of linearizable reads that the leader confirms together (see `raft::read_index`). A `seeded::is` condition
+//! selects a deliberate bug that the simulator must detect. It is always false in normal builds (see
+//! `raft::seeded`).
 
 use std::collections::BTreeMap;
 
@@ -173,7 +179,7 @@ impl Raft {
         }
         let hard_state = HardState { term: BOOTSTRAP_TERM, ..HardState::default() };
         let mut raft = Self::new(config, Restored { hard_state, ..Restored::default() })?;
-        raft.hard_state_position = raft.outbox.open();
+        raft.hard_state_position = raft.outbox.open_write();
         for change in &changes {
             raft.bootstrap_index = raft.append_entry(EntryKind::ConfChange, change.encode());
         }
@@ -384,7 +390,7 @@ impl Raft {
             return;
         }
         (self.term, self.vote) = (term, vote);
-        self.hard_state_position = self.outbox.open();
+        self.hard_state_position = self.outbox.open_write();
     }
 
     /// Queues a message immediately. Use this for messages that do not depend on durable state.

@@ -30,17 +30,17 @@ mod tests {
     #[test]
     fn matches_the_reference_sequence() {
         // These are the first outputs of the reference implementation's demo, with seed 42 and stream 54.
-        let mut pcg = Pcg::new(42, 54);
-        let drawn: Vec<u32> = (0..3).map(|_| pcg.0.next_u32()).collect();
+        let mut rng = Pcg::new(42, 54);
+        let drawn: Vec<u32> = (0..3).map(|_| rng.0.next_u32()).collect();
         assert_eq!(drawn, [0xa15c_02b7, 0x7b47_f409, 0xba1d_3330]);
     }
 
     #[test]
     fn below_returns_every_value_under_the_bound_and_no_other() {
-        let mut pcg = Pcg::new(7, 1);
+        let mut rng = Pcg::new(7, 1);
         let mut seen = [false; 10];
         for _ in 0..1_000 {
-            seen[pcg.below(10) as usize] = true;
+            seen[rng.below(10) as usize] = true;
         }
         assert_eq!(seen, [true; 10]);
     }

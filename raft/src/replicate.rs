@@ -5,7 +5,16 @@
 //! sends entries while it is still writing them, and its own copy counts toward a quorum only when it is
 //! durable, like a follower's.
 //!
+//! The same messages confirm linearizable reads. Reads wait in numbered batches called *read rounds*. New
+//! reads join the *open* round. Once the leader has *closed* a round, its `Append` and `Heartbeat` messages
+//! carry the round's number, and followers repeat that number in their replies. Replies from a majority prove
+//! that the sender was still the leader after those reads began. The `read_index` module has the details.
+//!
 //! This module also decides when a member that lost acknowledged data has finished recovering.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
+//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
+//! (see `raft::seeded`).
 
 use crate::log::{RaftLog, entry_bytes};
 use crate::message::{AppendOutcome, Payload};
@@ -177,7 +186,7 @@ impl Raft {
         if first <= self.log.last_index() {
             self.truncate_from(first);
         }
-        let position = self.outbox.open();
+        let position = self.outbox.open_write();
         for entry in &fresh {
             self.log.push(entry.term, entry.kind, entry.data.clone());
         }
@@ -187,17 +196,17 @@ impl Raft {
 
     /// Removes the entry at `from` and all later entries, in memory and in the WAL.
     fn truncate_from(&mut self, from: LogIndex) {
-        self.outbox.open();
+        self.outbox.open_write();
         self.log.truncate(from);
         self.outbox.truncate(from);
     }
 
     /// Sends an `AppendReply` once all writes are durable. A recovering member marks the reply as not
-    /// counting and echoes round zero.
+    /// counting toward a quorum, and sends read round zero so that the reply confirms no read.
     pub(crate) fn reply_append(&mut self, to: MemberId, outcome: AppendOutcome, round: ReadRound) {
-        let counting = self.recovering.is_none();
-        let round = if counting { round } else { ReadRound(0) };
-        self.send_durable(to, Payload::AppendReply { outcome, round, counting });
+        let counts_for_quorum = self.recovering.is_none();
+        let round = if counts_for_quorum { round } else { ReadRound(0) };
+        self.send_durable(to, Payload::AppendReply { outcome, round, counts_for_quorum });
     }
 
     pub(crate) fn handle_heartbeat(&mut self, from: MemberId, commit: LogIndex, round: ReadRound) {
@@ -220,7 +229,7 @@ impl Raft {
             // The log already has every entry that the snapshot covers, so only the commit index changes.
             self.commit_to(index);
         } else if index > self.log.commit() {
-            let position = self.outbox.open();
+            let position = self.outbox.open_write();
             self.log.restore((index, term), position);
             self.switch_conf(meta.conf_state.clone());
             self.outbox.snapshot(meta);
@@ -260,15 +269,15 @@ impl Raft {
         from: MemberId,
         outcome: AppendOutcome,
         round: ReadRound,
-        counting: bool,
+        counts_for_quorum: bool,
     ) {
         let last = self.log.last_index();
         let is_leader = self.is_leader();
         let newest_round = self.reads.closed();
         let Some(progress) = self.peers.get_mut(&from).filter(|_| is_leader) else { return };
         progress.active = true;
-        let counts_again = counting && !progress.counting;
-        progress.counting = counting;
+        let counts_again = counts_for_quorum && !progress.counts_for_quorum;
+        progress.counts_for_quorum = counts_for_quorum;
         progress.round_acked = progress.round_acked.max(round.min(newest_round));
         match outcome {
             // No follower can match more than the leader's whole log, so the message is corrupt.
@@ -280,7 +289,7 @@ impl Raft {
                     Term(0) => hint_index,
                     term => self.log.find_conflict_by_term(hint_index.min(last), term).0,
                 };
-                if !counting {
+                if !counts_for_quorum {
                     progress.on_log_lost(hint.min(prev_index.prev()));
                 }
                 if progress.on_rejected(prev_index, hint) {
@@ -296,8 +305,9 @@ impl Raft {
     fn on_matched(&mut self, from: MemberId, index: LogIndex, counts_again: bool) {
         let first = self.log.first_index();
         let progress = self.peers.get_mut(&from).expect("the caller checked that the peer exists");
-        // A lower index comes from a late reply, or from the reply to a message of an older term, for which
-        // the follower did not compare logs.
+        // A probe checks the entry just before `progress.next`, so its reply acknowledges at least that
+        // entry. An index below that entry comes from a late reply, or from the reply to a message of an
+        // older term, for which the follower did not compare logs.
         let is_probe_reply = index >= progress.next.prev();
         let advanced = progress.on_matched(index);
         match progress.state {
@@ -328,7 +338,7 @@ impl Raft {
         // Send an `Append` to check the follower's log in two cases: it lacks entries, which may be in flight
         // or lost, or it is recovering (shown by round zero) and may have lost entries that it acknowledged.
         let lacks_entries = progress.match_index < last || progress.state == ProgressState::Probe;
-        let recovering = !progress.counting || round == ReadRound(0);
+        let recovering = !progress.counts_for_quorum || round == ReadRound(0);
         if progress.on_heartbeat_reply() && (lacks_entries || recovering) {
             self.send_append(from, true);
         }

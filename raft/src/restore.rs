@@ -1,5 +1,8 @@
 //! The state from which a member starts, and the validation that keeps a member from starting with
 //! inconsistent data from a corrupt disk.
+//!
+//! A member's *incarnation* is the number of times that it has been started before. A *read round* is a
+//! numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use bytes::Bytes;
 

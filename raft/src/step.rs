@@ -4,6 +4,10 @@
 //! The term is checked first (thesis §3.3). A higher term is adopted whatever the message type, except where
 //! that would let a disruptive member depose the leader (§4.2.3, §9.6). A message with a lower term never
 //! reaches a handler, although some are given a reply that carries the current term.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
+//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
+//! (see `raft::seeded`).
 
 use crate::confchange::ConfChange;
 use crate::message::{AppendOutcome, Message, Payload};
@@ -122,8 +126,8 @@ impl Raft {
             Payload::Append { prev_index, prev_term, entries, commit, round } => {
                 self.handle_append(from, (prev_index, prev_term), entries, commit, round);
             }
-            Payload::AppendReply { outcome, round, counting } => {
-                self.handle_append_reply(from, outcome, round, counting);
+            Payload::AppendReply { outcome, round, counts_for_quorum } => {
+                self.handle_append_reply(from, outcome, round, counts_for_quorum);
             }
             Payload::Heartbeat { commit, round } => self.handle_heartbeat(from, commit, round),
             Payload::HeartbeatReply { round } => self.handle_heartbeat_reply(from, round),

@@ -20,7 +20,7 @@
 //! part of it before sending it. This example builds a `Put` call and decodes it again, without a server.
 //!
 //! ```
-//! use kontiki_tests::differential::build::put;
+//! use kontiki_tests::harness::requests::put;
 //! use kontiki_tests::harness::proto::etcdserverpb::PutRequest;
 //! use kontiki_tests::harness::wire::{Request, messages};
 //! use prost::Message;

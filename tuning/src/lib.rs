@@ -4,7 +4,7 @@
 //!
 //! - [`probe`] queries the kernel and measures the disk, with one submodule for each property.
 //! - [`profile`] turns the results into settings, each with the reason for its value.
-//! - [`shape`] chooses the settings that depend on the kind of disk.
+//! - [`wal_sizes`] chooses the settings that depend on the disk's latency and capacity.
 //!
 //! The `kontiki tune` command uses these:
 //!
@@ -39,7 +39,7 @@ pub mod check;
 pub mod disk;
 pub mod probe;
 pub mod profile;
-pub mod shape;
+pub mod wal_sizes;
 
 /// A property of the host that prevents the server from using a feature.
 ///

@@ -15,7 +15,7 @@ use crate::ProbeError;
 use crate::probe::cpus::{self, DiskInterrupt};
 use crate::probe::flush::{self, FlushTimes};
 use crate::probe::{direct, limits, ring};
-use crate::shape::{WalSizes, wal_sizes};
+use crate::wal_sizes::{WalSizes, wal_sizes};
 
 /// With io_uring, `O_DSYNC` is preferred even if one write is slower by up to this factor, because several
 /// can be in flight at once.

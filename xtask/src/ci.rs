@@ -20,7 +20,7 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 3] = ["flags", "snapshot", "no-io-uring"];
+const CI_DEFAULT_BACKEND: [&str; 5] = ["flags", "snapshot", "no-io-uring", "bootstrap", "tls"];
 
 /// Process checks that CI also runs with a frontend thread.
 const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9", "race"];
@@ -29,8 +29,8 @@ const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9"
 const NIGHTLY_EACH_BACKEND: [&str; 4] = ["foreign-peers", "resource-limits", "watch", "tls"];
 
 /// Process checks that run nightly on the default I/O backend.
-const NIGHTLY_DEFAULT_BACKEND: [&str; 8] =
-    ["h2spec", "floods", "leases", "bootstrap", "stall", "reclaim", "lists", "cgroup"];
+const NIGHTLY_DEFAULT_BACKEND: [&str; 7] =
+    ["h2spec", "floods", "leases", "stall", "reclaim", "lists", "cgroup"];
 
 /// Process checks that also run nightly with a frontend thread.
 const NIGHTLY_FRONTEND_THREAD: [&str; 3] = ["watch", "tls", "lists"];
@@ -90,9 +90,7 @@ fn rust_checks() -> Vec<Step> {
         Step::cargo(["test", "--workspace"]),
         build_programs(),
         built("sim", &["--seeds", "200..600"]),
-        built("sim", &["--cluster", "0..300"]),
         built("sim", &["--disk-faults", "0..60"]),
-        built("sim", &["--faults"]),
     ]
 }
 
@@ -111,6 +109,7 @@ fn nightly_checks() -> Vec<Step> {
     // Comparing etcd with itself shows that the differential test reports no false differences.
     let mut steps = vec![built("differential", &["cases", "--subject", "tests/borrowed/bin/etcd36/etcd"])];
     steps.push(built("differential", &["timing"]));
+    steps.extend([built("sim", &["--cluster", "0..300"]), built("sim", &["--faults"])]);
     steps.extend(process_matrix(&NIGHTLY_DEFAULT_BACKEND, &NIGHTLY_EACH_BACKEND, &NIGHTLY_FRONTEND_THREAD));
     steps
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));

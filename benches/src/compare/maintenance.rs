@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::differential::build::del_range;
 use kontiki_tests::differential::http1;
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::remote_clients::{AffinityGuard, use_idle_priority};
+use kontiki_tests::harness::requests::del_range;
 use kontiki_tests::harness::wire::{Conn, Request};
 
 use super::contender::Contender;

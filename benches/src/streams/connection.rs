@@ -31,6 +31,8 @@ pub(super) struct GrpcConnection {
 
 /// The state of a call in flight.
 struct Call {
+    /// The path of the call's method, for error messages.
+    path: &'static str,
     /// The stream's send window, in bytes.
     window: i64,
     /// DATA bytes received since the last WINDOW_UPDATE for this stream.
@@ -74,7 +76,7 @@ impl GrpcConnection {
         let output = &mut self.http2.socket.output;
         output.extend_from_slice(&frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, stream));
         output.extend_from_slice(&block);
-        let call = Call { window: self.initial_window, received: 0, partial: Vec::new() };
+        let call = Call { path, window: self.initial_window, received: 0, partial: Vec::new() };
         self.open.insert(stream, call);
         stream
     }
@@ -105,15 +107,12 @@ impl GrpcConnection {
         let len = PREFIX_LEN + message.len();
         let call = self.open.get_mut(&stream).ok_or_else(|| {
             let reason = self.first_failure.as_deref().unwrap_or("the server reported no error");
-            io::Error::other(format!(
-                "cannot send on the {} stream because it has ended: {reason}",
-                self.path
-            ))
+            io::Error::other(format!("cannot send on stream {stream} because it has ended: {reason}"))
         })?;
         if self.http2.window.min(call.window) < len as i64 {
             return Err(io::Error::other(format!(
                 "cannot send a {} request: the server's flow-control window is exhausted",
-                self.path
+                call.path
             )));
         }
         self.http2.window -= len as i64;
@@ -154,10 +153,11 @@ impl GrpcConnection {
             // After a complete response, RST_STREAM only means that the server needs no more of the request
             // (RFC 9113 §8.1). It is a failure only if the call is still open.
             kind::RST_STREAM if self.open.contains_key(&frame.stream) => {
-                self.finish_call(
-                    frame.stream,
-                    Err(format!("the server reset the stream with error code {:?}", frame.payload)),
-                );
+                let error = match frame.payload.first_chunk().copied().map(u32::from_be_bytes) {
+                    Some(code) => format!("the server reset the stream with HTTP/2 error code {code}"),
+                    None => "the server reset the stream without an error code".to_owned(),
+                };
+                self.finish_call(frame.stream, Err(error));
             }
             kind::SETTINGS if frame.flags & kind::ACK == 0 => {
                 if let Some(window) = frame.initial_window() {

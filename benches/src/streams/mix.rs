@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::differential::build::{compare, del, del_range, get, op, put, range, txn};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{compare, del, del_range, get, op, put, range, txn};
 use load::{DRAIN_TIMEOUT, Latencies, LoadMode, Summary, Target, call_once};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use prost::Message;

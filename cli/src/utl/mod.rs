@@ -10,8 +10,8 @@ use clap::Subcommand;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  kontiki utl wal check /var/lib/kontiki
-  kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki";
+  kontiki utl wal check /var/lib/kontiki/data
+  kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

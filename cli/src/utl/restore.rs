@@ -22,10 +22,10 @@ use server::datadir::{DataDir, DataDirError};
 pub(super) const EXAMPLES: &str = "\
 Examples:
   Restore a single-member cluster:
-    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki
+    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data
 
   Restore the first of three members:
-    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki --name m1 \\
+    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data --name m1 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380 \\
       --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380";
 
@@ -43,11 +43,11 @@ pub(crate) struct RestoreArgs {
     wal_dir: Option<String>,
 
     /// Name of the restored member (default: default)
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     name: Option<String>,
 
     /// All members of the new cluster, as comma-separated NAME=URL pairs (default: only this member)
-    #[arg(long, value_name = "MEMBERS")]
+    #[arg(long, value_name = "MEMBERS", allow_hyphen_values = true)]
     initial_cluster: Option<String>,
 
     /// Token from which the IDs of the new cluster are derived (default: etcd-cluster)

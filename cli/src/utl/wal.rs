@@ -16,8 +16,8 @@ use server::datadir::{self, DataDir, DataDirError, LOCK_WAIT};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  kontiki utl wal check /var/lib/kontiki
-  kontiki utl wal cut --accept-data-loss /var/lib/kontiki";
+  kontiki utl wal check /var/lib/kontiki/data
+  kontiki utl wal cut --accept-data-loss /var/lib/kontiki/data";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -25,7 +25,7 @@ pub(crate) enum Command {
     ///
     /// The command does not modify the data directory. It exits with status 0 whenever it can
     /// produce a report, even if the report shows corruption.
-    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl wal check /var/lib/kontiki")]
+    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl wal check /var/lib/kontiki/data")]
     Check(DirArgs),
 
     /// Truncate a corrupt WAL so that the server can start again. This can lose acknowledged writes.
@@ -34,7 +34,7 @@ pub(crate) enum Command {
     /// from the first corrupt block onwards. Run "kontiki utl wal check" first to see which entries
     /// are affected.
     #[command(verbatim_doc_comment)]
-    #[command(after_help = "Example:\n  kontiki utl wal cut --accept-data-loss /var/lib/kontiki")]
+    #[command(after_help = "Example:\n  kontiki utl wal cut --accept-data-loss /var/lib/kontiki/data")]
     Cut {
         /// Confirm that the discarded entries may be lost; nothing is changed without this flag
         #[arg(long)]

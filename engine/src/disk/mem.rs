@@ -198,10 +198,10 @@ impl MemDisk {
     ///
     /// Each operation in flight is executed with probability one half. Unsynced data remains readable, as it
     /// would in the page cache. Pending injected faults are cleared.
-    pub fn kill(&mut self, pcg: &mut Pcg) {
+    pub fn kill(&mut self, rng: &mut Pcg) {
         for InFlight { op, submitted_at, .. } in std::mem::take(&mut self.in_flight) {
             self.clock += 1;
-            if pcg.one_in(2) {
+            if rng.one_in(2) {
                 // The process is dead, so there is no caller to report an error to.
                 let _ = self.execute(op, None, submitted_at);
             }
@@ -213,7 +213,7 @@ impl MemDisk {
     ///
     /// An arbitrary subset of the sectors that were not durable survives. Pending injected faults are
     /// cleared.
-    pub fn crash(&mut self, pcg: &mut Pcg) {
+    pub fn crash(&mut self, rng: &mut Pcg) {
         for InFlight { op, .. } in std::mem::take(&mut self.in_flight) {
             match op {
                 Op::Write { file, offset, data, .. } => {
@@ -223,7 +223,7 @@ impl MemDisk {
                         file.unsynced.push(UnsyncedWrite { offset, data, completed_at, written_at });
                     }
                 }
-                Op::Create { .. } | Op::Rename { .. } | Op::Remove { .. } if pcg.one_in(2) => {
+                Op::Create { .. } | Op::Rename { .. } | Op::Remove { .. } if rng.one_in(2) => {
                     // If the operation fails, it did not happen, which is also a valid outcome.
                     let _ = self.execute(op, None, 0);
                 }
@@ -232,7 +232,7 @@ impl MemDisk {
         }
         for file in self.files.values_mut() {
             for write in std::mem::take(&mut file.unsynced) {
-                apply_surviving_sectors(&mut file.stable, &write, pcg);
+                apply_surviving_sectors(&mut file.stable, &write, rng);
             }
             file.visible.clone_from(&file.stable);
         }
@@ -371,16 +371,16 @@ impl Disk for MemDisk {
 
 /// Copies a random subset of the sectors of `write` into `image`: none, all, a prefix, or each sector with
 /// probability one half.
-fn apply_surviving_sectors(image: &mut Vec<u8>, write: &UnsyncedWrite, pcg: &mut Pcg) {
+fn apply_surviving_sectors(image: &mut Vec<u8>, write: &UnsyncedWrite, rng: &mut Pcg) {
     let sectors = write.data.len().div_ceil(SECTOR);
-    let mode = pcg.below(4);
-    let prefix = pcg.below(sectors as u64 + 1) as usize;
+    let mode = rng.below(4);
+    let prefix = rng.below(sectors as u64 + 1) as usize;
     for sector in 0..sectors {
         let survives = match mode {
             0 => false,
             1 => true,
             2 => sector < prefix,
-            _ => pcg.one_in(2),
+            _ => rng.one_in(2),
         };
         if survives {
             let from = sector * SECTOR;

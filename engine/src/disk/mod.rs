@@ -94,16 +94,17 @@ impl FileName {
             "incoming" => return Some(FileName::Incoming),
             _ => {}
         }
-        let number = |stem: &str| {
-            let canonical = stem.len() == 16 && stem.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-            canonical.then(|| u64::from_str_radix(stem, 16).ok()).flatten()
+        let number = |digits: &str| {
+            let canonical =
+                digits.len() == 16 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+            canonical.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
         };
         let (directory, file) = text.split_once('/')?;
-        let (stem, extension) = file.split_once('.')?;
+        let (digits, extension) = file.split_once('.')?;
         match (directory, extension) {
-            ("log", "log") => number(stem).map(FileName::Wal),
-            ("log", "spare") => number(stem).map(FileName::WalSpare),
-            ("history", "seg") => number(stem).map(FileName::History),
+            ("log", "log") => number(digits).map(FileName::Wal),
+            ("log", "spare") => number(digits).map(FileName::WalSpare),
+            ("history", "seg") => number(digits).map(FileName::History),
             _ => None,
         }
     }

@@ -60,8 +60,8 @@ mod tests {
         let draw = |seed| (0..8).map(|_| Pcg::new(seed).next_u64()).collect::<Vec<_>>();
         assert_eq!(draw(1), draw(1));
         assert_ne!(draw(1), draw(2));
-        let mut pcg = Pcg::new(3);
-        assert!((0..1000).all(|_| pcg.below(7) < 7));
+        let mut rng = Pcg::new(3);
+        assert!((0..1000).all(|_| rng.below(7) < 7));
     }
 
     /// The expected values come from an independent implementation of the algorithm. If this test fails,
@@ -74,8 +74,8 @@ mod tests {
             (42, (0xc2f5_7bd6, 0x6b07_c4a9, 0x72b7_b29b_4421_5383, 218)),
             (u64::MAX, (0xd931_3036, 0xcd4b_6992, 0x7b8e_c69e_999d_d010, 569)),
         ] {
-            let mut pcg = Pcg::new(seed);
-            let drawn = (pcg.next_u32(), pcg.next_u32(), pcg.next_u64(), pcg.below(1000));
+            let mut rng = Pcg::new(seed);
+            let drawn = (rng.next_u32(), rng.next_u32(), rng.next_u64(), rng.below(1000));
             assert_eq!(drawn, expected, "seed {seed}");
         }
     }

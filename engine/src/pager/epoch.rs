@@ -21,6 +21,8 @@
 //! or more while it copied the record.
 //!
 //! This module contains no unsafe code. `tests/loom_publish.rs` checks it with the loom model checker.
+//!
+//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use super::page::PageNo;
 use super::sync::{AtomicU64, Ordering, fence};

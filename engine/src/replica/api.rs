@@ -1,4 +1,6 @@
 //! Public methods of [`Replica`] that read its state or delegate to one component.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Instant;
 
@@ -164,7 +166,7 @@ impl Replica {
     }
 
     /// Returns whether the cluster's membership records this member's current name and client URLs.
-    pub fn is_self_published(&self) -> bool {
+    pub fn has_own_client_urls(&self) -> bool {
         self.cluster.local_member.is_published(self.store.members())
     }
 

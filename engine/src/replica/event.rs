@@ -1,4 +1,6 @@
 //! The types that the replica exchanges with its driver: call IDs, events, work and fatal errors.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::VecDeque;
 

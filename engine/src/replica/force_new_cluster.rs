@@ -7,6 +7,8 @@
 //!
 //! The other members must never be started with their old data again. They and this member would form two
 //! clusters with the same ID.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::{Duration, Instant};
 
@@ -170,7 +172,7 @@ pub(super) fn simulate_agreement(message: Message) -> Option<raft::Message> {
         Payload::Vote { .. } => Payload::VoteReply { granted: true, commit, commit_term },
         Payload::Append { prev_index, entries, round, .. } => {
             let index = entries.last().map_or(prev_index, |last| last.index);
-            Payload::AppendReply { outcome: AppendOutcome::Matched { index }, round, counting: true }
+            Payload::AppendReply { outcome: AppendOutcome::Matched { index }, round, counts_for_quorum: true }
         }
         Payload::Heartbeat { round, .. } => Payload::HeartbeatReply { round },
         _ => return None,

@@ -11,6 +11,9 @@
 //! append-only files that hold every version of every key. A *checkpoint* makes the index durable, so that
 //! older WAL entries are no longer needed.
 //!
+//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
+//!
 //! # The path of a write
 //!
 //! 1. [`Replica::propose`] admits the request and encodes it, once, into the current batch.
@@ -106,7 +109,7 @@ pub use config::Config;
 pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
 pub use maintenance::checkpoint::{CheckpointJob, Urgency};
 pub use maintenance::reclaim::ReclaimRate;
-pub use read_index::ReadStart;
+pub use read_index::{READ_INDEX_RETRY_INTERVAL, ReadStart};
 pub use tokens::TokenLookup;
 
 /// Maximum bytes of committed entries to take from Raft in one batch.

@@ -4,6 +4,11 @@
 //! reads of a round get the leader's commit index as their read index. A read resumes when this member has
 //! published that index. The replica only makes the read wait; the caller then reads from the published
 //! version itself.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). Applied changes
+//! are *published* when they become visible to readers, as a new version of the store. A `seeded::is`
+//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
+//! (see `raft::seeded`).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,8 +22,8 @@ use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::seeded::{self, Bug};
 
-/// How long a round may remain unconfirmed before another is started (etcd's `readIndexRetryTime`).
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a read round may remain unconfirmed before another is started (etcd's `readIndexRetryTime`).
+pub const READ_INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A read that waits longer than this for its read index is counted as slow, as in etcd.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
@@ -134,7 +139,7 @@ impl Reads {
             let reads = self.awaiting_leader.drain(..).chain(in_rounds).collect();
             self.assign_round(now, round, reads);
         }
-        let is_due = self.requested_at.is_none_or(|at| now >= at + RETRY_INTERVAL);
+        let is_due = self.requested_at.is_none_or(|at| now >= at + READ_INDEX_RETRY_INTERVAL);
         if !self.awaiting_round.is_empty() && is_due {
             self.requested_at = Some(now);
             // If there is no leader, `on_new_leader` restarts the reads later.

@@ -3,6 +3,8 @@
 //! Every member adds a token when it applies the `Authenticate` entry that issued it. The token ends with the
 //! index of that entry, so a member that is behind can distinguish a token it does not know yet from an
 //! invalid one.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Instant;
 

@@ -3,6 +3,9 @@
 //! Each block header contains the CRC of the previous header, so the blocks form a chain. This module follows
 //! the chain from the first head block and classifies each gap as a torn tail, as harmless corruption of
 //! entries that the checkpoint already contains, or as a loss of acknowledged data. It performs no I/O.
+//!
+//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
+//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::collections::BTreeMap;
 

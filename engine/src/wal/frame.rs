@@ -3,14 +3,17 @@
 //! Frames are stored in the order in which they were pushed. [`super::layout`] shows their bytes. A frame has
 //! no checksum of its own, because the block's checksum covers it. Decoding still validates every length,
 //! since a correct checksum does not rule out a bug in the writer.
+//!
+//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
+//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::layout::FRAME_HEADER_BYTES;
 use super::{Entry, EntryId};
 
-/// The payload size of a segment start frame: the cut block number, and the index and term of the recovery
-/// target.
+/// The payload size of a segment start frame. It holds three `u64` values: [`SegmentStart::cut`], and the
+/// index and term of [`SegmentStart::recovery_target`].
 pub(super) const START_PAYLOAD_BYTES: usize = 24;
 
 mod kind {
@@ -34,17 +37,19 @@ pub enum Frame {
     /// Records that a Raft snapshot replaces the log. All earlier frames' entries are discarded, and the log
     /// continues after the given entry.
     SnapshotMark(EntryId),
-    /// The first frame of a segment's head block.
+    /// The first frame of a segment's head block, which is the first block in the segment's file.
     SegmentStart(SegmentStart),
-    /// An empty frame, in a block that is written only for the information in its header.
+    /// An empty frame, for a block that has nothing else to store. Such a block is written for its header,
+    /// which records the Raft hard state and how many of the earlier blocks are durable.
     Seal,
 }
 
 /// Describes the state of the WAL at the beginning of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentStart {
-    /// The first block number that is cut off. Blocks of earlier incarnations with this number or a higher
-    /// one are superseded and are ignored by recovery.
+    /// The block number at which the existing WAL was cut off when it was opened, for example to discard a
+    /// torn write. Blocks that earlier incarnations wrote with this number or a higher one may still be on
+    /// disk, but recovery ignores them.
     pub cut: u64,
     /// The last entry of the Raft log at this point.
     pub last: EntryId,
@@ -218,12 +223,14 @@ mod tests {
         for (bytes, reason) in [
             (whole.slice(..20), "has a truncated header"),
             (whole.slice(..whole.len() - 1), "extends past the end of its block"),
-            (Bytes::from_static(&[9; 24]).slice(..0), ""),
             (Bytes::from([&[7, 0, 0, 0], &[0; 20][..]].concat()), "has an unknown kind or a wrong length"),
         ] {
-            let expected =
-                if reason.is_empty() { Ok(vec![]) } else { Err(MalformedFrame { offset: 0, reason }) };
-            assert_eq!(decode(&bytes), expected);
+            assert_eq!(decode(&bytes), Err(MalformedFrame { offset: 0, reason }));
         }
+    }
+
+    #[test]
+    fn empty_body_decodes_to_no_frames() {
+        assert_eq!(decode(&Bytes::new()), Ok(vec![]));
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! `kontiki utl wal check` prints the [`Report`] from [`check`], and `kontiki utl wal cut` calls [`cut`].
 //! Both apply the same rules as recovery, so they agree with the server about what counts as corruption.
+//!
+//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
+//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -34,7 +37,7 @@ pub struct SegmentReport {
     pub last_entry: Option<EntryId>,
     /// The number of valid blocks that recovery ignores because they are stale, superseded, or not reachable
     /// through the chain.
-    pub ignored_blocks: u64,
+    pub unusable_blocks: u64,
 }
 
 /// The overall result of checking a WAL.
@@ -47,11 +50,11 @@ pub enum CheckResult {
     },
     /// Acknowledged data is missing.
     Corrupt {
-        /// The file that should contain the first missing block.
+        /// The file that should contain the first block that is corrupt or missing.
         file: FileName,
         /// The offset of that block in the file, in bytes.
         offset: u64,
-        /// The number of the first missing block.
+        /// The number of that block.
         block: u64,
         /// The index of the first entry that may be lost.
         from_index: u64,
@@ -142,7 +145,7 @@ fn segment_report(
         entries: 0,
         indexes: None,
         last_entry: None,
-        ignored_blocks: (valid - in_segment.len()) as u64,
+        unusable_blocks: (valid - in_segment.len()) as u64,
     };
     for block in in_segment {
         let at = block.read_at + HEADER_BYTES as u64;
@@ -197,15 +200,17 @@ impl fmt::Display for SegmentReport {
         write!(f, "{} ({} KiB): ", self.file, self.len >> 10)?;
         match self.blocks {
             Some((first, last)) => {
-                write!(f, "blocks {first} to {last}, incarnations {:?}", self.incarnations)?
+                // Operators see an incarnation as a numbered "run".
+                let runs: Vec<String> = self.incarnations.iter().map(u64::to_string).collect();
+                write!(f, "blocks {first} to {last}, written in run {}", runs.join(" and "))?
             }
-            None => write!(f, "no accepted blocks")?,
+            None => write!(f, "no entries")?,
         }
         if let Some((low, high)) = self.indexes {
             write!(f, ", {} entries from {low} to {high}", self.entries)?;
         }
-        if self.ignored_blocks > 0 {
-            write!(f, ", {} ignored blocks", self.ignored_blocks)?;
+        if self.unusable_blocks > 0 {
+            write!(f, ", {} unusable blocks", self.unusable_blocks)?;
         }
         Ok(())
     }
@@ -220,8 +225,8 @@ impl fmt::Display for CheckResult {
             }
             CheckResult::Corrupt { file, offset, block, from_index, to_index } => write!(
                 f,
-                "CORRUPT: acknowledged block {block} at offset {offset} of {file} is missing; cutting the \
-                 WAL there discards entries {from_index} to {to_index} and all later ones"
+                "CORRUPT: acknowledged block {block} at offset {offset} of {file} cannot be read; cutting \
+                 the WAL there discards entries {from_index} to {to_index} and all later ones"
             ),
         }
     }

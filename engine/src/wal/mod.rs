@@ -14,6 +14,8 @@
 //!
 //! - An *incarnation* is one opening of the WAL for writing, normally one process run. Each has a number and
 //!   a random nonce, and begins a new segment.
+//! - An incarnation *cuts* the WAL after the last block that recovery accepted. Older blocks beyond the cut
+//!   stay on disk, but are *superseded*, which means that recovery ignores them.
 //! - The *head block* is the first block of a segment. It repeats the state that must outlive older segments.
 //!   A copy is stored at the end of the file.
 //! - The *applied entry* is the last entry included in the checkpoint of the index from which the member

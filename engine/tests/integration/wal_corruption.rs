@@ -1,6 +1,9 @@
 //! Tests the WAL against bit rot, lost and misdirected writes, failing operations and a full disk.
 //!
 //! Every fault must be either detected or harmless. Recovery must never return an entry that was not written.
+//!
+//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
+//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -111,16 +114,16 @@ fn bit_rot_is_detected_or_harmless() {
     let mut world = sealed_world(1);
     let blocks = blocks(&mut world);
     let (seal_file, seal_at, seal) = blocks.last().unwrap().clone();
-    let mut pcg = Pcg::new(1);
+    let mut rng = Pcg::new(1);
     let mut flips = 0;
     for (file, at, header) in &blocks {
-        let body = (0..8).map(|_| HEADER_BYTES as u64 + pcg.below(u64::from(header.length) - 128));
+        let body = (0..8).map(|_| HEADER_BYTES as u64 + rng.below(u64::from(header.length) - 128));
         for byte in (0..HEADER_BYTES as u64).chain(body.collect::<Vec<_>>()) {
             if byte < 128 && byte % 16 != header.number % 16 && header.number > 3 {
                 continue;
             }
             let mut disk = world.disk.clone();
-            disk.flip_bit(*file, at + byte, pcg.below(8) as u8);
+            disk.flip_bit(*file, at + byte, rng.below(8) as u8);
             flips += 1;
             if recover_and_classify(&world, &mut disk) == FaultEffect::MistakenForTorn {
                 panic!("block {} byte {byte}: sealed data was silently discarded", header.number);
@@ -239,11 +242,11 @@ fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
     let mut recovering = 0;
     for seed in 0..120 {
         let mut world = sealed_world(20 + seed % 4);
-        let mut pcg = Pcg::new(seed);
+        let mut rng = Pcg::new(seed);
         let blocks = blocks(&mut world);
-        for _ in 0..=pcg.below(3) {
-            let (file, at, header) = &blocks[pcg.below(blocks.len() as u64) as usize];
-            world.disk.flip_bit(*file, at + pcg.below(u64::from(header.length)), pcg.below(8) as u8);
+        for _ in 0..=rng.below(3) {
+            let (file, at, header) = &blocks[rng.below(blocks.len() as u64) as usize];
+            world.disk.flip_bit(*file, at + rng.below(u64::from(header.length)), rng.below(8) as u8);
         }
         let mut expected: Option<Recovered> = None;
         for run in 0..4 {
@@ -254,7 +257,7 @@ fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
                 assert_eq!(recovered.hard_state, expected.hard_state, "seed {seed} run {run}");
             }
             recovering += usize::from(recovered.status != RecoveryStatus::Intact);
-            let mut writer = open(&mut world.disk, &recovered, config(DSYNC), pcg.next_u64()).unwrap();
+            let mut writer = open(&mut world.disk, &recovered, config(DSYNC), rng.next_u64()).unwrap();
             let mut next = recovered;
             for index in next.last().index + 1..next.last().index + 30 {
                 let entry = Entry { term: 50, index, kind: 0, data: vec![run; 900].into() };
@@ -265,7 +268,7 @@ fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
                     writer.on_completed(token, outcome).unwrap();
                 }
             }
-            world.disk.crash(&mut pcg);
+            world.disk.crash(&mut rng);
             expected = Some(next);
         }
     }
@@ -385,8 +388,8 @@ fn lost_and_misdirected_writes_are_detected_once_a_later_block_reports_them_dura
             world.push_entries(&[200]);
             world.flush();
         }
-        let operation = world.disk.operations() + world.pcg.below(3);
-        let wrong_offset = 4096 * (1 + world.pcg.below(8));
+        let operation = world.disk.operations() + world.rng.below(3);
+        let wrong_offset = 4096 * (1 + world.rng.below(8));
         let fault = if seed % 2 == 0 { Fault::LoseWrite } else { Fault::Misdirect(wrong_offset) };
         world.disk.inject(operation, fault);
         for _ in 0..6 {
@@ -713,11 +716,11 @@ mod random_input {
         #[test]
         fn random_bit_flips_never_produce_a_wrong_entry(seed in any::<u64>(), flips in 1..20) {
             let mut world = sealed_world(seed % 4);
-            let mut pcg = Pcg::new(seed);
+            let mut rng = Pcg::new(seed);
             let files = segments(&mut world.disk);
             for _ in 0..flips {
-                let (file, len) = files[pcg.below(files.len() as u64) as usize];
-                world.disk.flip_bit(file, pcg.below(len), pcg.below(8) as u8);
+                let (file, len) = files[rng.below(files.len() as u64) as usize];
+                world.disk.flip_bit(file, rng.below(len), rng.below(8) as u8);
             }
             recover_and_classify(&world, &mut world.disk.clone());
             let _ = inspect::check(&mut world.disk, 0);

@@ -2,6 +2,8 @@
 //!
 //! Recovery must find everything that was reported as durable, must return nothing that was not written, and
 //! must never report a torn tail as corruption.
+//!
+//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
@@ -38,13 +40,13 @@ fn wal_recovers_from_repeated_crashes() {
     for (seed, mode) in (100..130).flat_map(|seed| MODES.map(|mode| (seed, mode))) {
         let mut world = World::new(mode, seed);
         for run in 0..8 {
-            for _ in 0..world.pcg.below(150) {
+            for _ in 0..world.rng.below(150) {
                 world.event();
             }
-            let mut pcg = Pcg::new(seed << 8 | run);
+            let mut rng = Pcg::new(seed << 8 | run);
             match run % 3 {
-                0 => world.disk.kill(&mut pcg),
-                _ => world.disk.crash(&mut pcg),
+                0 => world.disk.kill(&mut rng),
+                _ => world.disk.crash(&mut rng),
             }
             world.restart();
         }
@@ -64,8 +66,8 @@ fn wal_recovers_from_a_power_failure_at_every_operation_of_a_restart() {
         let first = world.recover_on(&mut crashed.clone()).unwrap();
         for nth in 0.. {
             let mut disk = crashed.clone();
-            let mut pcg = Pcg::new(seed << 16 | nth);
-            let interrupted = world.interrupted_restart(&mut disk, nth, &mut pcg);
+            let mut rng = Pcg::new(seed << 16 | nth);
+            let interrupted = world.interrupted_restart(&mut disk, nth, &mut rng);
             let again = world.recover_on(&mut disk).unwrap();
             world.check(&again);
             assert_eq!(

@@ -1,5 +1,7 @@
 //! Tests that recovery skips the parts of the WAL that the checkpoint contains, and that skipping them does
 //! not change the result. Blocks and segments are large here, so that there is plenty to skip.
+//!
+//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use bytes::Bytes;
 use engine::disk::mem::MemDisk;
@@ -251,33 +253,33 @@ fn stale_head_block_does_not_hide_lost_head_blocks() {
 #[test]
 fn recovery_succeeds_from_either_checkpoint_after_repeated_crashes() {
     for seed in 0..2 {
-        let mut pcg = Pcg::new(seed);
+        let mut rng = Pcg::new(seed);
         let mut disk = MemDisk::new();
         let (mut last, mut checkpoints) = (0, [0, 0]);
         for restarts in 0..8 {
             let (mut writer, recovered) = start(&mut disk, checkpoints[1], seed << 8 | restarts);
             assert!(recovered.last().index >= last, "seed {seed} run {restarts}: {:?}", recovered.warnings);
             last = recovered.last().index;
-            for index in last + 1..=last + 10 + pcg.below(30) {
+            for index in last + 1..=last + 10 + rng.below(30) {
                 writer.push_entries(index, &[entry(index)]);
                 while let Some((token, op)) = writer.poll(true) {
                     disk.submit(token, op);
                 }
-                while !disk.in_flight().is_empty() && !pcg.one_in(3) {
-                    let nth = pcg.below(disk.in_flight().len() as u64) as usize;
+                while !disk.in_flight().is_empty() && !rng.one_in(3) {
+                    let nth = rng.below(disk.in_flight().len() as u64) as usize;
                     let (token, outcome) = disk.complete(nth);
                     writer.on_completed(token, outcome).unwrap();
                 }
-                if pcg.one_in(12) && writer.durable() > checkpoints[1] {
+                if rng.one_in(12) && writer.durable() > checkpoints[1] {
                     checkpoints = [checkpoints[1], writer.durable()];
                     writer.release(checkpoints[1], false);
                 }
             }
             last = writer.durable().max(last);
-            if pcg.one_in(4) {
-                disk.kill(&mut pcg)
+            if rng.one_in(4) {
+                disk.kill(&mut rng)
             } else {
-                disk.crash(&mut pcg)
+                disk.crash(&mut rng)
             }
             for checkpoint in checkpoints {
                 let mut copy = disk.clone();

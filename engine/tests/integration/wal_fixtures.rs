@@ -1,4 +1,7 @@
 //! Tests that every WAL format version stays readable. `fixtures/log-v1` was written with format 1.
+//!
+//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
+//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -88,8 +91,8 @@ fn format_1_fixture_is_recovered() {
     assert_eq!(
         inspect::check(&mut disk, 0).unwrap().to_string(),
         "WAL of member 8e9e05c52164694d of cluster cdf818c75aa1ebc3\n\
-         log/0000000000000001.log (20 KiB): blocks 1 to 2, incarnations {1}, 3 entries from 1 to 3\n\
-         log/0000000000000002.log (20 KiB): blocks 3 to 5, incarnations {2}, 1 entries from 3 to 3\n\
+         log/0000000000000001.log (20 KiB): blocks 1 to 2, written in run 1, 3 entries from 1 to 3\n\
+         log/0000000000000002.log (20 KiB): blocks 3 to 5, written in run 2, 1 entries from 3 to 3\n\
          the last entry is 3 of term 2\n\
          0 spare files; blocks up to 4 are recorded as durable\n\
          intact"
@@ -121,7 +124,10 @@ fn unsupported_format_is_rejected_with_a_clear_error() {
     );
 }
 
-/// Regenerates the fixtures if `KONTIKI_WRITE_FIXTURES` is set. Otherwise it does nothing.
+/// Writes the fixtures if `KONTIKI_WRITE_FIXTURES` is set. Otherwise it does nothing.
+///
+/// Use this only for a format that has not been released. A released fixture must never change, because it
+/// stands for the data that users have on their disks.
 #[test]
 fn fixtures_are_regenerated_on_request() {
     if std::env::var_os("KONTIKI_WRITE_FIXTURES").is_none() {

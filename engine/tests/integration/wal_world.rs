@@ -46,7 +46,7 @@ impl State {
 pub struct World {
     pub disk: MemDisk,
     pub writer: Writer,
-    pub pcg: Pcg,
+    pub rng: Pcg,
     pub mode: Mode,
     /// The expected state after each step since the last restart, with the position of the push.
     pub steps: Vec<(u64, State)>,
@@ -65,7 +65,7 @@ impl World {
         World {
             disk,
             writer,
-            pcg: Pcg::new(seed),
+            rng: Pcg::new(seed),
             mode,
             steps: vec![(0, State::default())],
             position: 0,
@@ -91,7 +91,7 @@ impl World {
         let entries: Vec<Entry> = (first..)
             .zip(sizes)
             .map(|(index, &size)| {
-                let fill = self.pcg.next_u32() as u8;
+                let fill = self.rng.next_u32() as u8;
                 Entry { term, index, kind: fill % 3, data: vec![fill; size].into() }
             })
             .collect();
@@ -105,7 +105,7 @@ impl World {
     pub fn push_term(&mut self) {
         self.position += 1;
         let term = self.state().term + 1;
-        let vote = Some(1 + self.pcg.below(3));
+        let vote = Some(1 + self.rng.below(3));
         self.step(|state| (state.term, state.vote) = (term, vote));
         let commit = self.applied.index;
         self.writer.push_hard_state(self.position, HardState { term, vote, commit });
@@ -121,7 +121,7 @@ impl World {
     /// Truncates up to three entries, never including the applied entry.
     pub fn push_truncate(&mut self) {
         let last = self.state().last().index;
-        let keep = last.saturating_sub(1 + self.pcg.below(3)).max(self.applied.index);
+        let keep = last.saturating_sub(1 + self.rng.below(3)).max(self.applied.index);
         if keep == last {
             return;
         }
@@ -159,7 +159,7 @@ impl World {
     pub fn complete_one(&mut self) {
         let in_flight = self.disk.in_flight().len() as u64;
         if in_flight > 0 {
-            let nth = self.pcg.below(in_flight) as usize;
+            let nth = self.rng.below(in_flight) as usize;
             let (token, outcome) = self.disk.complete(nth);
             self.writer.on_completed(token, outcome).unwrap();
         }
@@ -167,10 +167,10 @@ impl World {
 
     /// Performs one random event: a push, a checkpoint, a timer tick, a poll, or a completion.
     pub fn event(&mut self) {
-        match self.pcg.below(20) {
+        match self.rng.below(20) {
             0..=5 => {
-                let count = 1 + self.pcg.below(5);
-                let sizes: Vec<usize> = (0..count).map(|_| self.pcg.below(1500) as usize).collect();
+                let count = 1 + self.rng.below(5);
+                let sizes: Vec<usize> = (0..count).map(|_| self.rng.below(1500) as usize).collect();
                 self.push_entries(&sizes);
             }
             6 => self.push_entries(&[20 << 10]),
@@ -183,7 +183,7 @@ impl World {
                 self.writer.poll_timer(self.now);
             }
             12..=14 => {
-                let no_new_proposals = self.pcg.one_in(2);
+                let no_new_proposals = self.rng.one_in(2);
                 self.poll(no_new_proposals);
             }
             _ => self.complete_one(),
@@ -243,7 +243,7 @@ impl World {
         let mut disk = self.disk.clone();
         let recovered = self.recover_on(&mut disk).unwrap_or_else(|error| panic!("{error}"));
         let at = self.check(&recovered);
-        let nonce = self.pcg.next_u64();
+        let nonce = self.rng.next_u64();
         self.writer = open(&mut disk, &recovered, config(self.mode), nonce).unwrap();
         self.disk = disk;
         let (_, state) = self.steps.swap_remove(at);
@@ -253,12 +253,12 @@ impl World {
 
     /// Restarts on `disk` with a power failure at operation `nth`. Returns `false` if the restart finished
     /// before reaching that operation.
-    pub fn interrupted_restart(&self, disk: &mut MemDisk, nth: u64, pcg: &mut Pcg) -> bool {
+    pub fn interrupted_restart(&self, disk: &mut MemDisk, nth: u64, rng: &mut Pcg) -> bool {
         disk.inject(disk.operations() + nth, Fault::PowerCut);
         let done = self
             .recover_on(disk)
-            .and_then(|recovered| open(disk, &recovered, config(self.mode), pcg.next_u64()).map(drop));
-        disk.crash(pcg);
+            .and_then(|recovered| open(disk, &recovered, config(self.mode), rng.next_u64()).map(drop));
+        disk.crash(rng);
         done.is_err()
     }
 }

@@ -1,17 +1,20 @@
 //! The streams of one connection, stored in reusable slots. Each follows the server's side of the state
 //! machine in RFC 9113 §5.1.
 //!
-//! ```text
-//!            HEADERS                      HEADERS + END_STREAM
-//!   idle ─────────────► Open ──────────────┐ ┌───────────── idle
-//!                        │                 ▼ ▼
-//!       response ends    │  END_STREAM   HalfClosedRemote
-//!                        │ ────────────►   │
-//!                        ▼                 │ response ends
-//!                 HalfClosedLocal ─────────┴────► closed (the slot is free)
-//!                        END_STREAM, or the linger time passed (RST_STREAM)
-//! ```
-//! RST_STREAM from either side closes a stream immediately.
+//! The client sends the request and the server sends the response. Each ends with the END_STREAM flag.
+//!
+//! | State | Event | Next state |
+//! |---|---|---|
+//! | idle | HEADERS arrives without END_STREAM. | `Open` |
+//! | idle | HEADERS arrives with END_STREAM. | `HalfClosedRemote` |
+//! | `Open` | The request ends. | `HalfClosedRemote` |
+//! | `Open` | The response ends. | `HalfClosedLocal` |
+//! | `HalfClosedRemote` | The response ends. | closed |
+//! | `HalfClosedLocal` | The request ends. | closed |
+//! | `HalfClosedLocal` | The linger time passes, and the server sends RST_STREAM. | closed |
+//! | open or half-closed | Either side sends RST_STREAM. | closed |
+//!
+//! Idle and closed streams have no slot.
 //!
 //! A stream whose response ends before its request does *lingers* for a short time. Clients often send
 //! END_STREAM in a separate frame, and an unnecessary reset costs both sides more than a short wait. If the

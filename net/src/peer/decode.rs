@@ -1,5 +1,8 @@
 //! Decodes peer messages. Only the encoding is checked here; the replica validates the sender and the meaning
 //! of the fields.
+//!
+//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
+//! `raft::read_index`).
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
@@ -123,7 +126,11 @@ fn payload(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Payload> {
         Body::Matched => {
             let body = envelope.body_as_matched()?;
             let outcome = AppendOutcome::Matched { index: LogIndex(body.index()) };
-            Payload::AppendReply { outcome, round: ReadRound(body.round()), counting: body.counting() }
+            Payload::AppendReply {
+                outcome,
+                round: ReadRound(body.round()),
+                counts_for_quorum: body.counting(),
+            }
         }
         Body::Rejected => {
             let body = envelope.body_as_rejected()?;
@@ -132,7 +139,11 @@ fn payload(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Payload> {
                 hint_index: LogIndex(body.hint_index()),
                 hint_term: Term(body.hint_term()),
             };
-            Payload::AppendReply { outcome, round: ReadRound(body.round()), counting: body.counting() }
+            Payload::AppendReply {
+                outcome,
+                round: ReadRound(body.round()),
+                counts_for_quorum: body.counting(),
+            }
         }
         Body::Heartbeat => {
             let body = envelope.body_as_heartbeat()?;

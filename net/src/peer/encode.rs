@@ -86,8 +86,8 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
             let body = fb::Append::create(builder, &fields).as_union_value();
             (fb::Body::Append, body, Data::Entries(entries))
         }
-        Payload::AppendReply { outcome, round, counting } => {
-            let (round, counting) = (round.0, *counting);
+        Payload::AppendReply { outcome, round, counts_for_quorum } => {
+            let (round, counting) = (round.0, *counts_for_quorum);
             match *outcome {
                 AppendOutcome::Matched { index } => {
                     body!(builder, Matched, MatchedArgs { index: index.0, round, counting })

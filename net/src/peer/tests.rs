@@ -1,4 +1,7 @@
 //! Tests of the peer message encoding: round trips, corrupt input, and compatibility with format 1.
+//!
+//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
+//! `raft::read_index`).
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
@@ -94,10 +97,8 @@ fn payload() -> impl Strategy<Value = Payload> {
     prop_oneof![
         votes,
         append(),
-        (outcome, round(), any::<bool>()).prop_map(|(outcome, round, counting)| Payload::AppendReply {
-            outcome,
-            round,
-            counting
+        (outcome, round(), any::<bool>()).prop_map(|(outcome, round, counts_for_quorum)| {
+            Payload::AppendReply { outcome, round, counts_for_quorum }
         }),
         (index(), round()).prop_map(|(commit, round)| Payload::Heartbeat { commit, round }),
         round().prop_map(|round| Payload::HeartbeatReply { round }),
@@ -134,7 +135,7 @@ fn hash() -> impl Strategy<Value = HashBody> {
     ]
 }
 
-fn member() -> impl Strategy<Value = MembershipBody> {
+fn membership_body() -> impl Strategy<Value = MembershipBody> {
     use ConfChangeOp::{AddLearner, AddVoter, Remove, Update};
     let op = prop::sample::select(vec![AddVoter, AddLearner, Remove, Update]);
     let change = (op, any::<u64>(), data()).prop_map(|(op, member, context)| ConfChange {
@@ -171,7 +172,7 @@ fn any_message() -> impl Strategy<Value = Message> {
             }),
             1 => lease().prop_map(move |body| Message::Lease { from, to, request_id: number, body }),
             1 => hash().prop_map(move |body| Message::Hash { from, to, request_id: number, body }),
-            1 => member().prop_map(move |body| Message::Membership { from, to, body }),
+            1 => membership_body().prop_map(move |body| Message::Membership { from, to, body }),
             1 => transfer.clone().prop_map(move |mut body| {
                 if let SnapshotBody::Chunk { meta, .. } = &mut body {
                     (meta.from, meta.to) = (MemberId(from), MemberId(to));
@@ -302,7 +303,7 @@ fn one_of_each() -> Vec<Message> {
             commit: LogIndex(999),
             round,
         },
-        Payload::AppendReply { outcome: AppendOutcome::Matched { index }, round, counting: true },
+        Payload::AppendReply { outcome: AppendOutcome::Matched { index }, round, counts_for_quorum: true },
         Payload::AppendReply {
             outcome: AppendOutcome::Rejected {
                 prev_index: index,
@@ -310,7 +311,7 @@ fn one_of_each() -> Vec<Message> {
                 hint_term: Term(5),
             },
             round,
-            counting: false,
+            counts_for_quorum: false,
         },
         Payload::Heartbeat { commit: LogIndex(999), round },
         Payload::HeartbeatReply { round },
@@ -361,7 +362,10 @@ fn one_of_each() -> Vec<Message> {
 }
 
 /// `fixtures/peer-v1` was written by the first version of Kontiki, and later versions must still decode it.
-/// Set `KONTIKI_WRITE_FIXTURES` to regenerate it.
+///
+/// The file must never change once its format has been released. If this test fails, fix the decoder, or add
+/// a new format with its own fixture. `KONTIKI_WRITE_FIXTURES` overwrites the file, and is only for a format
+/// that has not been released.
 #[test]
 fn format_1_fixture_still_decodes() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/peer-v1");

@@ -8,6 +8,8 @@
 //! methods. [`Dispatcher::dispatch`] decodes the request and proposes it or starts a read index.
 //! [`Dispatcher::execute`] performs a read, and is repeated after a cache miss. The method-specific code is
 //! in `handlers`, and `response` sends the result.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Instant;
 

@@ -1,5 +1,8 @@
 //! Sends a member random messages, including ones that no correct member would send. The member may reject or
 //! accept each one, but must never panic.
+//!
+//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
+//! `raft::read_index`).
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -60,10 +63,10 @@ fn append_reply() -> impl Strategy<Value = Payload> {
             AppendOutcome::Rejected { prev_index, hint_index, hint_term }
         }),
     ];
-    (outcome, round(), any::<bool>()).prop_map(|(outcome, round, counting)| Payload::AppendReply {
+    (outcome, round(), any::<bool>()).prop_map(|(outcome, round, counts_for_quorum)| Payload::AppendReply {
         outcome,
         round,
-        counting,
+        counts_for_quorum,
     })
 }
 

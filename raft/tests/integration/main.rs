@@ -8,6 +8,8 @@
 //!
 //! [`harness`] provides the in-memory cluster and the invariant checks. To run one module, pass its name:
 //! `cargo test -p kontiki-raft --test integration thesis::`.
+//!
+//! "The thesis" is Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 mod arbitrary_messages;
 mod harness;

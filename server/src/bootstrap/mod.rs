@@ -10,6 +10,8 @@
 //!   least one other member must respond.
 //!
 //! Everything here blocks, because it runs before the event loop starts.
+//!
+//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 mod addresses;
 mod discovery;

@@ -1,7 +1,9 @@
-//! Connects the JSON gateway to a thread of the server.
+//! Provides the JSON gateway with in-process gRPC connections and with background threads.
 //!
-//! The gateway translates each JSON request into a gRPC call, which it makes over an internal connection to
-//! the dispatcher of the same thread.
+//! The gateway (`net::http::gateway`) serves etcd's API as JSON over HTTP, under `/v3/`. It translates each
+//! request into a gRPC call, but cannot open a connection or start a thread itself. [`GatewayHost`] does both
+//! for it. The connection leads to the dispatcher, which routes gRPC calls, of the thread that received the
+//! HTTP request.
 
 use std::io;
 use std::rc::Rc;
@@ -27,8 +29,10 @@ impl Gateway {
     }
 }
 
-/// The environment in which a gateway request runs.
+/// Opens gRPC connections to this thread for the gateway, and runs its large JSON conversions on background
+/// threads.
 pub(crate) struct GatewayHost<H> {
+    /// The thread's connection handler, which serves the gateway's gRPC connections.
     pub handler: Rc<H>,
     pub gateway: Gateway,
 }

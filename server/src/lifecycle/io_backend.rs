@@ -10,7 +10,7 @@ use engine::disk::record::Recorder;
 use engine::disk::thread::{self, WalThread};
 use engine::wal;
 use tuning::profile::{self, IoBackendKind, Profile};
-use tuning::shape::WalSizes;
+use tuning::wal_sizes::WalSizes;
 
 use super::error::RunError;
 use crate::config::{Config, WalSyncMode};

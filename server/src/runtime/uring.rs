@@ -13,10 +13,8 @@ use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 
 /// Time after which glommio interrupts a round of ready tasks to poll for I/O.
 ///
-/// The value is large so that the timer does not fire in normal operation. If it fires before the first task
-/// of a round has run, glommio 0.9 goes to sleep with tasks still ready (see the `watchdog` module), and a
-/// thread that shares its CPU is easily descheduled for a few milliseconds at that point. Preemption is not
-/// needed, because every long-running task calls [`yield_to_io`].
+/// The value is large so that the timer does not fire in normal operation. Preemption is not needed,
+/// because every long-running task calls [`yield_to_io`]. Do not lower it: the `watchdog` module relies on it.
 const PREEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Duration of the timer in [`yield_to_io`]. It is longer than it usually takes to poll the timer for the
@@ -26,7 +24,7 @@ const YIELD_DELAY: Duration = Duration::from_micros(2);
 pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
     let placement = profile.replica_cpu.value.map_or(Placement::Unbound, Placement::Fixed);
     let executor = LocalExecutorBuilder::new(placement)
-        .name("state")
+        .name("replica")
         .io_memory(profile.io_memory_bytes.value)
         .ring_depth(profile.ring_depth.value)
         .preempt_timer(PREEMPT_INTERVAL)
@@ -38,7 +36,7 @@ pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Re
 /// Runs a frontend thread's executor, which is not pinned to a CPU.
 pub(super) fn run_frontend<T>(main: impl Future<Output = T>) -> io::Result<T> {
     let executor = LocalExecutorBuilder::new(Placement::Unbound)
-        .name("front")
+        .name("frontend")
         .io_memory(tuning::profile::IO_MEMORY_BYTES_MIN as usize)
         .preempt_timer(PREEMPT_INTERVAL)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(FRONTEND_POOL_SIZE))

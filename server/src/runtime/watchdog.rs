@@ -1,10 +1,7 @@
 //! Wakes the replica thread if its io_uring executor goes to sleep while tasks are ready.
 //!
-//! This works around a race in glommio 0.9. The executor arms its preemption timer and checks whether it has
-//! fired before running a task. If the thread is descheduled between the two for longer than the timer, it
-//! runs no task, concludes that it is idle, and blocks in `io_uring_enter` until some I/O completes. If the
-//! timer task or the very first task was among those it skipped, that may never happen. The preemption timer
-//! is set to one second, so this occurs only when the whole process or its machine has been suspended.
+//! In rare cases, the glommio executor blocks in `io_uring_enter` although it has tasks to run, and it stays
+//! there until some I/O completes. This module is the workaround.
 //!
 //! The replica thread's timer task increments a counter on every tick, and a separate thread watches it. If
 //! the counter stops, that thread sends `SIGURG` to the process. Nothing else uses this signal, and the
@@ -19,8 +16,7 @@ use std::time::Duration;
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGURG;
 
-/// Time between two checks of the counter. It is short compared with the stall of at least one second that
-/// causes the problem.
+/// Time between two checks of the counter. It bounds how long a stalled executor stays asleep.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(150);
 
 /// A counter of timer ticks. Relaxed ordering is enough, because the watchdog only checks that it changes.
@@ -50,7 +46,7 @@ fn start_with(woken: Arc<AtomicBool>) -> io::Result<WatchdogTick> {
     signal_hook::flag::register(SIGURG, woken)?;
     let ticks = Arc::new(AtomicU64::new(0));
     let watched = Arc::downgrade(&ticks);
-    std::thread::Builder::new().name("pulse".into()).spawn(move || {
+    std::thread::Builder::new().name("watchdog".into()).spawn(move || {
         let mut detector = StallDetector::default();
         loop {
             std::thread::sleep(WATCHDOG_INTERVAL);

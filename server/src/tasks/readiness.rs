@@ -2,6 +2,8 @@
 //!
 //! Until a member has caught up, its data and its users' permissions can be as old as its last checkpoint. As
 //! in etcd, client connections wait in the listen backlog during that time.
+//!
+//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -38,7 +40,8 @@ impl Readiness {
             runtime.sleep(POLL_INTERVAL).await;
         }
         let started_at = Instant::now();
-        while !self.context.state.borrow().store.is_self_published() && started_at.elapsed() < PUBLISH_TIMEOUT
+        while !self.context.state.borrow().store.has_own_client_urls()
+            && started_at.elapsed() < PUBLISH_TIMEOUT
         {
             runtime.sleep(POLL_INTERVAL).await;
         }

@@ -1,4 +1,6 @@
 //! A summary of the member's state for health checks and metrics.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use engine::replica::Replica;
 use engine::request::AlarmKind;
@@ -36,7 +38,7 @@ pub(crate) struct ReplicaStatus {
     pub auth_revision: u64,
     /// Number of keys at the current revision.
     pub keys: u64,
-    /// Total size of the keys and values of all puts.
+    /// Total size of the keys and values of all puts since the store was opened, in bytes.
     pub put_bytes: u64,
     /// Key versions that compaction has made obsolete.
     pub compacted_keys: u64,

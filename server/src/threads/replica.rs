@@ -6,6 +6,8 @@
 //! ends with one send per connection.
 //!
 //! This file defines the order of the steps. The components that it calls do the work.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -42,7 +42,7 @@ fn spawn_frontend(replica: &ReplicaThread, view: ReadView, deps: FrontendDeps) -
     let signals = replica.frontends.add();
     let (handle, ForwardReceiver { wake, mut forwarded }) = replica_channel();
     let (runtime, log) = (deps.settings.runtime, deps.settings.log.clone());
-    std::thread::Builder::new().name("front".into()).spawn(move || {
+    std::thread::Builder::new().name("frontend".into()).spawn(move || {
         if let Err(error) = runtime.run_frontend(FrontendThread::serve(deps, view, signals, handle)) {
             log.fatal("cannot start the executor of a frontend thread", &[("error", &error)]);
         }

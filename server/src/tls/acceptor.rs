@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use net::tls::names::CertNames;
 
-use super::handshake::{self, HANDSHAKE_TIMEOUT, HandshakeFailure};
+use super::handshake::{self, HandshakeFailure};
 use super::san_check;
 use super::state::{ConnectionKind, TlsState};
 use crate::runtime::Stream;
@@ -44,7 +44,7 @@ impl TlsAcceptor {
         stream.set_nodelay();
         let remote = stream.peer_addr();
         let accept_and_verify = async {
-            let result = tls.runtime.timeout(HANDSHAKE_TIMEOUT, handshake::accept(tls, stream)).await;
+            let result = tls.runtime.timeout(tls.handshake_timeout, handshake::accept(tls, stream)).await;
             let stream = result.ok_or_else(timed_out)??;
             check_address(tls, &stream, remote).await?;
             Ok(stream)

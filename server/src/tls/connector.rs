@@ -4,7 +4,7 @@ use std::io;
 use std::rc::Rc;
 
 use super::error::TlsError;
-use super::handshake::{self, HANDSHAKE_TIMEOUT};
+use super::handshake;
 use super::state::TlsState;
 use crate::runtime::Stream;
 
@@ -34,7 +34,7 @@ impl TlsConnector {
     pub async fn connect(&self, stream: Stream, host: &str) -> io::Result<Stream> {
         let tls = self.0.as_ref().ok_or_else(|| io::Error::other(TlsError::PeerCaMissing))?;
         stream.set_nodelay();
-        let secured = tls.runtime.timeout(HANDSHAKE_TIMEOUT, handshake::connect(tls, stream, host)).await;
+        let secured = tls.runtime.timeout(tls.handshake_timeout, handshake::connect(tls, stream, host)).await;
         let secured = secured.ok_or(io::ErrorKind::TimedOut)?;
         secured.map_err(|failure| io::Error::other(failure.message))
     }

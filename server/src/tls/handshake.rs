@@ -18,9 +18,7 @@ use crate::runtime::tls_stream::{SyncAdapter, send, would_block_to_pending};
 use crate::runtime::{Stream, TlsStream};
 
 /// The time limit for a handshake, as in etcd.
-///
-/// Unit tests allow more time, so that a busy machine cannot fail them.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 600 } else { 10 });
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The details of a failed handshake, as needed for etcd's `rejected connection` log message.
 #[derive(Debug)]

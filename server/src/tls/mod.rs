@@ -18,6 +18,7 @@ mod self_signed;
 mod state;
 
 use std::rc::Rc;
+use std::time::Duration;
 
 pub use acceptor::TlsAcceptor;
 pub use connector::TlsConnector;
@@ -27,6 +28,7 @@ pub use state::ConnectionKind;
 
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
+use handshake::HANDSHAKE_TIMEOUT;
 use state::TlsState;
 
 /// Creates the acceptor and the connector for the calling thread, and spawns a task on that thread that
@@ -39,8 +41,21 @@ pub fn open(
     kind: ConnectionKind,
     files: Option<(TlsFiles, TlsConfigs)>,
 ) -> (TlsAcceptor, TlsConnector) {
+    open_with_timeout(runtime, log, kind, files, HANDSHAKE_TIMEOUT)
+}
+
+/// Works like [`open`], with `handshake_timeout` as the time limit for each handshake.
+fn open_with_timeout(
+    runtime: Runtime,
+    log: &Logger,
+    kind: ConnectionKind,
+    files: Option<(TlsFiles, TlsConfigs)>,
+    handshake_timeout: Duration,
+) -> (TlsAcceptor, TlsConnector) {
     let Some((files, configs)) = files else { return (TlsAcceptor::plain(), TlsConnector::plain()) };
-    let state = Rc::new(TlsState::new(runtime, log.clone(), kind, configs, files.checks_addresses()));
+    let checks_addresses = files.checks_addresses();
+    let state =
+        Rc::new(TlsState::new(runtime, log.clone(), kind, configs, checks_addresses, handshake_timeout));
     runtime.spawn_local(Rc::clone(&state).reload_forever(files));
     (TlsAcceptor::with_tls(&state), TlsConnector::with_tls(&state))
 }

@@ -32,6 +32,8 @@ pub(super) struct TlsState {
     pub configs: RefCell<TlsConfigs>,
     /// Whether the address of an incoming connection must match its certificate.
     pub checks_addresses: bool,
+    /// The time limit for one handshake, incoming or outgoing.
+    pub handshake_timeout: Duration,
     pub san_cache: Arc<SanCache>,
     /// Limits the number of concurrent DNS lookups.
     pub lookups: BlockingLimit,
@@ -47,6 +49,7 @@ impl TlsState {
         kind: ConnectionKind,
         configs: TlsConfigs,
         checks_addresses: bool,
+        handshake_timeout: Duration,
     ) -> TlsState {
         TlsState {
             runtime,
@@ -54,6 +57,7 @@ impl TlsState {
             kind,
             configs: RefCell::new(configs),
             checks_addresses,
+            handshake_timeout,
             san_cache: Arc::default(),
             lookups: BlockingLimit::new(LOOKUPS_MAX),
             handshakes: BlockingLimit::new(half_of_cpus().min(HANDSHAKES_MAX / 2)),

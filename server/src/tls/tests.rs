@@ -5,14 +5,18 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 
 use futures_io::{AsyncRead, AsyncWrite};
+use futures_lite::future;
 use net::listen;
 use net::tls::protocol::{Protocol, TlsOptions};
 use tuning::profile::{self, IoBackendKind};
 
 use super::*;
 use crate::config::{SelfSignedCert, TlsInfo};
-use crate::runtime::Stream;
+use crate::runtime::{Listener, Stream};
 use crate::telemetry::logging::Options;
+
+/// A handshake timeout that no test reaches, even on a busy machine.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 async fn read(stream: &mut Stream, buffer: &mut [u8]) -> usize {
     poll_fn(|context| Pin::new(&mut *stream).poll_read(context, buffer)).await.unwrap()
@@ -24,6 +28,18 @@ async fn write(stream: &mut Stream, mut bytes: &[u8]) {
         bytes = &bytes[sent..];
     }
     poll_fn(|context| Pin::new(&mut *stream).poll_flush(context)).await.unwrap();
+}
+
+/// Discards received bytes until the other side closes or resets the connection.
+async fn wait_until_closed(stream: &mut Stream) {
+    let mut buffer = [0; 4096];
+    while let Ok(1..) = poll_fn(|context| Pin::new(&mut *stream).poll_read(context, &mut buffer)).await {}
+}
+
+fn listen_on_loopback(runtime: Runtime) -> (Listener, SocketAddr) {
+    let listener = listen::Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
+    let address = listener.local_address().unwrap();
+    (runtime.listen(listener).unwrap(), address)
 }
 
 async fn connect(runtime: Runtime, server: SocketAddr) -> Stream {
@@ -46,10 +62,9 @@ async fn echo(mut stream: Stream) {
 }
 
 async fn echo_over_tls(runtime: Runtime, files: (TlsFiles, TlsConfigs), log: &Logger) {
-    let listener = listen::Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
-    let server = listener.local_address().unwrap();
-    let listener = runtime.listen(listener).unwrap();
-    let (acceptor, connector) = open(runtime, log, ConnectionKind::Peer, Some(files));
+    let (listener, server) = listen_on_loopback(runtime);
+    let (acceptor, connector) =
+        open_with_timeout(runtime, log, ConnectionKind::Peer, Some(files), UNREACHABLE_TIMEOUT);
     runtime.spawn_local(async move {
         let stream = acceptor.accept(listener.accept().await.unwrap()).await.unwrap();
         assert_eq!(stream.peer_certificate(), None);
@@ -72,8 +87,8 @@ async fn echo_over_tls(runtime: Runtime, files: (TlsFiles, TlsConfigs), log: &Lo
     }
 }
 
-#[test]
-fn data_is_echoed_over_tls_on_both_io_backends() {
+/// Runs `test` once on each I/O backend, with a self-signed certificate for `localhost`.
+fn on_both_io_backends(test: impl AsyncFn(Runtime, (TlsFiles, TlsConfigs), &Logger)) {
     let dir = tempfile::tempdir().unwrap();
     let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
     let self_signed =
@@ -85,6 +100,72 @@ fn data_is_echoed_over_tls_on_both_io_backends() {
         let Ok(profile) = profile::decide(&profile::Host::probe(dir.path()), Some(backend)) else { continue };
         let runtime = if backend == IoBackendKind::IoUring { Runtime::Uring } else { Runtime::Epoll };
         let files = TlsFiles::open(&security, &protocol, &log).unwrap();
-        runtime.run(&profile, echo_over_tls(runtime, files, &log)).unwrap();
+        runtime.run(&profile, test(runtime, files, &log)).unwrap();
     }
+}
+
+#[test]
+fn data_is_echoed_over_tls_on_both_io_backends() {
+    on_both_io_backends(echo_over_tls);
+}
+
+/// Returns the first message of a handshake, as a client with these settings sends it.
+fn client_hello(configs: &TlsConfigs) -> Vec<u8> {
+    let mut hello = Vec::new();
+    configs.client.connect("localhost").unwrap().write_tls(&mut hello).unwrap();
+    hello
+}
+
+/// The client stays connected and silent, so only the timeout can end the handshake, however slow the machine
+/// is.
+#[test]
+fn handshake_that_stops_halfway_ends_with_the_timeout() {
+    on_both_io_backends(async |runtime, files, log| {
+        let hello = client_hello(&files.1);
+        let (listener, server) = listen_on_loopback(runtime);
+        let timeout = Duration::from_millis(20);
+        let (acceptor, _) = open_with_timeout(runtime, log, ConnectionKind::Client, Some(files), timeout);
+        // The server waits in different places for the rest of the first message and for the later messages.
+        for sent in [&hello[..hello.len() / 2], &hello[..]] {
+            let mut client = connect(runtime, server).await;
+            write(&mut client, sent).await;
+            let Err(error) = acceptor.accept(listener.accept().await.unwrap()).await else {
+                panic!("the handshake succeeded after only {} bytes", sent.len())
+            };
+            assert_eq!(error.to_string(), "i/o timeout");
+            wait_until_closed(&mut client).await;
+        }
+    });
+}
+
+#[test]
+fn another_client_is_served_while_a_handshake_is_stalled() {
+    on_both_io_backends(async |runtime, files, log| {
+        let hello = client_hello(&files.1);
+        let (listener, server) = listen_on_loopback(runtime);
+        let (acceptor, connector) =
+            open_with_timeout(runtime, log, ConnectionKind::Client, Some(files), UNREACHABLE_TIMEOUT);
+        let mut stalled_client = connect(runtime, server).await;
+        let stalled_socket = listener.accept().await.unwrap();
+        let stalled_handshake = async {
+            let error = acceptor.accept(stalled_socket).await.err();
+            panic!("the stalled handshake ended before the other client was served (error: {error:?})")
+        };
+        let other_client = async {
+            // The server's reply shows that the first handshake has started. Its client never continues it.
+            write(&mut stalled_client, &hello).await;
+            assert_ne!(read(&mut stalled_client, &mut [0; 1]).await, 0);
+
+            let outgoing = connect(runtime, server).await;
+            let incoming = listener.accept().await.unwrap();
+            let (client, accepted) =
+                future::zip(connector.connect(outgoing, "localhost"), acceptor.accept(incoming)).await;
+            let (mut client, mut accepted) = (client.unwrap(), accepted.unwrap());
+            write(&mut client, b"x").await;
+            let mut received = [0; 1];
+            assert_eq!(read(&mut accepted, &mut received).await, 1);
+            assert_eq!(&received, b"x");
+        };
+        future::or(stalled_handshake, other_client).await;
+    });
 }

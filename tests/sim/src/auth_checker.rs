@@ -131,12 +131,12 @@ impl AuthChecker {
 }
 
 /// Returns a random auth request, which is not necessarily valid in the current state.
-pub fn random_request(pcg: &mut Pcg) -> AuthRequest<'static> {
-    let mut pick = |choices: &[&'static str]| choices[pcg.below(choices.len() as u64) as usize];
+pub fn random_request(rng: &mut Pcg) -> AuthRequest<'static> {
+    let mut pick = |choices: &[&'static str]| choices[rng.below(choices.len() as u64) as usize];
     let (user, role, key, password) =
         (pick(&USERS), pick(&ROLES), pick(&KEYS), pick(&["hash", "other hash"]));
     let range_end = pick(&["", "\0", "d"]);
-    match pcg.below(16) {
+    match rng.below(16) {
         0 => AuthRequest::Enable,
         1 => AuthRequest::Disable,
         2 => AuthRequest::Status,

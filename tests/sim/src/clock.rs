@@ -18,13 +18,13 @@ pub struct Clock {
 
 impl Clock {
     /// Returns a clock with an offset of up to one hour. Two in three clocks also drift by up to 10 %.
-    pub fn random(pcg: &mut Pcg) -> Clock {
-        let drift = if pcg.one_in(3) {
+    pub fn random(rng: &mut Pcg) -> Clock {
+        let drift = if rng.one_in(3) {
             0
         } else {
-            pcg.below(2 * DRIFT_MAX_PER_MILLE + 1) as i32 - DRIFT_MAX_PER_MILLE as i32
+            rng.below(2 * DRIFT_MAX_PER_MILLE + 1) as i32 - DRIFT_MAX_PER_MILLE as i32
         };
-        Clock { drift, offset: Duration::from_millis(pcg.below(3_600_000)) }
+        Clock { drift, offset: Duration::from_millis(rng.below(3_600_000)) }
     }
 
     /// Returns the reading of the clock at the simulated time `time`.

@@ -98,8 +98,8 @@ impl ConsensusChecker {
         match message.payload {
             Payload::VoteReply { granted: true, .. } => self.record_vote(node, message.term, message.to),
             Payload::Vote { .. } => self.record_vote(node, message.term, message.from),
-            Payload::AppendReply { outcome: AppendOutcome::Matched { index }, counting, .. } => {
-                if counting {
+            Payload::AppendReply { outcome: AppendOutcome::Matched { index }, counts_for_quorum, .. } => {
+                if counts_for_quorum {
                     let counted = self.counted.entry((node, message.term)).or_default();
                     *counted = index.max(*counted);
                 }

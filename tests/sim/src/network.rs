@@ -27,15 +27,15 @@ pub struct NetworkProfile {
 
 impl NetworkProfile {
     /// Returns a random profile.
-    pub fn random(pcg: &mut Pcg) -> NetworkProfile {
-        let random_rate = |pcg: &mut Pcg, often: u64| [0, often * 10, often][pcg.below(3) as usize];
+    pub fn random(rng: &mut Pcg) -> NetworkProfile {
+        let random_rate = |rng: &mut Pcg, often: u64| [0, often * 10, often][rng.below(3) as usize];
         NetworkProfile {
-            delay_us: [20, 300, 5_000][pcg.below(3) as usize],
-            lost_one_in: random_rate(pcg, 5),
-            duplicate_one_in: random_rate(pcg, 5),
-            duplicate_delay_us_max: [1_000_000, 8_000_000][pcg.below(2) as usize],
-            late_one_in: random_rate(pcg, 20),
-            in_order: pcg.one_in(3),
+            delay_us: [20, 300, 5_000][rng.below(3) as usize],
+            lost_one_in: random_rate(rng, 5),
+            duplicate_one_in: random_rate(rng, 5),
+            duplicate_delay_us_max: [1_000_000, 8_000_000][rng.below(2) as usize],
+            late_one_in: random_rate(rng, 20),
+            in_order: rng.one_in(3),
         }
     }
 
@@ -66,7 +66,7 @@ impl Network {
     /// after its delay.
     pub fn send(
         &mut self,
-        pcg: &mut Pcg,
+        rng: &mut Pcg,
         now: Duration,
         from: usize,
         to: usize,
@@ -80,20 +80,20 @@ impl Network {
             late_one_in,
             in_order,
         } = self.profile;
-        let happens = |pcg: &mut Pcg, one_in: u64| one_in > 0 && pcg.one_in(one_in);
-        if self.cuts.contains(&(from, to)) || happens(pcg, lost_one_in) {
+        let happens = |rng: &mut Pcg, one_in: u64| one_in > 0 && rng.one_in(one_in);
+        if self.cuts.contains(&(from, to)) || happens(rng, lost_one_in) {
             return Vec::new();
         }
-        let late = if happens(pcg, late_one_in) { 100 } else { 1 };
-        let mut after = Duration::from_micros((delay_us / 2 + pcg.below(delay_us + 1)) * late + 1);
+        let late = if happens(rng, late_one_in) { 100 } else { 1 };
+        let mut after = Duration::from_micros((delay_us / 2 + rng.below(delay_us + 1)) * late + 1);
         if in_order {
             let last = self.last_arrival.entry((from, to)).or_default();
             *last = (*last + Duration::from_nanos(1)).max(now + after);
             after = *last - now;
         }
         let mut arrivals = vec![(self.enqueue(to, message.clone()), after)];
-        if happens(pcg, duplicate_one_in) {
-            let duplicate_delay = after + Duration::from_micros(pcg.below(duplicate_delay_us_max));
+        if happens(rng, duplicate_one_in) {
+            let duplicate_delay = after + Duration::from_micros(rng.below(duplicate_delay_us_max));
             arrivals.push((self.enqueue(to, message), duplicate_delay));
         }
         arrivals

@@ -78,16 +78,16 @@ pub fn check_deterministic(
 /// Returns the first violation or replica error.
 pub fn run_in(world: &mut World) -> Result<(), RunError> {
     world.open()?;
-    let restarts = 2 + world.pcg.below(RESTARTS_MAX - 1);
+    let restarts = 2 + world.rng.below(RESTARTS_MAX - 1);
     for _ in 0..restarts {
-        let calls = 1 + world.pcg.below(CALLS_MAX);
+        let calls = 1 + world.rng.below(CALLS_MAX);
         world.allow_calls(calls);
         end_process(world, calls)?;
         reopen(world)?;
-        if world.pcg.one_in(2) {
+        if world.rng.one_in(2) {
             world.inspect()?;
         }
-        if world.pcg.one_in(8) {
+        if world.rng.one_in(8) {
             world.inspect()?;
             world.wait_for_reclaim()?;
         }
@@ -102,18 +102,18 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
 
 /// Runs some events and then ends the process by a graceful shutdown, a kill or a power cut.
 fn end_process(world: &mut World, calls: u64) -> Result<(), RunError> {
-    if world.pcg.one_in(6) {
+    if world.rng.one_in(6) {
         return world.shut_down();
     }
     // A call takes about five events, so most crashes happen while calls are in flight.
-    for _ in 0..world.pcg.below(7 * calls) {
-        if world.pcg.one_in(50) {
-            let events = world.pcg.below(40);
+    for _ in 0..world.rng.below(7 * calls) {
+        if world.rng.one_in(50) {
+            let events = world.rng.below(40);
             world.check_pinned_version(events)?;
         }
         world.step()?;
     }
-    if world.pcg.one_in(3) {
+    if world.rng.one_in(3) {
         world.kill()
     } else {
         world.cut_power()
@@ -123,8 +123,8 @@ fn end_process(world: &mut World, calls: u64) -> Result<(), RunError> {
 
 /// Restarts the process, sometimes with one or more power cuts during recovery.
 fn reopen(world: &mut World) -> Result<(), RunError> {
-    while world.pcg.one_in(4) {
-        let at = world.disk().operations() + world.pcg.below(30);
+    while world.rng.one_in(4) {
+        let at = world.disk().operations() + world.rng.below(30);
         world.disk_mut().inject(at, Fault::PowerCut);
         match world.open() {
             Ok(()) => {}

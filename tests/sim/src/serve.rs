@@ -4,6 +4,8 @@
 //! A write waits until it is applied, and a linearizable read waits for its read index. Either may also wait
 //! for data to be loaded after a cache miss. The records that the response refers to are then copied into an
 //! owned [`Reply`].
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -58,32 +58,32 @@ const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Settings {
     /// Draws the settings for a single-member run.
-    pub fn new(pcg: &mut Pcg) -> Settings {
-        let depth = 1 + pcg.below(4) as usize;
-        let mode = if pcg.one_in(4) { wal::Mode::Fdatasync } else { wal::Mode::Dsync { depth } };
+    pub fn new(rng: &mut Pcg) -> Settings {
+        let depth = 1 + rng.below(4) as usize;
+        let mode = if rng.one_in(4) { wal::Mode::Fdatasync } else { wal::Mode::Dsync { depth } };
         Settings {
-            clients: 1 + pcg.below(6) as usize,
-            think_us_max: [2, 200, 2_000][pcg.below(3) as usize],
-            idle_periods: pcg.one_in(2),
+            clients: 1 + rng.below(6) as usize,
+            think_us_max: [2, 200, 2_000][rng.below(3) as usize],
+            idle_periods: rng.one_in(2),
             disk_faults: false,
-            has_frontend: pcg.clone().one_in(2),
+            has_frontend: rng.clone().one_in(2),
             client_timeout: None,
-            disk_us: [20, 100, 1_000][pcg.below(3) as usize],
-            stall_one_in: 10 + pcg.below(200),
+            disk_us: [20, 100, 1_000][rng.below(3) as usize],
+            stall_one_in: 10 + rng.below(200),
             mode,
-            seal_after: Duration::from_millis([1, 5, 100][pcg.below(3) as usize]),
-            checkpoint_entries: [4, 15, 40, 10_000][pcg.below(4) as usize],
-            checkpoint_idle: Duration::from_millis([3, 20, 2_000][pcg.below(3) as usize]),
+            seal_after: Duration::from_millis([1, 5, 100][rng.below(3) as usize]),
+            checkpoint_entries: [4, 15, 40, 10_000][rng.below(4) as usize],
+            checkpoint_idle: Duration::from_millis([3, 20, 2_000][rng.below(3) as usize]),
             history: history::Config {
-                segment_bytes: [24 << 10, 256 << 10, 600 << 10][pcg.below(3) as usize],
-                chunk_bytes: [4 << 10, 16 << 10, 256 << 10][pcg.below(3) as usize],
-                resident_bytes: [0, 256 << 10, 64 << 20][pcg.below(3) as usize],
+                segment_bytes: [24 << 10, 256 << 10, 600 << 10][rng.below(3) as usize],
+                chunk_bytes: [4 << 10, 16 << 10, 256 << 10][rng.below(3) as usize],
+                resident_bytes: [0, 256 << 10, 64 << 20][rng.below(3) as usize],
             },
-            apply_slice: [Budget(1), Budget(5), Budget::SLICE][pcg.below(3) as usize],
+            apply_slice: [Budget(1), Budget(5), Budget::SLICE][rng.below(3) as usize],
             reclaim: ReclaimRate {
-                bytes_per_second: [1 << 20, 64 << 20][pcg.below(2) as usize],
+                bytes_per_second: [1 << 20, 64 << 20][rng.below(2) as usize],
                 records_per_second: 250_000,
-                steps: [1, 7, 64][pcg.below(3) as usize],
+                steps: [1, 7, 64][rng.below(3) as usize],
             },
             append_bytes_max: None,
             inflight_count_max: None,
@@ -94,21 +94,21 @@ impl Settings {
 
     /// Draws the settings for a cluster run. These also vary how much a leader sends at once, how many
     /// entries it retains for followers, and whether corruption checks run.
-    pub fn for_cluster(pcg: &mut Pcg, disk_faults: bool) -> Settings {
-        let mut settings = Settings::new(pcg);
+    pub fn for_cluster(rng: &mut Pcg, disk_faults: bool) -> Settings {
+        let mut settings = Settings::new(rng);
         settings.disk_faults = disk_faults;
         if disk_faults {
             settings.client_timeout =
-                [None, Some(30), Some(1_500)][pcg.below(3) as usize].map(Duration::from_millis);
+                [None, Some(30), Some(1_500)][rng.below(3) as usize].map(Duration::from_millis);
         }
-        settings.append_bytes_max = [Some(1), Some(400), None][pcg.below(3) as usize];
-        settings.inflight_count_max = [Some(1), Some(3), None, None][pcg.below(4) as usize];
-        settings.kept_entries_max = [Some(0), Some(20), None][pcg.below(3) as usize];
+        settings.append_bytes_max = [Some(1), Some(400), None][rng.below(3) as usize];
+        settings.inflight_count_max = [Some(1), Some(3), None, None][rng.below(4) as usize];
+        settings.kept_entries_max = [Some(0), Some(20), None][rng.below(3) as usize];
         // Corruption checks must never find a difference. If one raised an alarm, the checker would report
         // it, because no client requested it.
-        let mut forked_pcg = pcg.clone();
-        if forked_pcg.one_in(4) {
-            let mut every = || Some(Duration::from_millis(200 + forked_pcg.below(3_000)));
+        let mut forked_rng = rng.clone();
+        if forked_rng.one_in(4) {
+            let mut every = || Some(Duration::from_millis(200 + forked_rng.below(3_000)));
             settings.corruption_checks =
                 CheckSchedule { revision_interval: every(), compaction_interval: every() };
         }
@@ -161,13 +161,13 @@ impl Settings {
     }
 
     /// Draws the latency of one disk operation.
-    pub fn latency(&self, pcg: &mut Pcg, op: &Op) -> Duration {
+    pub fn latency(&self, rng: &mut Pcg, op: &Op) -> Duration {
         let mean_us = match op {
             Op::Read { .. } => self.disk_us / 2,
             Op::Create { .. } => self.disk_us * 4,
             _ => self.disk_us,
         };
-        let stalled = if pcg.one_in(self.stall_one_in) { 100 } else { 1 };
-        Duration::from_micros((mean_us / 2 + pcg.below(mean_us + 1)) * stalled + 1)
+        let stalled = if rng.one_in(self.stall_one_in) { 100 } else { 1 };
+        Duration::from_micros((mean_us / 2 + rng.below(mean_us + 1)) * stalled + 1)
     }
 }

@@ -63,17 +63,17 @@ pub struct Watcher {
 impl Watcher {
     /// Returns a watcher of `keys` with random options. It starts either at the server's current revision or
     /// at a revision near `current`.
-    pub fn new(pcg: &mut Pcg, keys: Keys, current: i64) -> Watcher {
-        let next = match pcg.below(5) {
+    pub fn new(rng: &mut Pcg, keys: Keys, current: i64) -> Watcher {
+        let next = match rng.below(5) {
             0 | 1 => 0,
-            2 => current + pcg.below(4) as i64,
-            _ => (current - pcg.below(40) as i64).max(1),
+            2 => current + rng.below(4) as i64,
+            _ => (current - rng.below(40) as i64).max(1),
         };
         Watcher {
             keys,
-            filters: [pcg.one_in(6), pcg.one_in(6)],
-            prev_kv: pcg.one_in(2),
-            progress_notify: pcg.one_in(2),
+            filters: [rng.one_in(6), rng.one_in(6)],
+            prev_kv: rng.one_in(2),
+            progress_notify: rng.one_in(2),
             next,
             first: next,
             received: Vec::new(),
@@ -225,12 +225,12 @@ impl Watcher {
 }
 
 /// Returns a random key or key range within the workload's key space.
-pub fn random_keys(pcg: &mut Pcg) -> Keys {
-    let key = |pcg: &mut Pcg| Bytes::from(format!("k{:03}", pcg.below(9)));
-    match pcg.below(5) {
+pub fn random_keys(rng: &mut Pcg) -> Keys {
+    let key = |rng: &mut Pcg| Bytes::from(format!("k{:03}", rng.below(9)));
+    match rng.below(5) {
         0 => Keys::all(),
-        1 => Keys { key: key(pcg), end: Bytes::from_static(b"\0") },
+        1 => Keys { key: key(rng), end: Bytes::from_static(b"\0") },
         2 => Keys { key: Bytes::from_static(b"k"), end: Bytes::from_static(b"l") },
-        _ => Keys::one(key(pcg)),
+        _ => Keys::one(key(rng)),
     }
 }

@@ -3,6 +3,8 @@
 //! This module drives the engine's [`Watchers`] in place of the service layer of the `net` crate. Clients
 //! create and cancel watchers, read responses, sometimes stop reading, and reconnect after every restart.
 //! [`crate::watchers`] checks what they receive.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +31,7 @@ const WATCHERS_MAX: usize = 12;
 /// The watch clients of one node. They outlive the node's processes.
 #[derive(Clone, Debug)]
 pub struct WatchClients {
-    pcg: Pcg,
+    rng: Pcg,
     clients: Vec<Client>,
     config: watch::Config,
 }
@@ -64,15 +66,15 @@ struct Client {
 impl WatchClients {
     /// Creates the clients and draws the server's watch configuration from `seed`.
     pub fn new(seed: u64) -> WatchClients {
-        let mut pcg = Pcg::new(seed ^ 0x3a7c);
+        let mut rng = Pcg::new(seed ^ 0x3a7c);
         let config = watch::Config {
-            progress_interval: Duration::from_millis(1 + pcg.below(20)),
-            queue_max: 1 + pcg.below(12) as usize,
-            batch_revisions_max: 1 + pcg.below(5) as u32,
+            progress_interval: Duration::from_millis(1 + rng.below(20)),
+            queue_max: 1 + rng.below(12) as usize,
+            batch_revisions_max: 1 + rng.below(5) as u32,
             // Simulated clients stall for longer than the production limit allows, so raise the limit.
             lag: watch::LagLimits { time_max: Duration::from_secs(3600), ..watch::LagLimits::default() },
         };
-        WatchClients { pcg, clients: vec![Client { is_reading: true, ..Client::default() }; STREAMS], config }
+        WatchClients { rng, clients: vec![Client { is_reading: true, ..Client::default() }; STREAMS], config }
     }
 
     /// Connects to a process that has just started. Each client opens a stream and resumes its watchers.
@@ -102,23 +104,23 @@ impl WatchClients {
         server: &mut WatchServer,
         backend: &mut impl ReadStore,
     ) -> Result<Result<(), String>, Fatal> {
-        let mut budget = Budget(1 + self.pcg.below(30) as u32);
+        let mut budget = Budget(1 + self.rng.below(30) as u32);
         match server.watchers.on_published(now, &backend.view(), &mut budget) {
             Ok(_) => {}
             Err(miss) => backend.fetch(&miss, WATCH_LOAD_CALL)?,
         }
         server.watchers.handle_timeout(now);
-        let index = self.pcg.below(STREAMS as u64) as usize;
-        match self.pcg.below(24) {
+        let index = self.rng.below(STREAMS as u64) as usize;
+        match self.rng.below(24) {
             0 => self.create(index, server, backend),
-            1 if self.pcg.one_in(3) => self.cancel(index, server, backend),
+            1 if self.rng.one_in(3) => self.cancel(index, server, backend),
             2 => server.watchers.request_progress(server.streams[index], backend.view().revision),
-            3 => self.clients[index].is_reading = self.pcg.one_in(2),
+            3 => self.clients[index].is_reading = self.rng.one_in(2),
             _ => {}
         }
         for index in 0..STREAMS {
-            if self.clients[index].is_reading && self.pcg.one_in(2) {
-                let max = self.pcg.below(4);
+            if self.clients[index].is_reading && self.rng.one_in(2) {
+                let max = self.rng.below(4);
                 for _ in 0..max {
                     match self.read(index, server, backend)? {
                         Ok(true) => {}
@@ -134,8 +136,8 @@ impl WatchClients {
     fn create(&mut self, index: usize, server: &mut WatchServer, backend: &impl ReadStore) {
         let client = &mut self.clients[index];
         if client.watchers.len() + client.pending.len() < WATCHERS_MAX {
-            let keys = random_keys(&mut self.pcg);
-            let watcher = Watcher::new(&mut self.pcg, keys, backend.view().revision.0);
+            let keys = random_keys(&mut self.rng);
+            let watcher = Watcher::new(&mut self.rng, keys, backend.view().revision.0);
             request_watch(&mut server.watchers, server.streams[index], client, watcher, backend);
         }
     }
@@ -144,7 +146,7 @@ impl WatchClients {
     fn cancel(&mut self, index: usize, server: &mut WatchServer, backend: &impl ReadStore) {
         let client = &mut self.clients[index];
         if !client.watchers.is_empty() {
-            let which = self.pcg.below(client.watchers.len() as u64) as usize;
+            let which = self.rng.below(client.watchers.len() as u64) as usize;
             let (id, _) = client.watchers.remove(which);
             server.watchers.cancel(server.streams[index], id, backend.view().revision);
         }
@@ -157,7 +159,7 @@ impl WatchClients {
         server: &mut WatchServer,
         backend: &mut impl ReadStore,
     ) -> Result<Result<bool, String>, Fatal> {
-        let mut budget = Budget(1 + self.pcg.below(30) as u32);
+        let mut budget = Budget(1 + self.rng.below(30) as u32);
         let step = match &mut server.batches[index] {
             Some((batch, received)) => {
                 let mut events = batch.events.clone();

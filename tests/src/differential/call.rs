@@ -1,4 +1,4 @@
-//! Represents calls and their outcomes as values that can be compared between two servers.
+//! Represents calls and their outcomes as values that can be compared between etcd and Kontiki.
 //!
 //! Each server chooses its own member IDs, terms, addresses and tokens. A [`Normalizer`] replaces them with
 //! server-independent placeholders in responses, and fills in the real values in requests.
@@ -346,12 +346,14 @@ impl RawOutcome {
 
 /// Replaces the values that a server chooses for itself with server-independent placeholders.
 ///
-/// IDs and terms are numbered in order of first appearance, and addresses become names such as `PEER`. Two
-/// servers therefore compare equal if they use their own values in the same places.
+/// IDs and terms are numbered in order of first appearance, and addresses become names such as `PEER-1`.
+/// Two servers therefore compare equal if they use their own values in the same places.
 #[derive(Clone, Debug, Default)]
 pub struct Normalizer {
     ids: BTreeMap<u64, u64>,
     terms: BTreeMap<u64, u64>,
+    /// Each address with its placeholder. No placeholder may contain another, because they are replaced as
+    /// plain text.
     addresses: Vec<(String, &'static str)>,
     own_id: u64,
     added_id: u64,
@@ -367,13 +369,13 @@ pub struct Normalizer {
 impl Normalizer {
     /// Creates a normalizer for a server with these client and peer addresses.
     pub fn new(client: SocketAddr, peer: SocketAddr) -> Normalizer {
-        let addresses = vec![(client.to_string(), "CLIENT"), (peer.to_string(), "PEER")];
+        let addresses = vec![(client.to_string(), "CLIENT-1"), (peer.to_string(), "PEER-1")];
         Normalizer { addresses, ..Normalizer::default() }
     }
 
     /// Registers the addresses of a second member that has joined the server's cluster.
     pub fn add_server(&mut self, client: SocketAddr, peer: SocketAddr) {
-        self.addresses.extend([(client.to_string(), "SECOND-CLIENT"), (peer.to_string(), "SECOND-PEER")]);
+        self.addresses.extend([(client.to_string(), "CLIENT-2"), (peer.to_string(), "PEER-2")]);
     }
 
     /// Replaces the address placeholders in `text` with the server's real addresses.
@@ -398,7 +400,8 @@ impl Normalizer {
             Reply::Watch(r) => self.normalize_header(&mut r.header),
             Reply::LeaseGrant(r) => {
                 self.normalize_header(&mut r.header);
-                // The server chose this ID. The IDs that the cases choose are all smaller.
+                // Test cases choose lease IDs below 2^40. A larger ID was chosen by the server, so it differs
+                // between the servers and is replaced with a constant.
                 if r.id > 1 << 40 {
                     r.id = 1 << 40;
                 }

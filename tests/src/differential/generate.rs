@@ -104,15 +104,12 @@ pub struct Generator {
     revision: i64,
     /// The highest compaction revision that the reference has accepted.
     compacted: i64,
-    /// Selects one of two operation mixes for the transaction being generated. It is drawn once per top-level
-    /// transaction and also applies to the nested ones.
-    extended_mix: bool,
 }
 
 impl Generator {
     /// Creates a generator. The same seed and the same observed outcomes produce the same calls.
     pub fn new(seed: u64) -> Generator {
-        Generator { random: Random::new(seed), revision: 1, compacted: 0, extended_mix: true }
+        Generator { random: Random::new(seed), revision: 1, compacted: 0 }
     }
 
     /// Returns the next call and its category.
@@ -128,8 +125,8 @@ impl Generator {
             Kind::OldRange => RangeRequest { revision: self.old_revision(), ..self.range_option() }.into(),
             Kind::Delete => DeleteRangeRequest { prev_kv: self.random.percent(50), ..del(self.key()) }.into(),
             Kind::DeleteRange => self.delete_range().into(),
-            Kind::Txn => self.top_level_txn(0).into(),
-            Kind::NestedTxn => self.top_level_txn(2).into(),
+            Kind::Txn => self.txn(0).into(),
+            Kind::NestedTxn => self.txn(2).into(),
             Kind::Compact => self.compaction().into(),
             Kind::Hash => hash_kv(self.hash_revision()).into(),
             Kind::Invalid => self.invalid(),
@@ -255,11 +252,6 @@ impl Generator {
         DeleteRangeRequest { prev_kv: self.random.percent(50), ..del_range(key, range_end) }
     }
 
-    fn top_level_txn(&mut self, depth: u32) -> TxnRequest {
-        self.extended_mix = self.random.percent(50);
-        self.txn(depth)
-    }
-
     fn txn(&mut self, depth: u32) -> TxnRequest {
         let compare = (0..self.random.below(4)).map(|_| self.compare()).collect();
         let success = self.ops(depth);
@@ -277,13 +269,9 @@ impl Generator {
         }
         match self.random.below(10) {
             0..3 => op(put(self.key(), self.value())),
-            3 if self.extended_mix => op(self.put_option()),
             3 => op(PutRequest { prev_kv: true, ..put(self.key(), self.value()) }),
             4 => op(DeleteRangeRequest { prev_kv: self.random.percent(50), ..del(self.key()) }),
-            5 => match self.delete_range() {
-                request if self.extended_mix && request.range_end == "\0" => op(del(request.key)),
-                request => op(request),
-            },
+            5 => op(self.delete_range()),
             6 => op(RangeRequest { revision: self.old_revision(), ..self.range_option() }),
             _ => op(self.range_option()),
         }

@@ -10,7 +10,6 @@
 //! and shrinks a failing sequence to a short reproduction. Both use a [`Pair`], which owns the two servers
 //! and records their differences.
 
-pub mod build;
 pub mod call;
 mod cases;
 mod generate;
@@ -22,6 +21,8 @@ mod shrink;
 mod terse;
 mod ties;
 mod watch_pair;
+
+use crate::harness::requests as build;
 
 pub use cases::{Suite, run_cases};
 pub use generate::{Generator, Kind};

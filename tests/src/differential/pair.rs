@@ -383,7 +383,7 @@ impl Pair {
 
     /// Returns the current revision, after checking that both servers report the same one.
     pub fn revision(&mut self) -> i64 {
-        self.succeeds(super::build::get("revision")).revision().unwrap_or_default()
+        self.succeeds(crate::harness::requests::get("revision")).revision().unwrap_or_default()
     }
 
     /// Sends `request` unchanged to both servers, compares frames, headers and bodies, and returns the

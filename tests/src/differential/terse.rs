@@ -49,9 +49,9 @@ fn is_default(field: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::build::{get, op, put, txn};
     use super::super::call::Call;
     use super::*;
+    use crate::harness::requests::{get, op, put, txn};
 
     #[test]
     fn default_fields_are_omitted() {

@@ -5,7 +5,8 @@
 //! - Networks: [`network`] assigns addresses to members and can partition them. [`relay`] is a TCP proxy that
 //!   delays or records traffic.
 //! - Clients: [`wire`] is a minimal HTTP/2 and gRPC client that can also send malformed input. [`client`] and
-//!   [`watch`] add typed calls on top of it, using the messages in [`proto`].
+//!   [`watch`] add typed calls on top of it, using the messages in [`proto`]. [`requests`] has short
+//!   constructors for KV requests.
 //! - TLS: [`certificates`] issues test certificates, [`secure`] is an HTTPS client, and [`tunnel`] lets the
 //!   plaintext clients reach a TLS port.
 //! - Workloads: [`random`] is a seeded random number generator, and [`remote_clients`] keeps load generators
@@ -19,6 +20,7 @@ pub mod proto;
 pub mod random;
 pub mod relay;
 pub mod remote_clients;
+pub mod requests;
 pub mod scratch;
 pub mod secure;
 pub mod server;

@@ -2,17 +2,19 @@
 //!
 //! The scenarios cover v3 discovery, peers on Unix sockets, a member that has lost its data,
 //! `--force-new-cluster`, and an attempt to mix Kontiki and etcd members.
+//!
+//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::differential::build::get;
 use crate::harness::certificates::{CertFiles, CertificateAuthority};
 use crate::harness::client::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::get;
 use crate::harness::scratch::{Scratch, free_ports};
 use crate::harness::server::{Binary, READY, SERVER_START_TIMEOUT, Server, Site};
 

@@ -6,10 +6,10 @@
 
 use std::net::SocketAddr;
 
-use crate::differential::build::get;
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
+use crate::harness::requests::get;
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::StreamId;
 
@@ -148,7 +148,9 @@ fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
         };
         let page =
             client.range(&request)?.map_err(|status| Failure::Violation(format!("page: {status:?}")))?;
-        revision = page.header.map_or(0, |header| header.revision);
+        if revision == 0 {
+            revision = page.header.map_or(0, |header| header.revision);
+        }
         for pair in &page.kvs {
             let is_correct = pair.key == key(next) && pair.value == value(next);
             ensure(is_correct, || format!("wrong key or value for object {next}: got key {:?}", pair.key))?;

@@ -6,10 +6,10 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use crate::differential::build::range;
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
+use crate::harness::requests::range;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 

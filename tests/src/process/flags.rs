@@ -6,8 +6,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::Instant;
 
-use crate::differential::build::get;
 use crate::harness::client::Client;
+use crate::harness::requests::get;
 use crate::harness::server::{Binary, SERVER_STOP_TIMEOUT, Server, Site};
 
 use super::targets::Targets;

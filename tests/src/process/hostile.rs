@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::differential::build::{get, op, put, txn};
 use crate::harness::client::{Client, Reply};
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::{get, op, put, txn};
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::{Conn, Request};
 

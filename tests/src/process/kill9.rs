@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-use crate::differential::build::range;
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
+use crate::harness::requests::range;
 use crate::harness::server::{Binary, Server, Site};
 
 use super::load::{Acknowledged, ClientWrites, Load, Write};

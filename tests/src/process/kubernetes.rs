@@ -61,7 +61,7 @@ fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
         "--watch-progress-notify-interval=5s".to_owned(),
     ];
     let mut slowest_probe = Duration::ZERO;
-    for incarnation in ["first", "second"] {
+    for run_name in ["first", "second"] {
         let mut server = Server::launch_with_args(binary, site, &flags)?;
         wait_ready(&mut server, &probes, "/readyz")?;
         for (path, expected_text) in [
@@ -77,10 +77,8 @@ fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
         }
         Endpoint::Tcp(host).get("/version")?.expect("/version", 200, r#""etcdserver":"3.6."#)?;
         for address in [host, server.client()] {
-            let put = Client::open(address)?.put(b"/registry/health", incarnation.as_bytes())?;
-            ensure(put.is_ok(), || {
-                format!("put through {address} failed in the {incarnation} run: {put:?}")
-            })?;
+            let put = Client::open(address)?.put(b"/registry/health", run_name.as_bytes())?;
+            ensure(put.is_ok(), || format!("put through {address} failed in the {run_name} run: {put:?}"))?;
         }
         site = stop(server, targets)?;
     }

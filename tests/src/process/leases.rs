@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use crate::differential::build::range;
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::event::EventType;
 use crate::harness::random::Random;
+use crate::harness::requests::range;
 use crate::harness::server::{Binary, Server};
 use crate::harness::watch::{Watch, watch_range};
 use crate::harness::wire::StreamId;

@@ -16,12 +16,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::differential::build::{op, put};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::KeyValue;
 use crate::harness::random::Random;
 use crate::harness::remote_clients::{AffinityGuard, CpuQuota, use_idle_priority, with_realtime_priority};
+use crate::harness::requests::{op, put};
 use crate::harness::server::{Binary, Server};
 
 use super::latency::LatencySummary;

@@ -11,10 +11,10 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 
-use crate::differential::build::{del, op, put, txn};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
+use crate::harness::requests::{del, op, put, txn};
 
 use super::model::Change;
 use super::{Failure, HANG_TIMEOUT, ensure, monotonic_ns, wait_until};

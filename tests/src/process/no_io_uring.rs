@@ -13,8 +13,8 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 
-use crate::differential::build::get;
 use crate::harness::client::Client;
+use crate::harness::requests::get;
 use crate::harness::server::{Binary, Server, Site};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};

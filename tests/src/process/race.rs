@@ -8,9 +8,9 @@ use std::thread;
 
 use bytes::Bytes;
 
-use crate::differential::build::{compare, get, op, put, txn};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::{compare, get, op, put, txn};
 use crate::harness::server::{Binary, Server};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::differential::build::{del, op, put, txn};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::{del, op, put, txn};
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::StreamId;
 

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, Mode, mkfifoat};
 
-use crate::differential::build::get;
 use crate::harness::client::Client;
+use crate::harness::requests::get;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
 

@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::differential::build::{del_range, op, put, range, txn};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::{del_range, op, put, range, txn};
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 

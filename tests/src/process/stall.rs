@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::differential::build::{get, op, put, txn};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::{get, op, put, txn};
 use crate::harness::server::{Binary, Server};
 
 use super::latency::LatencySummary;

@@ -1,4 +1,10 @@
-//! An unpacked copy of page entries, used to compact, split and merge pages.
+//! An unpacked copy of the entries of B+tree pages, used to defragment, split and merge the index's pages.
+//!
+//! Defragmenting a page means rewriting it without the gaps that removed entries have left. It is unrelated
+//! to etcd's `Defragment` call.
+//!
+//! A key's *stem* is the part that is stored in its page. It is the whole key, unless the key is so long that
+//! its *tail* goes to overflow pages (see the `layout` module).
 
 use std::ops::Range;
 
@@ -21,9 +27,13 @@ pub(super) struct Items {
 #[derive(Clone)]
 struct Item {
     stem: Range<usize>,
+    /// The overflow pages that hold the rest of the key, if it is too long for the page.
     tail: Option<Chain>,
+    /// The value in a leaf, or the encoded [`Child`] in an inner page.
     payload: Range<usize>,
+    /// Whether the entry counts as a live key, which a tombstone does not. It is false in inner pages.
     live: bool,
+    /// Whether the payload is an encoded [`Chain`] that refers to a value in overflow pages.
     chained: bool,
 }
 

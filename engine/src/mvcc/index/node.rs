@@ -3,6 +3,9 @@
 //! [`Node::open`] validates the page header, and [`Node::entry`] validates each entry whenever it is read. A
 //! page with arbitrary contents therefore causes [`Error::Corrupt`] and never a panic. Edits that rearrange a
 //! page are in `items`.
+//!
+//! A key's *stem* is the part that is stored in its page. It is the whole key, unless the key is so long that
+//! its *tail* goes to overflow pages (see the `layout` module).
 
 use std::cmp::Ordering;
 use std::hint::black_box;
@@ -45,6 +48,7 @@ pub(super) struct Entry<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Payload<'a> {
     pub bytes: &'a [u8],
+    /// Whether the entry counts as a live key, which a tombstone does not.
     pub live: bool,
     /// Whether `bytes` is an encoded [`Chain`] that refers to the actual value.
     pub chained: bool,

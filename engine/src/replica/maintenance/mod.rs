@@ -11,6 +11,8 @@
 //!
 //! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in short slices between
 //! requests.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 pub(super) mod checkpoint;
 pub mod checkpoint_meta;

@@ -4,6 +4,11 @@
 //! index, the history that the checkpoint refers to, and the WAL. It blocks on the disk, but reads no keys:
 //! only the metadata tables, the one unfinished chunk of the history, and the WAL. The replica's first
 //! iterations apply the WAL entries after the checkpoint.
+//!
+//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. Applied changes
+//! are *published* when they become visible to readers, as a new version of the store. A `seeded::is`
+//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
+//! (see `raft::seeded`).
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -1,5 +1,7 @@
 //! Fixtures for testing the replica's components without a replica. The local member is member 1 of the
 //! voters 1, 2 and 3.
+//!
+//! An *incarnation* is one opening of the WAL for writing, normally one run of the process.
 
 use std::time::{Duration, Instant};
 

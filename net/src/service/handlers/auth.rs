@@ -4,6 +4,8 @@
 //! takes about 100 ms and must not block the event loop. The dispatcher queues a [`PasswordJob`] for them.
 //! The event loop takes it with [`Dispatcher::poll_password`], runs it on another thread, and returns the
 //! result to [`Dispatcher::on_password`].
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -3,6 +3,8 @@
 //! The leader normally renews a lease immediately, from memory. A renewal must wait if the lease has expired
 //! and is being revoked, if its lease checkpoint must be cleared first, or if another member is the leader.
 //! As in etcd, it then delays the later requests of the same stream, but not those of other streams.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::VecDeque;
 use std::time::Instant;

@@ -2,6 +2,8 @@
 //!
 //! Writes are validated and proposed to the Raft log. Reads wait for a read index unless they are
 //! serializable, and then run on the published version of the store.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Instant;
 

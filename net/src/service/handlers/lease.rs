@@ -2,6 +2,8 @@
 //!
 //! Grants and revocations are proposed like writes. For `LeaseTimeToLive`, the remaining time comes from the
 //! leader and the attached keys come from this member's store.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Instant;
 

@@ -3,6 +3,8 @@
 //! Kontiki frees the space of compacted revisions in the background, which is called reclaim, so there is
 //! nothing to defragment. `Defragment` and a compaction with `physical` set wait until reclaim has caught up.
 //! `Alarm` is proposed like a write in `dispatch`, and `MoveLeader` is handled in `cluster`.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use engine::mvcc::hash::HashTask;
 use engine::replica::view::ReadStore;

@@ -7,6 +7,8 @@
 //!
 //! A small response is encoded in one step. A large one is measured first, because gRPC sends the length
 //! before the message, and is then encoded incrementally like any streamed response.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

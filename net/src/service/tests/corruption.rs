@@ -1,5 +1,7 @@
 //! Tests of the corruption checks: whether differing data is detected, which member gets the alarm, and which
 //! error clients receive.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 

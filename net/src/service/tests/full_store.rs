@@ -1,4 +1,6 @@
 //! Tests of the calls that can read the whole store: `HashKV`, `Snapshot` and `RangeStream`.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use prost::Message;
 

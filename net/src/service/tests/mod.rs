@@ -4,6 +4,8 @@
 //! `node` and `cluster` are the test harness for one member and for several. This file has the shared request
 //! builders and the tests of the KV service, streamed responses, reclaim and cache misses. `frontend` repeats
 //! many tests on a frontend thread, and the other modules cover one feature each.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 mod auth;
 mod cluster;

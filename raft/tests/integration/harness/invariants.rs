@@ -3,6 +3,10 @@
 //!
 //! The invariant numbers refer to the table in `docs/internals/raft.md`. Where possible, a check uses the
 //! messages and disk contents that it has observed instead of trusting a member's own state.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A member's
+//! *incarnation* is the number of times that it has been started before. A *read round* is a numbered batch
+//! of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -364,7 +368,11 @@ impl Invariants {
         self.check_recovering_sender(message, raft.status().recovering);
         let Message { from, to, term, ref payload } = *message;
         match *payload {
-            Payload::AppendReply { outcome: AppendOutcome::Matched { index }, counting: true, .. } => {
+            Payload::AppendReply {
+                outcome: AppendOutcome::Matched { index },
+                counts_for_quorum: true,
+                ..
+            } => {
                 if let Some(entry_term) = disk.term(index) {
                     let ack = Acknowledged { last: (entry_term, index), leader_term: term };
                     let acknowledged = self.acknowledged.entry(from.0).or_insert(ack);
@@ -424,7 +432,9 @@ impl Invariants {
     /// counting toward a quorum.
     fn check_recovering_sender(&self, message: &Message, recovering: bool) {
         let counts = match message.payload {
-            Payload::AppendReply { counting, round, .. } => counting || round > ReadRound(0),
+            Payload::AppendReply { counts_for_quorum, round, .. } => {
+                counts_for_quorum || round > ReadRound(0)
+            }
             Payload::HeartbeatReply { round } => round > ReadRound(0),
             Payload::VoteReply { .. } | Payload::Vote { .. } | Payload::PreVote { .. } => true,
             Payload::PreVoteReply { granted, .. } => granted,
@@ -450,12 +460,12 @@ impl Invariants {
     pub fn on_delivered(&mut self, message: &Message) {
         self.reset_probe_count(message.to.0, message.from);
         let to_leader = self.leaders.get(&message.term) == Some(&message.to.0);
-        if let Payload::AppendReply { outcome, counting, .. } = message.payload
+        if let Payload::AppendReply { outcome, counts_for_quorum, .. } = message.payload
             && to_leader
         {
             let (stored, counts) =
                 self.acknowledged_to_leader.entry((message.term, message.from)).or_default();
-            *counts = counting;
+            *counts = counts_for_quorum;
             if let AppendOutcome::Matched { index } = outcome {
                 *stored = index.max(*stored);
             }

@@ -64,16 +64,16 @@ fn format_payload(payload: &Payload) -> String {
         Payload::Append { prev_index, prev_term, entries: sent, commit, round } => {
             format!("Append prev {prev_index}/{prev_term} {} commit {commit} round {round}", entries(sent))
         }
-        Payload::AppendReply { outcome, round, counting } => {
-            let counting = if *counting { "" } else { " not counting" };
+        Payload::AppendReply { outcome, round, counts_for_quorum } => {
+            let suffix = if *counts_for_quorum { "" } else { " not counting" };
             match outcome {
                 AppendOutcome::Matched { index } => {
-                    format!("AppendReply matched {index} round {round}{counting}")
+                    format!("AppendReply matched {index} round {round}{suffix}")
                 }
                 AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
                     format!(
                         "AppendReply rejected {prev_index} hint {hint_index}/{hint_term} \
-                         round {round}{counting}"
+                         round {round}{suffix}"
                     )
                 }
             }

@@ -1,4 +1,10 @@
 //! Terms (§3.3), elections (§3.4), leader stickiness (§4.2.3), quorum checks (§6.2) and pre-vote (§9.6).
+//!
+//! The helpers `member`, `candidate` and `leader` create member 1 in that state. Their arguments are the
+//! number of voters, the current term, and the term of each log entry.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
+//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use super::helpers::*;
 
@@ -49,14 +55,14 @@ fn stale_message_changes_no_state(payload: Payload, expects_reply: bool) {
 cases! {
     stale_message_changes_no_state {
         // A deposed leader and a stale pre-candidate are sent the newer term. Other senders get no reply.
-        and_append_gets_a_reply: (append((0, 0), entries(&[4]), 1), true);
-        and_heartbeat_gets_a_reply: (heartbeat(2), true);
-        and_pre_vote_gets_a_reply: (pre_vote(9, 4), true);
-        and_vote_is_ignored: (vote(9, 4), false);
-        and_vote_reply_is_ignored: (vote_reply(true), false);
-        and_append_reply_is_ignored: (matched(2), false);
-        and_timeout_now_is_ignored: (Payload::TimeoutNow, false);
-        and_heartbeat_reply_is_ignored: (echo(ReadRound(1)), false);
+        append_gets_a_reply: (append((0, 0), entries(&[4]), 1), true);
+        heartbeat_gets_a_reply: (heartbeat(2), true);
+        pre_vote_gets_a_reply: (pre_vote(9, 4), true);
+        vote_is_ignored: (vote(9, 4), false);
+        vote_reply_is_ignored: (vote_reply(true), false);
+        append_reply_is_ignored: (matched(2), false);
+        timeout_now_is_ignored: (Payload::TimeoutNow, false);
+        heartbeat_reply_is_ignored: (heartbeat_reply(ReadRound(1)), false);
     }
 }
 
@@ -315,7 +321,7 @@ fn quorum_check(voters: u64, responding: &[u64], stays_leader: bool) {
     for _ in 0..30 {
         tick(&mut raft, 1);
         for &from in responding {
-            step(&mut raft, from, 2, echo(ReadRound(0)));
+            step(&mut raft, from, 2, heartbeat_reply(ReadRound(0)));
         }
     }
     assert_eq!(raft.is_leader(), stays_leader);

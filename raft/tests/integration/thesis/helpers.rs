@@ -1,5 +1,8 @@
 //! Helpers for tests that run member 1 alone. They create the member in a given state, build the messages of
 //! its peers, and inspect its replies.
+//!
+//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
+//! `raft::read_index`).
 
 pub use bytes::Bytes;
 pub use raft::{
@@ -13,6 +16,7 @@ pub fn entries(terms: &[u64]) -> Vec<Entry> {
     entries_from(1, terms)
 }
 
+/// Returns entries with the given terms, starting at index `first`.
 pub fn entries_from(first: u64, terms: &[u64]) -> Vec<Entry> {
     let entry = |(i, &term): (usize, &u64)| Entry {
         term: Term(term),
@@ -24,19 +28,24 @@ pub fn entries_from(first: u64, terms: &[u64]) -> Vec<Entry> {
 }
 
 /// Returns member 1 of a cluster with `voters` voters. It is in `term`, and its durable entries have the
-/// terms in `log`.
-pub fn member_with(config: Config, voters: u64, term: u64, log: &[u64]) -> Raft {
+/// terms in `log_terms`.
+pub fn member_with(config: Config, voters: u64, term: u64, log_terms: &[u64]) -> Raft {
     let restored = Restored {
         hard_state: HardState { term: Term(term), ..HardState::default() },
         conf_state: ConfState::new((1..=voters).map(MemberId), []),
-        entries: entries(log),
+        entries: entries(log_terms),
         ..Restored::default()
     };
     Raft::new(config, restored).unwrap()
 }
 
-pub fn member(voters: u64, term: u64, log: &[u64]) -> Raft {
-    member_with(Config::new(MemberId(1), 3), voters, term, log)
+/// Returns member 1 with the default settings, as a follower in `term`. The voters are members 1 to `voters`,
+/// and the log has one durable entry for each term in `log_terms`.
+///
+/// For example, `member(3, 5, &[1, 5])` is one of three voters and is in term 5. Its entry 1 is from term 1,
+/// and its entry 2 is from term 5.
+pub fn member(voters: u64, term: u64, log_terms: &[u64]) -> Raft {
+    member_with(Config::new(MemberId(1), 3), voters, term, log_terms)
 }
 
 /// Returns settings without pre-vote, so that `campaign` makes the member a candidate immediately.
@@ -44,16 +53,18 @@ pub fn config_without_pre_vote() -> Config {
     Config { pre_vote: false, ..Config::new(MemberId(1), 3) }
 }
 
-pub fn candidate(voters: u64, term: u64, log: &[u64]) -> Raft {
-    let mut raft = member_with(config_without_pre_vote(), voters, term - 1, log);
+/// Returns member 1 as a candidate in `term`. The arguments are as for [`member`].
+pub fn candidate(voters: u64, term: u64, log_terms: &[u64]) -> Raft {
+    let mut raft = member_with(config_without_pre_vote(), voters, term - 1, log_terms);
     raft.campaign();
     run(&mut raft);
     raft
 }
 
-/// Returns member 1 as the leader of `term`. Its log is `log` followed by its no-op entry.
-pub fn leader(voters: u64, term: u64, log: &[u64]) -> Raft {
-    let mut raft = candidate(voters, term, log);
+/// Returns member 1 as the leader of `term`. Its log has entries with the terms in `log_terms`, followed by
+/// its no-op entry.
+pub fn leader(voters: u64, term: u64, log_terms: &[u64]) -> Raft {
+    let mut raft = candidate(voters, term, log_terms);
     for voter in 2..=voters / 2 + 1 {
         step(&mut raft, voter, term, vote_reply(true));
     }
@@ -83,6 +94,7 @@ pub fn step(raft: &mut Raft, from: u64, term: u64, payload: Payload) -> Vec<Mess
     run(raft)
 }
 
+/// Advances the clock by `times` ticks, and returns the messages sent as a result.
 pub fn tick(raft: &mut Raft, times: u32) -> Vec<Message> {
     (0..times).for_each(|_| raft.tick());
     run(raft)
@@ -104,6 +116,7 @@ pub fn pre_vote_reply(granted: bool) -> Payload {
     Payload::PreVoteReply { granted, commit: LogIndex(0), commit_term: Term(0) }
 }
 
+/// Returns an `Append` whose `entries` follow the entry `prev`, which is given as `(index, term)`.
 pub fn append(prev: (u64, u64), entries: Vec<Entry>, commit: u64) -> Payload {
     let (prev_index, prev_term) = (LogIndex(prev.0), Term(prev.1));
     Payload::Append { prev_index, prev_term, entries, commit: LogIndex(commit), round: ReadRound(0) }
@@ -124,10 +137,11 @@ pub fn snapshot_of(index: u64, term: u64, conf_state: ConfState) -> Payload {
 /// Returns an `AppendReply` that acknowledges the log up to `index`.
 pub fn matched(index: u64) -> Payload {
     let outcome = AppendOutcome::Matched { index: LogIndex(index) };
-    Payload::AppendReply { outcome, round: ReadRound(0), counting: true }
+    Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: true }
 }
 
-pub fn echo(round: ReadRound) -> Payload {
+/// Returns a `HeartbeatReply` that acknowledges the read round `round`.
+pub fn heartbeat_reply(round: ReadRound) -> Payload {
     Payload::HeartbeatReply { round }
 }
 

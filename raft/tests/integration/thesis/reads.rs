@@ -1,10 +1,13 @@
 //! Linearizable reads (§6.4).
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
+//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use super::helpers::*;
 
-/// Each echo is a pair of the sender and a relative round number: 0 is the round before the read's, and 1 is
-/// the read's own round.
-fn read_is(voters: u64, learners: &[u64], echoes: &[(u64, u64)], expected: bool) {
+/// Each of the heartbeat `replies` is a pair of the sender and a relative round number: 0 is the round before
+/// the read's, and 1 is the read's own round.
+fn read_is(voters: u64, learners: &[u64], replies: &[(u64, u64)], expected: bool) {
     let mut raft = leader(voters, 2, &[1]);
     for &id in learners {
         let op = ConfChangeOp::AddLearner;
@@ -13,8 +16,8 @@ fn read_is(voters: u64, learners: &[u64], echoes: &[(u64, u64)], expected: bool)
     (2..=voters).for_each(|from| drop(step(&mut raft, from, 2, matched(2))));
     let round = raft.read_index().unwrap();
     run(&mut raft);
-    for &(from, echoed) in echoes {
-        step(&mut raft, from, 2, echo(ReadRound(round.0 - 1 + echoed)));
+    for &(from, relative_round) in replies {
+        step(&mut raft, from, 2, heartbeat_reply(ReadRound(round.0 - 1 + relative_round)));
     }
     let confirmed = raft.poll_read();
     assert_eq!(confirmed.is_some_and(|read| read.round == round), expected);
@@ -40,7 +43,7 @@ cases! {
 fn echo_of_a_future_round_does_not_confirm_a_later_read() {
     let mut raft = leader(3, 2, &[1]);
     step(&mut raft, 2, 2, matched(2));
-    step(&mut raft, 2, 2, echo(ReadRound(1_000)));
+    step(&mut raft, 2, 2, heartbeat_reply(ReadRound(1_000)));
     raft.read_index().unwrap();
     run(&mut raft);
     assert_eq!(raft.poll_read(), None);
@@ -51,10 +54,10 @@ fn new_leader_confirms_no_read_before_its_first_commit() {
     let mut raft = leader(3, 2, &[1]);
     let round = raft.read_index().unwrap();
     run(&mut raft);
-    step(&mut raft, 2, 2, echo(ReadRound(9)));
+    step(&mut raft, 2, 2, heartbeat_reply(ReadRound(9)));
     assert_eq!(raft.poll_read(), None);
     step(&mut raft, 2, 2, matched(2));
-    step(&mut raft, 2, 2, echo(round));
+    step(&mut raft, 2, 2, heartbeat_reply(round));
     let read = raft.poll_read().unwrap();
     assert_eq!((read.round, read.index), (round, LogIndex(2)));
 }
@@ -71,7 +74,7 @@ fn reelected_leader_does_not_confirm_reads_from_its_earlier_term() {
     step(&mut raft, 2, 4, vote_reply(true));
     assert_eq!((raft.role(), raft.term()), (Role::Leader, Term(4)));
     step(&mut raft, 2, 4, matched(3));
-    step(&mut raft, 2, 4, echo(round));
+    step(&mut raft, 2, 4, heartbeat_reply(round));
     assert_eq!(raft.poll_read(), None);
 }
 

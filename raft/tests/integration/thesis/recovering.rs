@@ -1,5 +1,8 @@
 //! Recovery of a member that has lost acknowledged data. It stores entries, but does not vote or count toward
 //! a quorum until it has reached its recovery target. The thesis does not cover this case.
+//!
+//! "The thesis" is Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round* is
+//! a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use super::helpers::*;
 
@@ -19,7 +22,7 @@ fn recovering_member_does_not_vote_read_or_count_until_it_catches_up() {
     assert_eq!(raft.read_index(), Err(ReadError::Recovering));
 
     let counts = |sent: &[Message]| match sent[..] {
-        [Message { payload: Payload::AppendReply { counting, .. }, .. }] => counting,
+        [Message { payload: Payload::AppendReply { counts_for_quorum, .. }, .. }] => counts_for_quorum,
         _ => panic!("{sent:?}"),
     };
     assert!(
@@ -34,9 +37,9 @@ fn recovering_member_does_not_vote_read_or_count_until_it_catches_up() {
 fn acknowledgements_of_a_recovering_follower_do_not_commit() {
     let mut raft = leader(3, 2, &[1]);
     let outcome = AppendOutcome::Matched { index: LogIndex(2) };
-    step(&mut raft, 2, 2, Payload::AppendReply { outcome, round: ReadRound(0), counting: false });
+    step(&mut raft, 2, 2, Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: false });
     assert_eq!(raft.commit_index(), LogIndex(0));
-    step(&mut raft, 2, 2, Payload::AppendReply { outcome, round: ReadRound(0), counting: true });
+    step(&mut raft, 2, 2, Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: true });
     assert_eq!(raft.commit_index(), LogIndex(2));
 }
 
@@ -132,8 +135,12 @@ fn leader_lowers_the_match_index_of_a_recovering_follower() {
     step(&mut raft, 2, 2, matched(3));
     let lost =
         AppendOutcome::Rejected { prev_index: LogIndex(3), hint_index: LogIndex(1), hint_term: Term(1) };
-    let sent =
-        step(&mut raft, 2, 2, Payload::AppendReply { outcome: lost, round: ReadRound(0), counting: false });
+    let sent = step(
+        &mut raft,
+        2,
+        2,
+        Payload::AppendReply { outcome: lost, round: ReadRound(0), counts_for_quorum: false },
+    );
     let from = |message: &Message| match &message.payload {
         Payload::Append { prev_index, entries, .. } => Some((prev_index.0, entries.len())),
         _ => None,
@@ -144,7 +151,11 @@ fn leader_lowers_the_match_index_of_a_recovering_follower() {
     step(&mut raft, 2, 2, matched(2));
     let old =
         AppendOutcome::Rejected { prev_index: LogIndex(2), hint_index: LogIndex(1), hint_term: Term(1) };
-    let sent =
-        step(&mut raft, 2, 2, Payload::AppendReply { outcome: old, round: ReadRound(0), counting: true });
+    let sent = step(
+        &mut raft,
+        2,
+        2,
+        Payload::AppendReply { outcome: old, round: ReadRound(0), counts_for_quorum: true },
+    );
     assert_eq!(sent, []);
 }

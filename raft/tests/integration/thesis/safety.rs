@@ -1,5 +1,8 @@
 //! Safety (§3.6): the election restriction and the commit rule. This module also checks that forwarded
 //! proposals are appended at most once.
+//!
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A member's
+//! *incarnation* is the number of times that it has been started before.
 
 use super::helpers::*;
 

@@ -99,6 +99,7 @@ impl ThreadMetrics {
 
     /// Adds everything that this thread and its `dispatcher` have counted to the shared registry.
     pub fn flush(&self, dispatcher: &Dispatcher) {
+        let _guard = self.shared.lock();
         self.flush_local();
         let (shared, local) = (&self.shared, &self.dispatcher);
         for row in dispatcher.client_versions().rows() {

@@ -1,5 +1,7 @@
 //! The definitions of all metrics, and the registry that renders them for a scrape.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use prometheus::core::Collector;
 use prometheus::{
     CounterVec, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry,
@@ -128,6 +130,8 @@ macro_rules! metrics {
         pub(crate) struct Metrics {
             $($(#[doc = $help] pub $field: $type,)*)*
             registry: Registry,
+            /// Keeps a flush and a scrape from overlapping. See [`Metrics::lock`].
+            flush_lock: Mutex<()>,
         }
 
         impl Default for Metrics {
@@ -140,6 +144,7 @@ macro_rules! metrics {
                         &registry,
                     ),)*)*
                     registry,
+                    flush_lock: Mutex::default(),
                 }
             }
         }
@@ -396,10 +401,22 @@ impl Metrics {
         self.network_sent_bytes.set_or_omit(stats.sent_bytes);
     }
 
+    /// Excludes other flushes and scrapes until the guard is dropped.
+    ///
+    /// Without this, a scrape could see only part of a thread's flush, such as more completed calls than
+    /// started ones. The `prometheus` crate would also busy-wait for a histogram that is being flushed.
+    pub(super) fn lock(&self) -> MutexGuard<'_, ()> {
+        self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the current values in the Prometheus text format, version 0.0.4.
     pub(super) fn render(&self) -> String {
+        let families = {
+            let _guard = self.lock();
+            self.registry.gather()
+        };
         let mut text = TextEncoder::new()
-            .encode_to_string(&self.registry.gather())
+            .encode_to_string(&families)
             .expect("the registry returned a metric without a name or without series");
         use_go_notation_for_large_bounds(&mut text);
         text

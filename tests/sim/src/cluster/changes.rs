@@ -29,9 +29,9 @@ const MESSAGE_DRAIN_TIME: Duration = Duration::from_secs(10);
 /// Decides from `seed` whether the run has membership changes, and whether they use etcd's strict
 /// reconfiguration check.
 pub fn configure(world: &mut World, seed: u64) {
-    let mut pcg = Pcg::new(seed ^ 0xc0de);
-    world.membership.enabled = pcg.one_in(3);
-    world.membership.strict = pcg.one_in(3);
+    let mut rng = Pcg::new(seed ^ 0xc0de);
+    world.membership.enabled = rng.one_in(3);
+    world.membership.strict = rng.one_in(3);
 }
 
 /// May destroy or corrupt the disk of one member. This runs before a fault phase, while the cluster is
@@ -40,13 +40,13 @@ pub fn before_fault_phase(world: &mut World) -> Result<(), RunError> {
     if !world.membership.enabled {
         return Ok(());
     }
-    if all_disks_intact(world) && world.pcg.one_in(2) {
+    if all_disks_intact(world) && world.rng.one_in(2) {
         world.wait(MESSAGE_DRAIN_TIME)?;
         world.converge()?;
         let membership = world.leader_replica().members();
         let voters: Vec<u64> = membership.voters().map(|voter| voter.id).collect();
         let others: Vec<usize> = world.cluster_nodes();
-        let chosen = others[world.pcg.below(others.len() as u64) as usize];
+        let chosen = others[world.rng.below(others.len() as u64) as usize];
         // The remaining voters must still form a majority.
         if voters.len() >= 3 {
             world.lose_disk(chosen);
@@ -62,15 +62,15 @@ fn all_disks_intact(world: &World) -> bool {
 
 /// Occasionally requests one or two membership changes. This runs before each event of a fault phase.
 pub fn during_fault_phase(world: &mut World) -> Result<(), RunError> {
-    if !world.membership.enabled || !world.pcg.one_in(400) {
+    if !world.membership.enabled || !world.rng.one_in(400) {
         return Ok(());
     }
     // Use any node that considers itself a member, even if its view of the cluster is outdated.
     let running: Vec<usize> = world.running_members();
-    let Some(&node_index) = running.get(world.pcg.below(running.len().max(1) as u64) as usize) else {
+    let Some(&node_index) = running.get(world.rng.below(running.len().max(1) as u64) as usize) else {
         return Ok(());
     };
-    for _ in 0..1 + world.pcg.below(2) {
+    for _ in 0..1 + world.rng.below(2) {
         world.select_node(node_index);
         if !world.is_running() {
             return Ok(());
@@ -85,14 +85,14 @@ pub fn during_fault_phase(world: &mut World) -> Result<(), RunError> {
 fn random_change(world: &mut World) -> Option<MemberChange> {
     let members: Vec<Member> = world.replica().members().members().cloned().collect();
     let voters = members.iter().filter(|member| !member.is_learner).count();
-    let chosen = members[world.pcg.below(members.len() as u64) as usize].clone();
+    let chosen = members[world.rng.below(members.len() as u64) as usize].clone();
     if let Some(lost) = world.membership.lost
-        && world.pcg.one_in(2)
+        && world.rng.one_in(2)
     {
         return Some(MemberChange::Remove(member_of(lost, false).id));
     }
     let leader = world.replica().raft().leader();
-    match world.pcg.below(if world.settings().disk_faults { 11 } else { 10 }) {
+    match world.rng.below(if world.settings().disk_faults { 11 } else { 10 }) {
         // Try to add a removed member again. This must fail, because member IDs are never reused.
         10 => {
             let membership = world.replica().members();
@@ -106,12 +106,12 @@ fn random_change(world: &mut World) -> Option<MemberChange> {
             Some(MemberChange::Promote(learner.id))
         }
         7 | 8 if all_disks_intact(world) && voters >= 3 => {
-            let id = leader.map(|leader| leader.0).filter(|_| world.pcg.one_in(3)).unwrap_or(chosen.id);
+            let id = leader.map(|leader| leader.0).filter(|_| world.rng.one_in(3)).unwrap_or(chosen.id);
             Some(MemberChange::Remove(id))
         }
         9 => {
-            let other = &members[world.pcg.below(members.len() as u64) as usize];
-            let mut peer_urls = vec![format!("http://moved:{}", world.pcg.below(1000))];
+            let other = &members[world.rng.below(members.len() as u64) as usize];
+            let mut peer_urls = vec![format!("http://moved:{}", world.rng.below(1000))];
             peer_urls.extend(other.peer_urls.iter().cloned());
             Some(MemberChange::Update { id: chosen.id, peer_urls })
         }
@@ -123,7 +123,7 @@ fn random_change(world: &mut World) -> Option<MemberChange> {
 fn new_member(world: &mut World, is_learner: bool) -> Option<MemberChange> {
     let node_index = world.selected_node();
     let node = world.add_node();
-    if world.pcg.one_in(2) {
+    if world.rng.one_in(2) {
         world.select_node(node);
         world.open().expect("a node with an empty disk starts");
         world.select_node(node_index);
@@ -143,7 +143,7 @@ pub fn after_recovery(world: &mut World) {
             if world.membership.lost == Some(node) {
                 world.membership.lost = None;
             }
-            if world.pcg.one_in(2) {
+            if world.rng.one_in(2) {
                 world.decommission(node);
             }
         }

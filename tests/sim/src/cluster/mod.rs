@@ -31,10 +31,10 @@ const CALLS_MAX: u64 = 150;
 ///
 /// With `disk_faults`, disks also fill up, fail and suffer bit rot, and clients may give up on slow calls.
 pub fn world(seed: u64, disk_faults: bool) -> World {
-    let mut pcg = Pcg::new(seed ^ 0xc105);
-    let settings = Settings::for_cluster(&mut pcg, disk_faults);
-    let members = if pcg.one_in(3) { 5 } else { 3 };
-    let mut world = new_cluster(settings, seed, members, || Clock::random(&mut pcg));
+    let mut rng = Pcg::new(seed ^ 0xc105);
+    let settings = Settings::for_cluster(&mut rng, disk_faults);
+    let members = if rng.one_in(3) { 5 } else { 3 };
+    let mut world = new_cluster(settings, seed, members, || Clock::random(&mut rng));
     changes::configure(&mut world, seed);
     world
 }
@@ -84,10 +84,10 @@ fn run_world(mut world: World) -> Result<RunReport, String> {
 /// Returns the first violation or unexpected replica error.
 pub fn run_in(world: &mut World) -> Result<(), RunError> {
     world.heal_all()?;
-    for _ in 0..1 + world.pcg.below(FAULT_PHASES_MAX) {
-        world.network.profile = NetworkProfile::random(&mut world.pcg);
+    for _ in 0..1 + world.rng.below(FAULT_PHASES_MAX) {
+        world.network.profile = NetworkProfile::random(&mut world.rng);
         changes::before_fault_phase(world)?;
-        let calls = 1 + world.pcg.below(CALLS_MAX);
+        let calls = 1 + world.rng.below(CALLS_MAX);
         world.allow_calls(calls);
         run_fault_phase(world, calls)?;
         world.heal_all()?;
@@ -103,9 +103,9 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
 
 /// Runs a random number of events and injects a fault from time to time.
 fn run_fault_phase(world: &mut World, calls: u64) -> Result<(), RunError> {
-    let fault_one_in = 50 + world.pcg.below(2_000);
-    for _ in 0..world.pcg.below(120 * calls) {
-        if world.pcg.one_in(fault_one_in) {
+    let fault_one_in = 50 + world.rng.below(2_000);
+    for _ in 0..world.rng.below(120 * calls) {
+        if world.rng.one_in(fault_one_in) {
             inject_fault(world)?;
         }
         changes::during_fault_phase(world)?;
@@ -117,36 +117,36 @@ fn run_fault_phase(world: &mut World, calls: u64) -> Result<(), RunError> {
 /// Injects a random fault on a random node, or repairs one by restarting the node or healing the network.
 fn inject_fault(world: &mut World) -> Result<(), RunError> {
     let members = world.nodes() as u64;
-    let node = world.pcg.below(members) as usize;
+    let node = world.rng.below(members) as usize;
     world.select_node(node);
     if world.is_decommissioned() {
         return Ok(());
     }
-    match world.pcg.below(if world.settings().disk_faults { 13 } else { 9 }) {
+    match world.rng.below(if world.settings().disk_faults { 13 } else { 9 }) {
         0 | 1 if world.is_running() => world.kill(),
         2 | 3 if world.is_running() => world.cut_power(),
         0..=4 if !world.is_running() => world.start()?,
         4 => {
-            let millis = 1 + world.pcg.below(6_000);
+            let millis = 1 + world.rng.below(6_000);
             world.pause(Duration::from_millis(millis));
         }
         5 => isolate(world, node),
         6 => {
-            let other = world.pcg.below(members) as usize;
+            let other = world.rng.below(members) as usize;
             world.network.cut(node, other);
         }
         7 => partition(world),
         8 => {
-            let millis = 1 + world.pcg.below(6_000);
+            let millis = 1 + world.rng.below(6_000);
             world.stall_disk(Duration::from_millis(millis));
         }
         // The disk of node 0 never fills up, because clients use its member ID for their own alarms.
         9 if node > 0 => {
-            let free_bytes = world.pcg.below(200 << 10);
+            let free_bytes = world.rng.below(200 << 10);
             world.fill_disk(free_bytes);
         }
         10 => {
-            let one_in = 1 + world.pcg.below(200);
+            let one_in = 1 + world.rng.below(200);
             world.fail_disk_operations(one_in);
         }
         // A cluster correctly becomes unavailable if two WALs are corrupt, or if one is corrupt and a member
@@ -161,7 +161,7 @@ fn inject_fault(world: &mut World) -> Result<(), RunError> {
 
 /// Cuts the incoming links of `node`, its outgoing links, or both.
 fn isolate(world: &mut World, node: usize) {
-    let direction = world.pcg.below(3);
+    let direction = world.rng.below(3);
     for other in 0..world.nodes() {
         if direction != 0 {
             world.network.cut(node, other);
@@ -174,7 +174,7 @@ fn isolate(world: &mut World, node: usize) {
 
 /// Splits the nodes into two random sides that cannot communicate.
 fn partition(world: &mut World) {
-    let side: Vec<bool> = (0..world.nodes()).map(|_| world.pcg.one_in(2)).collect();
+    let side: Vec<bool> = (0..world.nodes()).map(|_| world.rng.one_in(2)).collect();
     for from in 0..side.len() {
         for to in 0..side.len() {
             if side[from] != side[to] {

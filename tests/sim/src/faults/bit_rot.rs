@@ -113,7 +113,7 @@ pub fn pick_bit(world: &mut World, region: Region, index: u64) -> Option<(FileNa
         .filter(|(file, _)| region.contains(*file));
     let files: Vec<(FileName, u64)> = files.collect();
     for _ in 0..1000 {
-        let (file, len) = *files.get(world.pcg.below(files.len().max(1) as u64) as usize)?;
+        let (file, len) = *files.get(world.rng.below(files.len().max(1) as u64) as usize)?;
         let (from, len) = match region {
             Region::Meta => (0, len.min(8192)),
             Region::Index => (8192, len.saturating_sub(8192)),
@@ -122,15 +122,15 @@ pub fn pick_bit(world: &mut World, region: Region, index: u64) -> Option<(FileNa
         if len == 0 {
             continue;
         }
-        let block = from + world.pcg.below(len.div_ceil(4096)) * 4096;
+        let block = from + world.rng.below(len.div_ceil(4096)) * 4096;
         // Hit the header and the bytes after it more often than the rest of the block.
-        let within = if index.is_multiple_of(2) { world.pcg.below(160) } else { world.pcg.below(4096) };
+        let within = if index.is_multiple_of(2) { world.rng.below(160) } else { world.rng.below(4096) };
         let offset = block + within;
         let content = world.disk().content(file).expect("a listed file exists");
         let block = &content[block as usize..content.len().min(block as usize + 4096)];
         let is_used = offset < content.len() as u64 && block.iter().any(|byte| *byte != 0);
         if is_used {
-            return Some((file, offset, world.pcg.below(8) as u8));
+            return Some((file, offset, world.rng.below(8) as u8));
         }
     }
     None

@@ -89,7 +89,7 @@ fn test_point(world: &World, disk: &MemDisk, seed: u64, point: u64, summaries: &
             world.kill();
             world.open()?;
             world.allow_calls(12);
-            for _ in 0..world.pcg.below(60) {
+            for _ in 0..world.rng.below(60) {
                 world.step()?;
             }
             world.cut_power();
@@ -104,7 +104,7 @@ fn test_point(world: &World, disk: &MemDisk, seed: u64, point: u64, summaries: &
 /// Cuts the power, and then cuts it again during each of up to 24 recoveries, one operation later each time.
 fn cut_while_recovering(mut world: World) -> Result<(), RunError> {
     world.cut_power();
-    for index in 0..world.pcg.below(25) {
+    for index in 0..world.rng.below(25) {
         let at = world.disk().operations() + index;
         world.disk_mut().inject(at, Fault::PowerCut);
         match world.open() {

@@ -21,7 +21,7 @@ pub fn full_disk(cases: u64) -> Vec<Summary> {
             let mut world = World::new(seed);
             world.checker.full_disk = true;
             world.open()?;
-            let free_bytes = world.pcg.below(400 << 10);
+            let free_bytes = world.rng.below(400 << 10);
             let used: u64 = world
                 .disk_mut()
                 .list()

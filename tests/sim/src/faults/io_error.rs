@@ -90,7 +90,7 @@ fn fail_once(seed: u64, at: u64, scenario: usize, exit_error: &mut Option<String
     let is_wal_sync = matches!(world.injected(), Some(Op::Sync { file: FileName::Wal(_) }));
     if scenario >= 2 && !is_wal_sync {
         world.allow_calls(12);
-        for _ in 0..world.pcg.below(80) {
+        for _ in 0..world.rng.below(80) {
             world.step().map_err(to_violation)?;
         }
         world.cut_power();

@@ -29,14 +29,14 @@ pub fn lost_and_misdirected(cases: u64) -> Vec<Summary> {
                 continue;
             }
         };
-        let mut pcg = Pcg::new(seed);
-        let at = end - pcg.below(100).min(end - 1);
-        let misdirect = |pcg: &mut Pcg| Fault::Misdirect(pcg.below(30) * 4096);
-        let faults = [(at, Fault::LoseWrite), (at, misdirect(&mut pcg))];
+        let mut rng = Pcg::new(seed);
+        let at = end - rng.below(100).min(end - 1);
+        let misdirect = |rng: &mut Pcg| Fault::Misdirect(rng.below(30) * 4096);
+        let faults = [(at, Fault::LoseWrite), (at, misdirect(&mut rng))];
         // Only some of the last operations write WAL blocks, so the last blocks are targeted separately. They
         // matter most because no later block records them as durable.
-        let block = pcg.below(TAIL_BLOCKS.min(blocks.len() as u64)) as usize;
-        let misdirected_block = (blocks[blocks.len() - 1 - block], misdirect(&mut pcg));
+        let block = rng.below(TAIL_BLOCKS.min(blocks.len() as u64)) as usize;
+        let misdirected_block = (blocks[blocks.len() - 1 - block], misdirect(&mut rng));
         for ((at, fault), summary) in faults.into_iter().chain([misdirected_block]).zip(&mut summaries) {
             let (op, outcome) = run_case(seed, at, fault);
             summary.add(format!("seed {seed} operation {at}, {op}, {fault:?}"), outcome);

@@ -36,7 +36,7 @@ fn populate_and_kill(world: &mut World) -> Result<(), RunError> {
     world.allow_calls(150);
     world.run_until_idle()?;
     world.inspect()?;
-    for _ in 0..world.pcg.below(40) {
+    for _ in 0..world.rng.below(40) {
         world.step()?;
     }
     world.kill();

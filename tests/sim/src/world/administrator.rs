@@ -18,7 +18,7 @@ const REQUEST_ONE_IN: u64 = 12;
 #[derive(Clone, Debug)]
 pub struct Administrator {
     /// A separate generator, so that the administrator's choices do not shift the other random draws.
-    pcg: Pcg,
+    rng: Pcg,
     enabled: bool,
     /// The node that is handling the request in flight, if any.
     pending_node: Option<usize>,
@@ -27,8 +27,8 @@ pub struct Administrator {
 impl Administrator {
     /// Creates the administrator, which is enabled for one in three seeds.
     pub fn new(seed: u64) -> Administrator {
-        let mut pcg = Pcg::new(seed ^ 0xad31);
-        Administrator { enabled: pcg.one_in(3), pending_node: None, pcg }
+        let mut rng = Pcg::new(seed ^ 0xad31);
+        Administrator { enabled: rng.one_in(3), pending_node: None, rng }
     }
 
     /// Returns whether no request is in flight.
@@ -45,12 +45,12 @@ impl Administrator {
 impl World {
     /// Occasionally sends a random auth request to the selected node.
     pub(super) fn maybe_send_auth_request(&mut self) -> Result<(), RunError> {
-        let Administrator { pcg, enabled, pending_node } = &mut self.administrator;
+        let Administrator { rng, enabled, pending_node } = &mut self.administrator;
         let may_send = *enabled && pending_node.is_none() && self.checker.auth.can_track_more();
-        if !may_send || !pcg.one_in(REQUEST_ONE_IN) {
+        if !may_send || !rng.one_in(REQUEST_ONE_IN) {
             return Ok(());
         }
-        let request = auth_checker::random_request(pcg);
+        let request = auth_checker::random_request(rng);
         *pending_node = Some(self.selected);
         let number = self.checker.auth.begin(request.clone());
         self.trace.record(format_args!("{} auth {number} {request:?}\n", self.now.as_micros()));

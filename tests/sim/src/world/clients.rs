@@ -24,10 +24,10 @@ impl World {
 
     /// Draws the time that a client waits before its next call.
     fn think_time(&mut self) -> Duration {
-        if self.settings.idle_periods && self.pcg.one_in(12) {
-            return Duration::from_micros(self.pcg.below(IDLE_US_MAX));
+        if self.settings.idle_periods && self.rng.one_in(12) {
+            return Duration::from_micros(self.rng.below(IDLE_US_MAX));
         }
-        Duration::from_micros(self.pcg.below(self.settings.think_us_max))
+        Duration::from_micros(self.rng.below(self.settings.think_us_max))
     }
 
     /// Returns whether all allowed calls have been started and have ended, including calls whose clients
@@ -50,8 +50,11 @@ impl World {
         (calls.collect(), self.calls_left)
     }
 
-    /// Starts the client's next call on a running member, and selects that node. Returns `false` if no call
-    /// was started.
+    /// Starts the client's next call on a running member, and stores that member's node in `self.selected`,
+    /// which is the node that the other methods of `World` act on.
+    ///
+    /// Returns `false` without starting a call if no calls are left, if the client is still waiting for a
+    /// reply, or if no member is running.
     pub(super) fn begin_call(&mut self, client: usize) -> Result<bool, RunError> {
         let waiting =
             |node: &Node| node.process.as_ref().is_some_and(|process| process.clients[client].is_some());
@@ -78,7 +81,7 @@ impl World {
                 self.record_coverage(CoveragePoint::ClientRetried);
                 request
             }
-            None => self.workload.next(&mut self.pcg, self.checker.seen_revision()),
+            None => self.workload.next(&mut self.rng, self.checker.seen_revision()),
         };
         self.trace.record(format_args!("{} client {client} {request:?}\n", self.now.as_micros()));
         let call = self.checker.begin(node, request.clone());
@@ -102,7 +105,7 @@ impl World {
     fn choose_member(&mut self, running: usize, client: usize) -> usize {
         match running {
             0 | 1 => 0,
-            _ if self.pcg.one_in(8) => self.pcg.below(running as u64) as usize,
+            _ if self.rng.one_in(8) => self.rng.below(running as u64) as usize,
             _ => client % running,
         }
     }
@@ -155,13 +158,14 @@ impl World {
         self.schedule_next_call(client);
     }
 
-    /// Decides whether a client of a cluster retries a call whose outcome is unknown.
+    /// With a probability of one half, makes the client repeat a request whose outcome is unknown as its next
+    /// call, on another member if one is running. Clients do not retry in a simulation with a single node.
     ///
     /// The checker treats the retry as a separate call, and each call may take effect at most once. Lease
     /// grants are never retried, because a second grant could recreate the lease after it has ended.
     pub(super) fn maybe_retry(&mut self, client: usize, call: usize) {
         let request = self.checker.request(call);
-        if self.nodes.len() > 1 && !matches!(request, Request::Grant { .. }) && self.pcg.one_in(2) {
+        if self.nodes.len() > 1 && !matches!(request, Request::Grant { .. }) && self.rng.one_in(2) {
             self.retries.insert(client, (self.checker.node_of(call), request.clone()));
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! In the recovery phase all faults are repaired. The members must then converge on the same log within a
 //! time limit, after which each store is verified.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 
@@ -29,7 +31,7 @@ impl World {
                 self.selected
             ));
             let Some(to) = self.nodes.iter().position(|node| node.id == message.to()) else { continue };
-            let arrivals = self.network.send(&mut self.pcg, self.now, self.selected, to, message.clone());
+            let arrivals = self.network.send(&mut self.rng, self.now, self.selected, to, message.clone());
             self.probe_send(&message, arrivals.is_empty());
             for (number, after) in arrivals {
                 self.schedule(after, Event::Message(number));

@@ -2,12 +2,16 @@
 //!
 //! The probes only observe messages and the public state of each member, so the server code needs no
 //! instrumentation.
+//!
+//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
+//! `raft::read_index`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use engine::error::ApiError;
+use engine::replica::READ_INDEX_RETRY_INTERVAL;
 use engine::replica::message::{HashBody, Message, SnapshotBody};
 use engine::snapshot::transfer::SnapshotChunk;
 use engine::types::Seq;
@@ -17,9 +21,6 @@ use super::World;
 use crate::call::{FIRST_MEMBER_ID, Reply};
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::sometimes;
-
-/// The time after which a member repeats a read index request.
-const READ_RETRY: Duration = Duration::from_millis(500);
 
 /// The state of one node after its last event.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +48,7 @@ pub struct CoverageProbes {
     /// The snapshot chunks that were sent, identified by transfer number and first sequence number.
     sent_chunks: BTreeSet<(u64, Seq)>,
     /// Members that have started since the first chunk of a snapshot was last sent to them.
-    reopened: BTreeSet<MemberId>,
+    restarted: BTreeSet<MemberId>,
     /// Forwarded proposals that reached a leader, identified by term, sender and proposal number.
     forwards: BTreeSet<(Term, MemberId, u64)>,
     /// The first write of each forwarding message, with the term in which it was last forwarded.
@@ -69,7 +70,7 @@ impl CoverageProbes {
                 sometimes!(
                     self.coverage,
                     ReadIndexRetried,
-                    pending_read.is_some_and(|(_, sent_at)| now >= sent_at + READ_RETRY)
+                    pending_read.is_some_and(|(_, sent_at)| now >= sent_at + READ_INDEX_RETRY_INTERVAL)
                 );
                 *pending_read = Some((*round, now));
             }
@@ -77,7 +78,7 @@ impl CoverageProbes {
                 let start = SnapshotChunk::decode(bytes).map_or(Seq(0), |chunk| chunk.start());
                 let is_repeated = !self.sent_chunks.insert((*number, start));
                 sometimes!(self.coverage, SnapshotChunkResent, is_repeated);
-                let is_restart = start == Seq(0) && self.reopened.remove(&MemberId(*to)) && is_repeated;
+                let is_restart = start == Seq(0) && self.restarted.remove(&MemberId(*to)) && is_repeated;
                 sometimes!(self.coverage, SnapshotRestarted, is_restart);
             }
             Message::Hash { body: HashBody::Response(Some(_)), .. } => {
@@ -108,7 +109,7 @@ impl CoverageProbes {
         sometimes!(self.coverage, TermLost, raft.term() < state.term);
         sometimes!(self.coverage, LeaderLostPower, state.lost_power_as_leader);
         *state = NodeState { term: raft.term(), recovering: raft.is_recovering(), ..NodeState::default() };
-        self.reopened.insert(MemberId(FIRST_MEMBER_ID + node as u64));
+        self.restarted.insert(MemberId(FIRST_MEMBER_ID + node as u64));
     }
 
     /// Observes a node after one of its events, and returns whether it has just become the leader.
@@ -165,10 +166,13 @@ impl World {
 
     pub(super) fn probe_event(&mut self) {
         let World { coverage_probes, nodes, selected, checker, .. } = self;
-        let raft = |node: &super::Node| node.process.as_ref().is_some_and(|m| m.replica.raft().is_leader());
-        let other_leads = || nodes.iter().enumerate().any(|(index, node)| index != *selected && raft(node));
-        let own = nodes[*selected].process.as_ref().expect("the process runs").replica.raft();
-        if coverage_probes.on_event(*selected, own, other_leads) {
+        let is_leader = |node: &super::Node| {
+            node.process.as_ref().is_some_and(|process| process.replica.raft().is_leader())
+        };
+        let other_leads =
+            || nodes.iter().enumerate().any(|(index, node)| index != *selected && is_leader(node));
+        let raft = nodes[*selected].process.as_ref().expect("the process runs").replica.raft();
+        if coverage_probes.on_event(*selected, raft, other_leads) {
             checker.record_election();
         }
     }

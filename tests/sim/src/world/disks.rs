@@ -103,14 +103,14 @@ impl World {
     /// Panics if the disk is destroyed while another lost member has not been removed yet.
     pub fn lose_disk(&mut self, node: usize) {
         self.select_node(node);
-        if !self.settings.disk_faults || self.pcg.one_in(2) {
+        if !self.settings.disk_faults || self.rng.one_in(2) {
             return self.mark_lost();
         }
         if self.is_running() {
             self.kill();
         }
-        for index in 0..1 + self.pcg.below(4) {
-            let region = [Region::Index, Region::History][self.pcg.below(2) as usize];
+        for index in 0..1 + self.rng.below(4) {
+            let region = [Region::Index, Region::History][self.rng.below(2) as usize];
             self.corrupt_store(region, index);
         }
     }
@@ -146,7 +146,7 @@ impl World {
         // blocks that are marked clean but were never written. The simulated disk does not model this.
         let is_wal_sync = matches!(op, Op::Sync { file: FileName::Wal(_) });
         let one_in = self.nodes[self.selected].disk_state.fails_one_in;
-        if one_in > 0 && !is_wal_sync && self.pcg.one_in(one_in) {
+        if one_in > 0 && !is_wal_sync && self.rng.one_in(one_in) {
             let number = self.disk().operations();
             self.disk_mut().inject(number, Fault::Fail(ErrorKind::Other));
         }

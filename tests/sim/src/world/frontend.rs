@@ -61,8 +61,8 @@ impl World {
     pub(super) fn wake_frontend(&mut self) {
         let Some(frontend) = &mut self.process().frontend else { return };
         if !std::mem::replace(&mut frontend.iteration_scheduled, true) {
-            let after = [1, 30, 2_000][self.frontend_pcg.below(3) as usize];
-            let after = Duration::from_micros(1 + self.frontend_pcg.below(after));
+            let after = [1, 30, 2_000][self.frontend_rng.below(3) as usize];
+            let after = Duration::from_micros(1 + self.frontend_rng.below(after));
             self.schedule_in_process(after, ProcessEvent::Frontend);
         }
     }

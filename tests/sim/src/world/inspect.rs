@@ -2,6 +2,8 @@
 //!
 //! An inspection verifies the calls since the previous one, the users and roles, and the watchers. It then
 //! compares full range reads and `HashKV` results at several revisions with the model.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 
@@ -124,7 +126,7 @@ impl World {
         self.trace.record(format_args!("revision {} compacted {}\n", dump.revision, dump.compacted));
         let oldest = dump.compacted.max(1);
         let mut revisions = vec![0, oldest, dump.revision];
-        revisions.extend((0..2).map(|_| oldest + self.pcg.below((dump.revision - oldest + 1) as u64) as i64));
+        revisions.extend((0..2).map(|_| oldest + self.rng.below((dump.revision - oldest + 1) as u64) as i64));
         for revision in revisions {
             let range = Range::new(Keys::all(), revision);
             let reply = self.read(&range)?;
@@ -136,7 +138,7 @@ impl World {
     /// Compares the hash of the last compaction and the hashes at three revisions with those of the model.
     fn check_hashes(&mut self, dump: &Dump) -> Result<(), RunError> {
         let oldest = dump.compacted.max(1);
-        let between = oldest + self.pcg.below((dump.revision - oldest + 1) as u64) as i64;
+        let between = oldest + self.rng.below((dump.revision - oldest + 1) as u64) as i64;
         let compaction_hash = self.replica().compaction_hash(dump.compacted);
         let mut found: Vec<_> = compaction_hash.into_iter().map(|hash| (hash, true)).collect();
         for revision in [oldest, between, dump.revision] {

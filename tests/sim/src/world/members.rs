@@ -2,6 +2,9 @@
 //!
 //! This module provides the operations. The cluster scenario in [`crate::cluster`] and the scripted tests
 //! decide which changes to request.
+//!
+//! A node's *incarnation* is the number of processes that have started on it. A member *publishes* its name
+//! and client URLs by recording them in the cluster's membership.
 
 use std::time::Duration;
 
@@ -85,7 +88,7 @@ impl World {
     /// started nor added to the cluster.
     pub fn add_node(&mut self) -> usize {
         let index = self.nodes.len();
-        let (clock, seed) = (Clock::random(&mut self.pcg), self.pcg.next_u64());
+        let (clock, seed) = (Clock::random(&mut self.rng), self.rng.next_u64());
         self.nodes.push(Node {
             is_initial_member: false,
             ..Node::new(id_of(index), Default::default(), clock, WatchClients::new(seed))

@@ -20,6 +20,10 @@
 //! - `disks` injects disk faults into cluster members.
 //! - `inspect` reads a member's store and verifies it.
 //! - `coverage_probes` detects coverage points.
+//!
+//! A node's *incarnation* is the number of processes that have started on it. Applied changes are *published*
+//! when they become visible to readers, as a new version of the store. A `seeded::is` condition selects a
+//! deliberate bug that the simulator must detect. It is always false in normal builds (see `raft::seeded`).
 
 mod administrator;
 mod clients;
@@ -186,9 +190,9 @@ pub struct World {
     /// The trace of the run.
     pub trace: Trace,
     /// The main random number generator. Changing the order of its draws changes the run of every seed.
-    pub pcg: Pcg,
+    pub rng: Pcg,
     /// A separate generator for the scheduling of frontend threads.
-    frontend_pcg: Pcg,
+    frontend_rng: Pcg,
     administrator: Administrator,
     /// The numbers of the disk operations that wrote WAL blocks.
     pub wal_writes: Vec<u64>,
@@ -213,8 +217,8 @@ pub struct World {
 impl World {
     /// Creates a single node with an empty disk and settings drawn from `seed`. No process is running yet.
     pub fn new(seed: u64) -> World {
-        let mut pcg = Pcg::new(seed);
-        let settings = Settings::new(&mut pcg);
+        let mut rng = Pcg::new(seed);
+        let settings = Settings::new(&mut rng);
         World::with_disk(settings, seed, MemDisk::new(), Checker::default())
     }
 
@@ -231,8 +235,8 @@ impl World {
         nodes: Vec<(MemDisk, Clock)>,
         checker: Checker,
     ) -> World {
-        let mut pcg = Pcg::new(seed ^ 0x5eed);
-        let workload = Workload::new(&mut pcg);
+        let mut rng = Pcg::new(seed ^ 0x5eed);
+        let workload = Workload::new(&mut rng);
         let now = checker.now;
         let node = |(index, (disk, clock)): (usize, (MemDisk, Clock))| {
             let index = index as u64;
@@ -249,8 +253,8 @@ impl World {
             coverage_probes: coverage_probes::CoverageProbes::default(),
             checker,
             trace: Trace::default(),
-            pcg,
-            frontend_pcg: Pcg::new(seed ^ 0xe15e),
+            rng,
+            frontend_rng: Pcg::new(seed ^ 0xe15e),
             administrator: Administrator::new(seed),
             wal_writes: Vec::new(),
             workload,
@@ -340,7 +344,7 @@ impl World {
         let node = &self.nodes[self.selected];
         config.raft = raft::Config { id: MemberId(node.id), seed: node.id + node.incarnation, ..config.raft };
         // Request IDs count up from the nonce. A random value keeps the IDs of different processes apart.
-        let nonce = self.pcg.next_u64() >> 1;
+        let nonce = self.rng.next_u64() >> 1;
         let now = self.now();
         let opened =
             replica::open::open(config, self.disk_mut(), None, nonce, now).map_err(RunError::Open)?;
@@ -586,7 +590,7 @@ impl World {
         self.check_stickiness().map_err(RunError::Violation)?;
         self.probe_event();
         if self.replica().needs_reopen() {
-            self.nodes[self.selected].disk.kill(&mut self.pcg);
+            self.nodes[self.selected].disk.kill(&mut self.rng);
             self.end_process("restarts to install a snapshot");
             self.checker.stats.snapshots_installed += 1;
             return self.open();
@@ -621,7 +625,7 @@ impl World {
     }
 
     fn submit(&mut self, token: Token, op: Op) {
-        let after = self.settings.latency(&mut self.pcg, &op);
+        let after = self.settings.latency(&mut self.rng, &op);
         self.trace.record(format_args!("{} {token:?} {op}\n", self.now.as_micros()));
         if let Some((number, watched)) = &mut self.injected
             && *number == self.nodes[self.selected].disk.operations()
@@ -734,7 +738,7 @@ impl World {
     /// Cuts the power of the selected node. Any part of the data that was not durable may be lost.
     pub fn cut_power(&mut self) {
         let Node { disk, unsynced_name, .. } = &mut self.nodes[self.selected];
-        disk.crash(&mut self.pcg);
+        disk.crash(&mut self.rng);
         // Without a directory sync, the most recent create or rename is lost.
         match unsynced_name.take() {
             Some(Op::Create { file, .. }) => drop(disk.run(Op::Remove { file })),
@@ -746,7 +750,7 @@ impl World {
 
     /// Kills the process on the selected node. The machine keeps running, so completed writes are not lost.
     pub fn kill(&mut self) {
-        self.nodes[self.selected].disk.kill(&mut self.pcg);
+        self.nodes[self.selected].disk.kill(&mut self.rng);
         self.end_process("kill");
     }
 
@@ -771,7 +775,7 @@ impl World {
         // A read may still be in flight for a caller that no longer needs it.
         let Node { disk, .. } = &mut self.nodes[self.selected];
         if !disk.in_flight().is_empty() {
-            disk.kill(&mut self.pcg);
+            disk.kill(&mut self.rng);
         }
         self.end_process("stopped");
         Ok(())

@@ -102,14 +102,14 @@ struct History {
     is_cluster: bool,
 }
 
-fn random_request(pcg: &mut Pcg, index: usize) -> Request {
-    let key = Bytes::from_static([b"a", b"b"][pcg.below(2) as usize]);
+fn random_request(rng: &mut Pcg, index: usize) -> Request {
+    let key = Bytes::from_static([b"a", b"b"][rng.below(2) as usize]);
     let value = Bytes::from(index.to_string());
-    let put = Op::Put { key: key.clone(), value, prev_kv: pcg.one_in(2), ignore_value: false, lease: 0 };
+    let put = Op::Put { key: key.clone(), value, prev_kv: rng.one_in(2), ignore_value: false, lease: 0 };
     let get = Op::Range(Range::new(Keys::one(key.clone()), 0));
-    Request::Op(match pcg.below(8) {
+    Request::Op(match rng.below(8) {
         0..=2 => put,
-        3 => Op::Delete { keys: Keys::one(key), prev_kv: pcg.one_in(2) },
+        3 => Op::Delete { keys: Keys::one(key), prev_kv: rng.one_in(2) },
         4 => get,
         5 | 6 => Op::Range(Range::new(Keys::all(), 0)),
         _ => {
@@ -121,22 +121,22 @@ fn random_request(pcg: &mut Pcg, index: usize) -> Request {
 }
 
 /// Generates a valid history by running concurrent clients against a correct store.
-fn valid_history(pcg: &mut Pcg) -> History {
-    let mut history = History { is_cluster: pcg.one_in(2), ..History::default() };
+fn valid_history(rng: &mut Pcg) -> History {
+    let mut history = History { is_cluster: rng.one_in(2), ..History::default() };
     let mut store = Store::default();
     // The calls in flight. A call has a reply once it has been executed.
     let mut open: Vec<(usize, Option<Reply>)> = Vec::new();
-    let calls = 1 + pcg.below(CALLS_MAX);
-    while (history.requests.len() as u64) < calls || (!open.is_empty() && !pcg.one_in(8)) {
+    let calls = 1 + rng.below(CALLS_MAX);
+    while (history.requests.len() as u64) < calls || (!open.is_empty() && !rng.one_in(8)) {
         let more = (history.requests.len() as u64) < calls && (open.len() as u64) < CLIENTS;
-        if more && (open.is_empty() || pcg.one_in(3)) {
+        if more && (open.is_empty() || rng.one_in(3)) {
             let index = history.requests.len();
-            history.requests.push(random_request(pcg, index));
+            history.requests.push(random_request(rng, index));
             history.events.push(Event::Begin(index));
             open.push((index, None));
             continue;
         }
-        if pcg.one_in(16) {
+        if rng.one_in(16) {
             history.events.push(Event::Crash);
             match history.is_cluster {
                 // Only one call is interrupted. Other members may still complete the rest.
@@ -145,7 +145,7 @@ fn valid_history(pcg: &mut Pcg) -> History {
             }
             continue;
         }
-        let at = pcg.below(open.len() as u64) as usize;
+        let at = rng.below(open.len() as u64) as usize;
         match open[at].1.take() {
             None => open[at].1 = Some(store.execute(&history.requests[open[at].0])),
             Some(reply) => history.events.push(Event::End(open.remove(at).0, reply)),
@@ -156,25 +156,25 @@ fn valid_history(pcg: &mut Pcg) -> History {
 }
 
 /// Applies one random mutation to `history`, if it has anything to mutate.
-fn mutate(pcg: &mut Pcg, history: &mut History) {
+fn mutate(rng: &mut Pcg, history: &mut History) {
     let ends: Vec<usize> =
         (0..history.events.len()).filter(|at| matches!(history.events[*at], Event::End(..))).collect();
     if ends.is_empty() {
         return;
     }
-    let pick = |pcg: &mut Pcg, ends: &[usize]| ends[pcg.below(ends.len() as u64) as usize];
-    let at = pick(pcg, &ends);
-    match pcg.below(7) {
+    let pick = |rng: &mut Pcg, ends: &[usize]| ends[rng.below(ends.len() as u64) as usize];
+    let at = pick(rng, &ends);
+    match rng.below(7) {
         // Replace a reply with the reply to another call.
         0 => {
-            let Event::End(_, other) = history.events[pick(pcg, &ends)].clone() else { unreachable!() };
+            let Event::End(_, other) = history.events[pick(rng, &ends)].clone() else { unreachable!() };
             let Event::End(_, reply) = &mut history.events[at] else { unreachable!() };
             *reply = other;
         }
         // Replace a reply with the one that the call would have received at another revision.
         1 | 2 => {
             let Event::End(call, reply) = &mut history.events[at] else { unreachable!() };
-            let upto = pcg.below(history.dump.revision as u64) as i64 + 1;
+            let upto = rng.below(history.dump.revision as u64) as i64 + 1;
             let mut store = Store::default();
             for change in history.dump.changes.range(..=upto).flat_map(|(_, changes)| changes) {
                 match &change.kv {
@@ -188,7 +188,7 @@ fn mutate(pcg: &mut Pcg, history: &mut History) {
         // Move a call to another time. This is skipped if a single member crashes, because a crash ends all
         // open calls.
         3 | 4 if history.is_cluster || !history.events.iter().any(|event| matches!(event, Event::Crash)) => {
-            let to = pcg.below(history.events.len() as u64) as usize;
+            let to = rng.below(history.events.len() as u64) as usize;
             let event = history.events.remove(at);
             history.events.insert(to, event);
             let Event::End(call, _) = history.events[to] else { unreachable!() };
@@ -202,7 +202,7 @@ fn mutate(pcg: &mut Pcg, history: &mut History) {
                 .iter()
                 .position(|event| matches!(event, Event::End(index, _) if *index == call));
             let end = end.expect("the call has an End event");
-            history.events.insert(pcg.below(end as u64 + 1) as usize, begin);
+            history.events.insert(rng.below(end as u64 + 1) as usize, begin);
         }
         // Drop the newest revision from the store.
         3..=5 => {
@@ -303,12 +303,12 @@ fn can_extend(calls: &[Call], done: u32, store: &Store, dump: &Dump) -> bool {
 fn checker_agrees_with_exhaustive_search() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES {
-        let mut pcg = Pcg::new(seed);
-        let mut history = valid_history(&mut pcg);
-        if pcg.one_in(3) {
+        let mut rng = Pcg::new(seed);
+        let mut history = valid_history(&mut rng);
+        if rng.one_in(3) {
             assert!(search(&history), "seed {seed}: the search rejected a valid history: {history:?}");
         } else {
-            mutate(&mut pcg, &mut history);
+            mutate(&mut rng, &mut history);
         }
         let (found, verdict) = (search(&history), run_checker(&history));
         assert_eq!(

@@ -2,8 +2,8 @@
 
 use crate::harness::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::harness::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, StatusRequest};
+use crate::harness::requests::{compact, del, del_range, get, op, put, txn};
 
-use super::super::build::{compact, del, del_range, get, op, put, txn};
 use super::super::call::OWN_ID;
 use super::http::sort_lines;
 use super::{Case, DATA_LOSS, INVALID_ARGUMENT, RESOURCE_EXHAUSTED};

@@ -15,10 +15,10 @@ use crate::harness::proto::etcdserverpb::{
     PutRequest, StatusRequest,
 };
 
-use super::super::build::{compact, compare, del, get, hash_kv, op, put, range, txn};
 use super::super::pair::Pair;
 use super::{Case, FAILED_PRECONDITION, INVALID_ARGUMENT, UNAUTHENTICATED, UNKNOWN};
 use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::harness::requests::{compact, compare, del, get, hash_kv, op, put, range, txn};
 
 const EMPTY_USER: &str = "etcdserver: user name is empty";
 const NO_USER: &str = "etcdserver: user name not found";

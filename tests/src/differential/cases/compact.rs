@@ -1,8 +1,8 @@
 //! Cases for compaction (rows `kv/7`).
 
 use crate::harness::proto::etcdserverpb::{CompactionRequest, RangeRequest};
+use crate::harness::requests::{compact, del, get, op, put, range, txn};
 
-use super::super::build::{compact, del, get, op, put, range, txn};
 use super::{COMPACTED, Case, FUTURE, OUT_OF_RANGE};
 
 /// Cases that start from a store that has never been compacted. Their order matters: the first leaves the

@@ -5,8 +5,8 @@ use crate::harness::proto::etcdserverpb::{
     LeaseTimeToLiveRequest, MemberListRequest, MemberPromoteRequest, MoveLeaderRequest, PutRequest,
     RangeRequest, StatusRequest,
 };
+use crate::harness::requests::{compact, del, get, hash_kv, op, put, txn};
 
-use super::super::build::{compact, del, get, hash_kv, op, put, txn};
 use super::super::call::{ADDED_ID, Call, OWN_ID, Outcome};
 use super::super::pair::Pair;
 use super::{Case, FAILED_PRECONDITION, NOT_FOUND};

@@ -1,8 +1,8 @@
 //! Cases for `HashKV` (rows `kv/12`). Their order matters, because each hash covers all earlier writes.
 
 use crate::harness::proto::etcdserverpb::CompactionRequest;
+use crate::harness::requests::{del, del_range, hash_kv, op, put, txn};
 
-use super::super::build::{del, del_range, hash_kv, op, put, txn};
 use super::super::pair::Pair;
 use super::{COMPACTED, Case, FUTURE, OUT_OF_RANGE};
 

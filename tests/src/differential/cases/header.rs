@@ -1,8 +1,8 @@
 //! Cases for response headers and for the fields of maintenance responses (rows `kv/11`).
 
 use crate::harness::proto::etcdserverpb::{DefragmentRequest, MemberListRequest, StatusRequest};
+use crate::harness::requests::{compact, del, get, put, txn};
 
-use super::super::build::{compact, del, get, put, txn};
 use super::Case;
 
 pub const CASES: &[Case] = &[

@@ -12,9 +12,9 @@ use crate::harness::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     PutRequest, RangeRequest,
 };
+use crate::harness::requests::{del, get, op, put, range, txn};
 use crate::harness::wire::{Request, frame_message};
 
-use super::super::build::{del, get, op, put, range, txn};
 use super::super::call::{OWN_ID, Outcome, Reply};
 use super::super::pair::Pair;
 use super::{Case, DATA_LOSS, FAILED_PRECONDITION, NOT_FOUND, OUT_OF_RANGE, RESOURCE_EXHAUSTED};

@@ -7,9 +7,9 @@ use crate::harness::proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
 use crate::harness::proto::v3lockpb::{LockRequest, UnlockRequest};
+use crate::harness::requests::range;
 use crate::harness::wire::StreamEnd;
 
-use super::super::build::range;
 use super::super::call::{Call, Normalizer, Outcome, RawBody, Reply};
 use super::super::pair::Pair;
 use super::{Case, UNKNOWN};

@@ -11,9 +11,9 @@ use crate::harness::proto::etcdserverpb::{
     MoveLeaderRequest, RangeRequest, StatusRequest,
 };
 
+use crate::harness::requests::{get, hash_kv, put};
 use crate::harness::wire::{Conn, Request, Status};
 
-use super::super::build::{get, hash_kv, put};
 use super::super::call::{ADDED_ID, Call, OWN_ID, Reply};
 use super::super::pair::Pair;
 use super::{
@@ -46,8 +46,8 @@ pub const CASES: &[Case] = &[
             for urls in lists {
                 p.fails(add(urls, true), INVALID_ARGUMENT, BAD_URLS);
             }
-            p.fails(add(&["http://PEER"], true), FAILED_PRECONDITION, URL_EXISTS);
-            p.fails(add(&["http://PEER"], false), FAILED_PRECONDITION, URL_EXISTS);
+            p.fails(add(&["http://PEER-1"], true), FAILED_PRECONDITION, URL_EXISTS);
+            p.fails(add(&["http://PEER-1"], false), FAILED_PRECONDITION, URL_EXISTS);
         },
     },
     Case {
@@ -79,7 +79,7 @@ pub const CASES: &[Case] = &[
             p.fails(MemberPromoteRequest { id: ADDED_ID }, FAILED_PRECONDITION, text);
             let text = "etcdserver: bad leader transferee";
             p.fails(MoveLeaderRequest { target_id: ADDED_ID }, FAILED_PRECONDITION, text);
-            p.fails(update(ADDED_ID, &["http://PEER"]), FAILED_PRECONDITION, URL_EXISTS);
+            p.fails(update(ADDED_ID, &["http://PEER-1"]), FAILED_PRECONDITION, URL_EXISTS);
             p.fails(update(OWN_ID, &[UNUSED_URL]), FAILED_PRECONDITION, URL_EXISTS);
             p.succeeds(update(ADDED_ID, &["http://b:2", "http://a:1", "http://b:2"]));
             p.succeeds(put("members", "1"));

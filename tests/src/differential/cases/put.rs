@@ -1,8 +1,8 @@
 //! Cases for `Put` and `DeleteRange` (rows `kv/4` and `kv/5`).
 
 use crate::harness::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use crate::harness::requests::{del, del_range, get, op, put, range, txn};
 
-use super::super::build::{del, del_range, get, op, put, range, txn};
 use super::{Case, INVALID_ARGUMENT, NOT_FOUND};
 
 pub const CASES: &[Case] = &[

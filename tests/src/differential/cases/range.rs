@@ -2,8 +2,8 @@
 
 use crate::harness::proto::etcdserverpb::RangeRequest;
 use crate::harness::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::harness::requests::{compact, del, get, put, range};
 
-use super::super::build::{compact, del, get, put, range};
 use super::super::pair::Pair;
 use super::{COMPACTED, Case, FUTURE, INVALID_ARGUMENT, OUT_OF_RANGE};
 

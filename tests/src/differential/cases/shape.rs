@@ -3,9 +3,9 @@
 
 use crate::harness::proto::etcdserverpb::{PutRequest, RangeRequest};
 use crate::harness::proto::grpc::health::v1::HealthCheckRequest;
+use crate::harness::requests::{del, get, op, put, range, txn};
 use crate::harness::wire::Request;
 
-use super::super::build::{del, get, op, put, range, txn};
 use super::super::call::{Call, Normalizer};
 use super::{Case, INVALID_ARGUMENT, NOT_FOUND};
 

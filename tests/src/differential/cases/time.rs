@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::harness::proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest};
+use crate::harness::requests::{compact, get, put};
 use crate::harness::wire::{Frame, FrameKind, PREFACE, RESPONSE_TIMEOUT};
 
-use super::super::build::{compact, get, put};
 use super::super::call::{Outcome, Reply};
 use super::super::pair::Pair;
 use super::{COMPACTED, Case, OUT_OF_RANGE};

@@ -2,8 +2,8 @@
 
 use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::harness::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp};
+use crate::harness::requests::{compact, compare, del, del_range, get, op, put, range, txn};
 
-use super::super::build::{compact, compare, del, del_range, get, op, put, range, txn};
 use super::super::pair::Pair;
 use super::{COMPACTED, Case, FUTURE, INVALID_ARGUMENT, NOT_FOUND, OUT_OF_RANGE};
 

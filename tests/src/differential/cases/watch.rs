@@ -1,10 +1,10 @@
 //! Cases for the `Watch` stream (rows `watch`).
 
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::{compact, del, del_range, op, put, txn};
 use crate::harness::watch::{watch_key, watch_range};
 use pb::WatchCreateRequest as Create;
 
-use super::super::build::{compact, del, del_range, op, put, txn};
 use super::super::watch_pair::WatchPair;
 use super::Case;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::harness::requests::{get, put};
 use crate::harness::wire::{Request, compress, frame_message};
 
-use super::super::build::{get, put};
 use super::super::call::{Call, Normalizer, RawBody, RawOutcome};
 use super::super::pair::Pair;
 use super::Case;

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::differential::build::{compare, del, get, op, put, range, txn};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::KeyValue;
 use crate::harness::random::Random;
+use crate::harness::requests::{compare, del, get, op, put, range, txn};
 use crate::process::model::Change;
 use crate::process::monotonic_ns;
 

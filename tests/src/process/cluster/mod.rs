@@ -22,12 +22,12 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::differential::build::{del_range, op, range, txn};
 use crate::harness::client::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
+use crate::harness::requests::{del_range, op, range, txn};
 use crate::harness::scratch::Scratch;
 use crate::harness::server::Binary;
 

@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::differential::build::get;
 use crate::harness::client::Client;
 use crate::harness::remote_clients::{AffinityGuard, use_idle_priority, with_realtime_priority};
+use crate::harness::requests::get;
 use crate::harness::server::{Binary, Server};
 use crate::harness::wire::{Frame, FrameKind};
 

@@ -4,9 +4,10 @@
 //! `recording` and replays it into a `disk_model`. At random points in time it builds an *image*, which is a
 //! data directory that a power failure could have left behind, and starts a server on it.
 //!
-//! The recorded run has several incarnations of the server on the same files. All but the last are killed,
-//! and the last is shut down gracefully. Clients finish their writes before each exit, so every write has a
-//! known revision. For a power failure at time T, the check requires that:
+//! The recorded run starts the server several times on the same files, and each of these processes is an
+//! *incarnation*. All but the last are killed, and the last is shut down gracefully. Clients finish their
+//! writes before each exit, so every write has a known revision. For a power failure at time T, the check
+//! requires that:
 //!
 //! - the server starts on the image;
 //! - its revision is at least as high as every revision that was acknowledged before T;
@@ -22,11 +23,11 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use crate::differential::build::range;
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::harness::random::Random;
+use crate::harness::requests::range;
 use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Server, Site};
 

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::differential::build::get;
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::event::EventType;
+use crate::harness::requests::get;
 use crate::harness::watch::{Watch, watch_key, watch_range};
 use crate::process::{Failure, HANG_TIMEOUT, ensure};
 use pb::watch_request::RequestUnion;

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::differential::build::{compact, compare, del, get, op, put, range, txn};
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::random::Random;
+use crate::harness::requests::{compact, compare, del, get, op, put, range, txn};
 use crate::process::{Failure, ensure, range_reader};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;

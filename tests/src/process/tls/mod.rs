@@ -129,7 +129,7 @@ fn serves_all_protocols(binary: &Binary) -> Result<String, Failure> {
     // The value is larger than the largest HTTP/2 frame and than a TLS record.
     let value = vec![7; 1 << 20];
     expect_ok(client.put(b"large", &value))?;
-    let got = expect_ok(client.range(&crate::differential::build::range(b"large", b"")))?;
+    let got = expect_ok(client.range(&crate::harness::requests::range(b"large", b"")))?;
     ensure(got.kvs.len() == 1 && got.kvs[0].value == value, || {
         "a large value was corrupted in transit".to_owned()
     })?;

@@ -2,7 +2,7 @@
 //!
 //! Set further options with struct update syntax: `RangeRequest { limit: 2, ..range("a", "z") }`.
 
-use crate::harness::proto::etcdserverpb as pb;
+use super::proto::etcdserverpb as pb;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
