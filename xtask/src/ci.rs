@@ -88,6 +88,7 @@ fn rust_checks() -> Vec<Step> {
         Step::cargo(["doc", "--quiet", "--workspace", "--no-deps", "--all-features"])
             .env("RUSTDOCFLAGS", "-D warnings"),
         Step::cargo(["test", "--workspace"]),
+        Step::cargo(["test", "--workspace", "--test", "long_runs"]),
         build_programs(),
         built("sim", &["--seeds", "200..600"]),
         built("sim", &["--disk-faults", "0..60"]),

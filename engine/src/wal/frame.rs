@@ -49,7 +49,8 @@ pub enum Frame {
 pub struct SegmentStart {
     /// The block number at which the existing WAL was cut off when it was opened, for example to discard a
     /// torn write. Blocks that earlier incarnations wrote with this number or a higher one may still be on
-    /// disk, but recovery ignores them.
+    /// disk, but recovery ignores them. In the later segments of an incarnation, this is the number of the
+    /// head block itself.
     pub cut: u64,
     /// The last entry of the Raft log at this point.
     pub last: EntryId,

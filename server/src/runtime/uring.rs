@@ -14,7 +14,8 @@ use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 /// Time after which glommio interrupts a round of ready tasks to poll for I/O.
 ///
 /// The value is large so that the timer does not fire in normal operation. Preemption is not needed,
-/// because every long-running task calls [`yield_to_io`]. Do not lower it: the `watchdog` module relies on it.
+/// because every long-running task calls [`yield_to_io`]. Do not lower the value, because the `watchdog`
+/// module relies on it.
 const PREEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Duration of the timer in [`yield_to_io`]. It is longer than it usually takes to poll the timer for the

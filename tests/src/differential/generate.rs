@@ -10,8 +10,8 @@ use crate::harness::random::Random;
 use pb::compare::TargetUnion;
 use pb::{CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use super::build::{compact, del, del_range, get, hash_kv, op, put, range};
 use super::call::{Call, Outcome};
+use crate::harness::requests::{compact, del, del_range, get, hash_kv, op, put, range};
 
 /// The category of a generated call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -22,8 +22,6 @@ mod terse;
 mod ties;
 mod watch_pair;
 
-use crate::harness::requests as build;
-
 pub use cases::{Suite, run_cases};
 pub use generate::{Generator, Kind};
 pub use http1::{HttpResponse, http1};

@@ -1,7 +1,7 @@
 //! Integration tests of the simulator. They share one binary to save build time.
 //!
-//! `random_runs` runs the random scenarios and the fault campaigns. `disks`, `members` and `recovering` are
-//! scripted cluster scenarios, and `search` tests the checker itself.
+//! `random_runs` runs random single-member scenarios. `disks`, `members` and `recovering` are scripted
+//! cluster scenarios, and `search` tests the checker itself.
 
 mod disks;
 mod members;
