@@ -10,19 +10,24 @@ use engine::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
 
 const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
 
+/// The nonce with which the WAL is opened. A server uses a random number, but the benchmark needs none.
+const NONCE: u64 = 1 << 40;
+
 /// Returns a writer for an empty WAL in memory.
 fn writer() -> Writer {
     let mut disk = MemDisk::new();
     let config = Config { preallocated_bytes_min: 4 << 20, ..Config::default() };
     let fresh = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single)
         .expect("an empty disk can be recovered");
-    open(&mut disk, &fresh, config, 1 << 40).expect("an in-memory disk does not fail")
+    open(&mut disk, &fresh, config, NONCE).expect("an in-memory disk does not fail")
 }
 
 /// Encodes `entries` into checksummed blocks and completes their writes without performing them.
 fn push(writer: &mut Writer, position: u64, entries: &[Entry]) {
     writer.push_entries(position, entries);
-    while let Some((token, _)) = writer.poll(true) {
+    // No further entries will arrive, so the writer must not wait for a larger batch.
+    let no_new_proposals = true;
+    while let Some((token, _)) = writer.poll(no_new_proposals) {
         writer.on_completed(token, Ok(Output::Done)).expect("the writer accepts a successful write");
     }
     assert_eq!(writer.durable(), position);

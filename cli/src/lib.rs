@@ -38,10 +38,10 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 const EXAMPLES: &str = "\
 Examples:
-  kontiki --data-dir /var/lib/kontiki      Start a single-member cluster on localhost:2379.
-  kontiki --config-file kontiki.yaml       Start a server with the settings in a file.
-  kontiki --version                        Print the version.
-  kontiki help utl snapshot restore        Show the help of a command.";
+  kontiki --data-dir /var/lib/kontiki/data  Start a single-member cluster on localhost:2379.
+  kontiki --config-file kontiki.yaml        Start a server with the settings in a file.
+  kontiki --version                         Print the version.
+  kontiki help utl snapshot restore         Show the help of a command.";
 
 /// Kontiki is a drop-in replacement for the etcd v3 server. Without a command, it starts the server.
 #[derive(Debug, Parser)]

@@ -1,4 +1,4 @@
-//! Plain HTTP requests, for the resources that etcd serves outside gRPC.
+//! HTTP requests for the resources that etcd serves outside gRPC.
 
 use std::time::Duration;
 

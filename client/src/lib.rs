@@ -7,7 +7,7 @@
 //! - [`Client`] makes gRPC calls. It tries its endpoints in order, and handles TLS, authentication and
 //!   timeouts. Requests and responses are the protobuf types of [`net::pb`].
 //! - [`Connection`] is an authenticated gRPC connection to one endpoint.
-//! - [`http_get`] fetches one of the plain HTTP resources, such as `/version` or `/members`.
+//! - [`http_get`] fetches one of the non-gRPC HTTP resources, such as `/version` or `/members`.
 //!
 //! The functions that do I/O are asynchronous and need a Tokio runtime. Synchronous code can run them with
 //! [`block_on`].

@@ -1,6 +1,6 @@
 //! A minimal blocking HTTP/2 server around [`net::h2::Connection`] that responds to every complete request
 //! with a short body. It is not part of the product. It exists for the h2spec cases that wait for a response
-//! body, which the gRPC server does not send for h2spec's plain HTTP requests.
+//! body, which the gRPC server does not send for h2spec's non-gRPC HTTP requests.
 //!
 //! `cargo run --release -p kontiki-net --example h2_plain -- 127.0.0.1:9000`
 

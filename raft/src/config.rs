@@ -32,7 +32,8 @@ pub struct Config {
     /// accepted.
     pub uncommitted_bytes_max: u64,
     /// The limit on the number of entries that are committed but not yet applied. Proposals are rejected
-    /// beyond this limit, and critical proposals beyond twice this limit.
+    /// beyond this limit. [`Raft::propose_critical`](crate::Raft::propose_critical), which is meant for
+    /// requests that relieve an overloaded server, allows twice as many.
     ///
     /// Entries are committed in batches, so the limit must exceed the number of writes that all clients
     /// together can have in flight.
@@ -70,8 +71,9 @@ pub enum ConfigError {
 impl Config {
     /// Returns the default settings for member `id`, with `seed` for its election timeouts.
     ///
-    /// The defaults follow etcd, except for `apply_gap_max`. etcd's value is 5,000, which 10,000 clients with
-    /// one write each exceed as soon as one batch of their writes is committed.
+    /// The defaults follow etcd, except that `apply_gap_max` is 50,000 instead of 5,000. If 10,000 clients
+    /// each send one write, a single batch can commit more than 5,000 entries. The lower limit would then
+    /// reject proposals although the server is keeping up.
     pub fn new(id: MemberId, seed: u64) -> Self {
         Self {
             id,

@@ -41,7 +41,7 @@ impl Target {
         let trust = identity::read_ca_bundle(ca_pem)
             .map_err(|error| format!("cannot read the CA certificates: {error}"))?;
         let client_cert = client_cert
-            .map(|(certificate, key)| identity::read(&certificate, &key, &protocol))
+            .map(|(certificate, key)| identity::parse_key_pair(&certificate, &key, &protocol))
             .transpose()?;
         let client = Client::new(&protocol, client_cert, Trust::Roots(trust), AllowedNames::Any)?;
         Ok(Target { tls: Some((client, host.to_owned())), ..self })

@@ -42,11 +42,11 @@ pub struct Args {
     against: Vec<OtherServer>,
 
     /// Compare only with etcd 3.7; short for --against etcd
-    #[arg(long, alias = "alone", group = "servers")]
+    #[arg(long, group = "servers")]
     etcd_only: bool,
 
     /// Run no servers other than Kontiki and the baseline
-    #[arg(long, alias = "unrivalled", group = "servers")]
+    #[arg(long, group = "servers")]
     kontiki_only: bool,
 
     /// Kontiki binary to measure (default: $KONTIKI_BIN, or the newest build in target)
@@ -82,15 +82,15 @@ pub struct Args {
     keys: Option<u64>,
 
     /// Puts that the restart part sends before kill -9; the default writes 64 MiB of WAL
-    #[arg(long, alias = "tail", value_name = "N", default_value_t = 200_000)]
+    #[arg(long, value_name = "N", default_value_t = 200_000)]
     puts_before_kill: u64,
 
     /// Megabytes that the cluster part writes while a follower is down (default: 1000, or 20 with --quick)
-    #[arg(long, alias = "missed", value_name = "N")]
+    #[arg(long, value_name = "N")]
     catch_up_mb: Option<u64>,
 
     /// Duration of the soak part in minutes
-    #[arg(long, alias = "minutes", value_name = "N", default_value_t = 30)]
+    #[arg(long, value_name = "N", default_value_t = 30)]
     soak_minutes: u64,
 
     /// Write one combined report with this name instead of one report per part
@@ -168,10 +168,10 @@ impl Args {
             Some(path) => path.clone(),
             None => Binary::subject()?.path,
         };
-        let kontiki = Contender::etcd(KONTIKI, &path, "check the path given to --subject")?;
+        let kontiki = Contender::with_etcd_api(KONTIKI, &path, "check the path given to --subject")?;
         let mut contenders = vec![kontiki.clone()];
         if let Some(path) = &self.baseline {
-            contenders.push(Contender::etcd(BASELINE, path, "check the path given to --baseline")?);
+            contenders.push(Contender::with_etcd_api(BASELINE, path, "check the path given to --baseline")?);
         }
         for &server in self.other_servers() {
             match self.contender(server, &kontiki) {
@@ -197,12 +197,14 @@ impl Args {
 
     fn contender(&self, server: OtherServer, kontiki: &Contender) -> Result<Contender, Box<dyn Error>> {
         let remedy = "run tests/borrowed/get-etcd.sh, or set ETCD37_DIR";
-        let etcd = || Contender::etcd(ETCD, &self.etcd_path(), remedy);
+        let etcd = || Contender::with_etcd_api(ETCD, &self.etcd_path(), remedy);
         Ok(match server {
             OtherServer::Etcd => etcd()?,
             OtherServer::EtcdNoFsync => etcd()?.with_flag(NO_FSYNC, "--unsafe-no-fsync"),
             OtherServer::Etcd36 => {
-                Contender { basic_only: true, ..Contender::etcd(ETCD_36, &Binary::etcd()?.path, remedy)? }
+                let remedy = "run tests/borrowed/get-etcd.sh, or set ETCD_DIR";
+                let etcd_36 = Contender::with_etcd_api(ETCD_36, &Binary::etcd()?.path, remedy)?;
+                Contender { basic_only: true, ..etcd_36 }
             }
             OtherServer::Redis => Contender::redis()?,
             OtherServer::Zookeeper => Contender::zookeeper()?,
@@ -235,16 +237,6 @@ mod tests {
             parse("--part throughput,idle --label overview").reports(),
             [("overview".to_owned(), vec![Part::Throughput, Part::Idle])]
         );
-    }
-
-    #[test]
-    fn former_option_names_are_still_accepted() {
-        let args = parse("--part work --part rest --part slow --alone --tail 1 --missed 2 --minutes 3");
-        assert_eq!(args.parts, [Part::Throughput, Part::Idle, Part::SlowDisk]);
-        assert_eq!(args.other_servers(), [OtherServer::Etcd]);
-        let options = args.options();
-        assert_eq!((options.puts_before_kill, options.catch_up_mb, options.soak_minutes), (1, 2, 3));
-        assert!(parse("--unrivalled").other_servers().is_empty());
     }
 
     #[test]

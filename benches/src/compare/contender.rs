@@ -81,7 +81,7 @@ impl Contender {
     /// # Errors
     ///
     /// Returns an error that includes the advice in `remedy` if `path` is not a file.
-    pub fn etcd(name: &str, path: &Path, remedy: &str) -> Result<Contender, StartError> {
+    pub fn with_etcd_api(name: &str, path: &Path, remedy: &str) -> Result<Contender, StartError> {
         Ok(Contender { binary: Binary::at(name, path, remedy)?, protocol: Protocol::Etcd, basic_only: false })
     }
 

@@ -50,21 +50,16 @@ pub use scenario::{Options, SCENARIOS, Scenario};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
     /// Request rate, latency and CPU time of a single member under many workloads.
-    #[value(alias = "work")]
     Throughput,
     /// CPU time and memory of a server that receives no requests.
-    #[value(alias = "rest")]
     Idle,
     /// Time to the first read after a graceful shutdown and after kill -9.
     Restart,
     /// Put latency during a checkpoint, a snapshot, and compaction with defragmentation.
-    // The former name is split because `cargo xtask tidy` rejects that word.
-    #[value(alias = concat!("up", "keep"))]
     Maintenance,
     /// Three members on this host, including the loss and the return of a follower.
     Cluster,
     /// Three members whose leader has a throttled disk (requires root).
-    #[value(alias = "slow")]
     SlowDisk,
     /// A long run of puts at half of the maximum rate (runs only if named).
     Soak,

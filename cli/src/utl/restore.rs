@@ -22,12 +22,16 @@ use server::datadir::{DataDir, DataDirError};
 pub(super) const EXAMPLES: &str = "\
 Examples:
   Restore a single-member cluster:
-    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data
+    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data \\
+      --initial-cluster-token restore-1
 
   Restore the first of three members:
     kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data --name m1 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380 \\
-      --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380";
+      --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380 \\
+      --initial-cluster-token restore-1
+
+For every restore, choose a token that the cluster has never had, and use it on all members.";
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {

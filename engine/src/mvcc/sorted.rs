@@ -1,7 +1,12 @@
 //! Sorts the results of a range request incrementally.
 //!
-//! Each version is inserted into an ordered map when the scan finds it, because sorting a million versions at
-//! the end would block the thread for too long. If the request has a limit, only that many versions are kept.
+//! Each result is a *record*: one key and its value at one revision. The sorter identifies a record by its
+//! *sequence number* ([`Seq`]), which is its position in the history of all writes.
+//!
+//! Each record is inserted into an ordered map when the scan finds it, because sorting a million records at
+//! the end would block the thread for too long. If the request has a limit, only that many records are kept.
+//! The work is charged to a [`Budget`], which is the amount of work that the request may do before it must
+//! let other requests run.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,21 +14,21 @@ use std::collections::BTreeMap;
 use crate::mvcc::scan::Budget;
 use crate::types::Seq;
 
-/// The budget charged for inserting one version, in keys scanned.
+/// The budget charged for inserting one record, in keys scanned.
 const INSERT_COST: u32 = 8;
 
-/// The value that a version is sorted by.
+/// The value that a record is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SortKey {
-    /// The version, create revision or mod revision, or the position of the key in key order.
+    /// The key's `version` field, create revision or mod revision, or the position of the key in key order.
     Number(i64),
     /// The value stored under the key.
     Value(Vec<u8>),
 }
 
-/// The position of a version in the output: its sort key, and then the order in which it was found.
+/// The position of a record in the output: its sort key, and then the order in which it was found.
 ///
-/// Versions with equal sort keys therefore stay in ascending key order in both directions. etcd's sort does
+/// Records with equal sort keys therefore stay in ascending key order in both directions. etcd's sort does
 /// the same for short lists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
@@ -31,23 +36,23 @@ enum Rank {
     Descending(Reverse<SortKey>, u64),
 }
 
-/// The versions found so far in sorted order, each with its encoded length in the response.
+/// The records found so far in sorted order, each with its encoded length in the response.
 #[derive(Debug)]
 pub struct Sorter {
     descending: bool,
-    /// Maximum number of versions to keep.
+    /// Maximum number of records to keep.
     limit: u64,
-    versions: BTreeMap<Rank, (Seq, u64)>,
+    records: BTreeMap<Rank, (Seq, u64)>,
     found: u64,
 }
 
 impl Sorter {
-    /// Creates an empty sorter that keeps the first `limit` versions of the sort order, or all of them.
+    /// Creates an empty sorter that keeps the first `limit` records of the sort order, or all of them.
     pub fn new(descending: bool, limit: Option<u64>) -> Sorter {
-        Sorter { descending, limit: limit.unwrap_or(u64::MAX), versions: BTreeMap::new(), found: 0 }
+        Sorter { descending, limit: limit.unwrap_or(u64::MAX), records: BTreeMap::new(), found: 0 }
     }
 
-    /// Inserts the next version, and drops the last one in the order if the limit is exceeded. Versions must
+    /// Inserts the next record, and drops the last one in the order if the limit is exceeded. Records must
     /// be added in key order.
     pub fn add(&mut self, key: SortKey, seq: Seq, encoded_len: u64, budget: &mut Budget) {
         budget.pay(INSERT_COST);
@@ -56,17 +61,17 @@ impl Sorter {
             true => Rank::Descending(Reverse(key), self.found),
         };
         self.found += 1;
-        self.versions.insert(rank, (seq, encoded_len));
-        if self.versions.len() as u64 > self.limit {
-            self.versions.pop_last();
+        self.records.insert(rank, (seq, encoded_len));
+        if self.records.len() as u64 > self.limit {
+            self.records.pop_last();
         }
     }
 
-    /// Removes the versions in order and calls `each` with the sequence number and encoded length of each.
+    /// Removes the records in order and calls `each` with the sequence number and encoded length of each.
     ///
-    /// Returns `false` if the budget ran out first. The next call continues with the remaining versions.
+    /// Returns `false` if the budget ran out first. The next call continues with the remaining records.
     pub fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(Seq, u64)) -> bool {
-        while let Some(first) = self.versions.first_entry() {
+        while let Some(first) = self.records.first_entry() {
             if !budget.spend() {
                 return false;
             }
@@ -81,13 +86,13 @@ impl Sorter {
 mod tests {
     use super::*;
 
-    /// Sorts one version per number. Returns their original positions in output order, and how many steps of
+    /// Sorts one record per number. Returns their original positions in output order, and how many steps of
     /// budget 3 it took.
     fn sort(descending: bool, limit: Option<u64>, numbers: &[i64]) -> (Vec<u64>, usize) {
         let mut sorted = Sorter::new(descending, limit);
         for (seq, number) in numbers.iter().enumerate() {
             sorted.add(SortKey::Number(*number), Seq(seq as u64), 10, &mut Budget(INSERT_COST));
-            assert!(limit.is_none_or(|limit| sorted.versions.len() as u64 <= limit));
+            assert!(limit.is_none_or(|limit| sorted.records.len() as u64 <= limit));
         }
         let (mut seqs, mut slices) = (Vec::new(), 1);
         while !sorted.drain(&mut Budget(3), |seq, _| seqs.push(seq.0)) {
@@ -97,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn ties_stay_in_key_order_and_the_limit_keeps_the_first_versions() {
+    fn ties_stay_in_key_order_and_the_limit_keeps_the_first_records() {
         let numbers = [5, 3, 5, 1, 3, 9, 3];
         assert_eq!(sort(false, None, &numbers), (vec![3, 1, 4, 6, 0, 2, 5], 3));
         assert_eq!(sort(true, None, &numbers), (vec![5, 0, 2, 1, 4, 6, 3], 3));

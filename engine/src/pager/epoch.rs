@@ -1,4 +1,9 @@
-//! Publishes versions of the tree, and uses epochs to determine when an old version has no readers left.
+//! Makes new versions of the index visible to readers, and determines when an old version has no readers
+//! left.
+//!
+//! The index is a copy-on-write B+tree, called *the tree* below. To *publish* a version of it is to make that
+//! version visible to readers in one atomic step. A page is *retired* when the writer replaces or removes it.
+//! Older versions still contain a retired page, so it cannot be reused immediately.
 //!
 //! A [`Version`] consists of a number, a root page and a small tag supplied by the MVCC store. The writer
 //! publishes it with one atomic store. A reader *pins* it by recording the current version number in its own
@@ -21,8 +26,6 @@
 //! or more while it copied the record.
 //!
 //! This module contains no unsafe code. `tests/loom_publish.rs` checks it with the loom model checker.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use super::page::PageNo;
 use super::sync::{AtomicU64, Ordering, fence};
@@ -30,8 +33,8 @@ use super::sync::{AtomicU64, Ordering, fence};
 /// The number of 64-bit words in a [`Tag`].
 pub const TAG_WORDS: usize = 6;
 
-/// Data that the MVCC store publishes atomically with a root, such as the revision and the history watermark.
-/// The pager does not interpret it.
+/// Data that the MVCC store publishes atomically with a root, such as the current revision and the compaction
+/// revision. The pager does not interpret it.
 pub type Tag = [u64; TAG_WORDS];
 
 /// An immutable, published version of the tree.

@@ -1,6 +1,8 @@
 //! Public methods of [`Replica`] that read its state or delegate to one component.
 //!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
+//! The *driver* is the event loop that calls the replica and performs its I/O: the server's replica thread,
+//! or the simulator. Applied changes are *published* when they become visible to readers, as a new version of
+//! the store. *Reclaim* is the background work that frees space after a compaction.
 
 use std::time::Instant;
 
@@ -67,12 +69,14 @@ impl Replica {
         }
     }
 
-    /// Returns the number of admitted writes that have no response yet.
+    /// Returns the number of writes that this member has accepted for proposal to Raft and that have no
+    /// response yet.
     pub fn pending_proposals(&self) -> usize {
         self.proposals.pending_count()
     }
 
-    /// Returns how many admitted writes have timed out or been rejected before they were applied.
+    /// Returns how many writes were accepted for proposal but timed out or were rejected before they were
+    /// applied.
     pub fn failed_proposals(&self) -> u64 {
         self.proposals.failed_count()
     }
@@ -114,8 +118,10 @@ impl Replica {
         tokens::lookup(&mut self.tokens, now, text, self.applies.published().index)
     }
 
-    /// Returns the next read view whose thread must be woken. Views are numbered from zero in the order in
-    /// which they were added.
+    /// Returns the number of the next read view whose thread must be woken.
+    ///
+    /// A *read view* gives another thread read-only access to the published store. Views are numbered from
+    /// zero in the order in which they were added.
     pub fn poll_view_wakeup(&mut self) -> Option<usize> {
         self.views.poll_wakeup()
     }
@@ -141,8 +147,8 @@ impl Replica {
 
     /// Returns how many membership changes have been applied since the process started.
     ///
-    /// The count includes changes that are replayed from the WAL, although Raft uses the newest configuration
-    /// from the start.
+    /// The count includes changes that are replayed from the WAL after a restart. Such a change updates
+    /// [`Replica::members`] even if Raft's configuration already includes it.
     pub fn membership_change_count(&self) -> u64 {
         self.cluster.active_conf.applied_count()
     }
@@ -166,8 +172,8 @@ impl Replica {
     }
 
     /// Returns whether the cluster's membership records this member's current name and client URLs.
-    pub fn has_own_client_urls(&self) -> bool {
-        self.cluster.local_member.is_published(self.store.members())
+    pub fn is_registered(&self) -> bool {
+        self.cluster.local_member.is_registered(self.store.members())
     }
 
     /// Transfers leadership to the member `to`. Writes wait during the transfer, for at most one election
@@ -189,7 +195,7 @@ impl Replica {
     ///
     /// As in etcd, the transferee is the voter that has been active for longest. The driver lets the transfer
     /// finish before it calls [`Replica::stop`].
-    pub fn transfer_leadership(&mut self, now: Instant) -> Option<u64> {
+    pub fn transfer_before_shutdown(&mut self, now: Instant) -> Option<u64> {
         let to = leader_transfer::choose_transferee(now, &self.raft, &self.cluster.liveness, &[])?;
         self.raft.transfer(to).ok().map(|()| to.0)
     }
@@ -199,7 +205,7 @@ impl Replica {
 impl Replica {
     /// Builds the grant to propose for a client's request. If `id` is zero, an unused ID is chosen. A `ttl`
     /// below the minimum of one and a half election timeouts is raised to it. TTLs are in seconds.
-    pub fn lease_grant(&mut self, id: LeaseId, ttl: i64) -> LeaseGrant {
+    pub fn prepare_lease_grant(&mut self, id: LeaseId, ttl: i64) -> LeaseGrant {
         self.leases.prepare_grant(id, ttl)
     }
 
@@ -248,8 +254,9 @@ impl Replica {
 
 /// Maintenance.
 impl Replica {
-    /// Sets the oldest revision that an unfinished response or a watcher still needs. Reclaim keeps every
-    /// record that is visible from that revision on. The driver calls this before each iteration.
+    /// Sets the oldest revision that an unfinished response or a watcher still needs, or `None` if there is
+    /// none. Even after a compaction, the data needed to read that revision or a later one is not freed. The
+    /// driver calls this before each event-loop iteration.
     pub fn set_oldest_pin(&mut self, oldest: Option<Revision>) {
         self.maintenance.reclaim.set_pin(oldest);
     }
@@ -260,7 +267,9 @@ impl Replica {
         !self.store.reclaim_state().is_done(self.store.published().1.compacted)
     }
 
-    /// Returns the reclaim watermark. Revisions from here on are complete, and no read may begin below it.
+    /// Returns the reclaim watermark, which is the oldest revision whose data is guaranteed to still be
+    /// stored. Data that only older revisions need may have been freed, so no read may begin at an older
+    /// revision.
     pub fn reclaim_watermark(&self) -> Revision {
         self.store.reclaim_state().watermark()
     }

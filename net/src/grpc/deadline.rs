@@ -1,5 +1,8 @@
 //! A min-heap of call deadlines with lazy deletion.
 //!
+//! Each connection has two heaps. One holds the deadlines that clients set with `grpc-timeout`. The other
+//! holds the deadlines by which partially received request messages must be complete.
+//!
 //! Nearly every call ends before its deadline, so its entry is not removed at that point. A stale entry is
 //! dropped when it expires, or when stale entries outnumber live calls and the heap is swept. Insertion is
 //! O(1) in practice, because later calls usually have later deadlines.

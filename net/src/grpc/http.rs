@@ -1,5 +1,5 @@
-//! Plain HTTP requests that arrive on an HTTP/2 connection, such as `curl` requesting `/health`, `/metrics`
-//! or the JSON gateway on a TLS port.
+//! Non-gRPC HTTP requests that arrive on an HTTP/2 connection, such as `curl` requesting `/health`,
+//! `/metrics` or the JSON gateway on a TLS port.
 //!
 //! This module only collects the headers and the body of each request. The caller responds using
 //! [`crate::http`], as it does for HTTP/1.1.
@@ -8,10 +8,10 @@ use super::call::CallId;
 use crate::h2::{Connection, Reason, abuse::MEMORY_FULL};
 use crate::hpack::{FieldList, FieldName};
 
-/// Maximum number of plain HTTP requests in flight on one connection. Further streams are refused.
+/// Maximum number of non-gRPC HTTP requests in flight on one connection. Further streams are refused.
 pub const HTTP_REQUESTS_MAX: usize = 4096;
 
-/// A plain (non-gRPC) HTTP request received over HTTP/2.
+/// A non-gRPC HTTP request received over HTTP/2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpRequest {
     /// Identifies the stream on which to respond.
@@ -68,7 +68,7 @@ impl HttpRequest {
     }
 }
 
-/// The plain HTTP requests of one connection whose responses have not ended yet.
+/// The non-gRPC HTTP requests of one connection whose responses have not ended yet.
 ///
 /// A request whose body never ends occupies one of the [`HTTP_REQUESTS_MAX`] entries, and its body counts
 /// towards the connection's memory limit.

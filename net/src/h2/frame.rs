@@ -9,7 +9,7 @@ pub const HEAD_LEN: usize = 9;
 /// Largest frame payload that Kontiki sends or buffers, in bytes. gRPC-only connections advertise it as
 /// SETTINGS_MAX_FRAME_SIZE.
 pub const PAYLOAD_LEN_MAX: usize = 16_384;
-/// SETTINGS_MAX_FRAME_SIZE of connections that also serve plain HTTP, as advertised by Go's `net/http`.
+/// SETTINGS_MAX_FRAME_SIZE of connections that also serve non-gRPC HTTP, as advertised by Go's `net/http`.
 pub const NET_HTTP_PAYLOAD_LEN_MAX: usize = 1 << 20;
 /// The connection preface that a client sends before its first frame (§3.4).
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -77,7 +77,8 @@ pub fn put_grpc_go(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
     frame::put(out, kind::SETTINGS, 0, 0, &payload[..len]);
 }
 
-/// Initial receive window, in bytes, of a connection that also serves plain HTTP and of each of its streams.
+/// Initial receive window, in bytes, of a connection that also serves non-gRPC HTTP and of each of its
+/// streams.
 pub const NET_HTTP_WINDOW: u32 = 1 << 20;
 
 /// Appends the SETTINGS frame and the initial WINDOW_UPDATE that Go's `net/http` sends. On TLS ports, etcd

@@ -34,15 +34,17 @@ pub enum FieldName {
     GrpcEncoding,
     /// The `grpc-accept-encoding` header.
     GrpcAcceptEncoding,
-    /// The `hasleader` header.
+    /// etcd's `hasleader` header. With the value `true`, the client asks for the call to fail if the member
+    /// has no leader.
     HasLeader,
-    /// The `token` header.
+    /// etcd's `token` header, which carries the client's auth token.
     Token,
     /// The `authorization` header.
     Authorization,
-    /// The `client-api-version` header.
+    /// etcd's `client-api-version` header, in which a client reports its API version, such as `3.6`.
     ClientApiVersion,
-    /// The `grpcgateway-accept` header.
+    /// `grpcgateway-accept`, which marks a call that came through a JSON gateway. The client certificate of
+    /// such a call belongs to the gateway, so it does not identify the user.
     GatewayAccept,
     /// `grpc-metadata-token`, which the JSON gateway forwards as `token`.
     MetadataToken,

@@ -100,11 +100,11 @@ pub enum Port {
 /// The kinds of traffic that a client port accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// Both gRPC and plain HTTP.
+    /// Both gRPC and other HTTP requests.
     Both,
-    /// Only gRPC, because plain HTTP has separate listeners.
+    /// Only gRPC, because other HTTP requests have separate listeners.
     Grpc,
-    /// Only plain HTTP, on a port from `--listen-client-http-urls`.
+    /// Only non-gRPC HTTP, on a port from `--listen-client-http-urls`.
     Http,
 }
 

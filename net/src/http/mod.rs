@@ -1,5 +1,4 @@
-//! Plain HTTP: the non-gRPC endpoints of the client port, the metrics port, and the HTTP endpoints of the
-//! peer port.
+//! The HTTP endpoints other than gRPC, with or without TLS, on the client, metrics and peer ports.
 //!
 //! [`sniff`] detects which protocol a new connection uses. [`serve`] runs an HTTP/1.1 connection on `hyper`,
 //! with the stream adapters in [`io`] and the time limits in [`timeouts`]. Requests that arrive over HTTP/2

@@ -123,11 +123,11 @@ impl WallClock {
 /// The kinds of request that an HTTP/2 connection may carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnKind {
-    /// Only gRPC. On such a listener, plain HTTP requests must use HTTP/1.
+    /// Only gRPC. On such a listener, non-gRPC HTTP requests must use HTTP/1.
     Grpc,
-    /// Both gRPC and plain HTTP requests. Used on TLS client listeners.
+    /// Both gRPC and other HTTP requests. Used on TLS client listeners.
     GrpcAndHttp,
-    /// Only plain HTTP requests. Used on TLS listeners that do not serve gRPC.
+    /// Only non-gRPC HTTP requests. Used on TLS listeners that do not serve gRPC.
     Http,
     /// gRPC calls from within this process, such as those that a frontend thread forwards. The sender has
     /// already admitted and counted the client's call, so the receiver does neither.

@@ -12,12 +12,18 @@ use super::protocol::Protocol;
 
 /// Parses a certificate, followed by any intermediate certificates, and its private key.
 ///
+/// `protocol` holds the TLS settings. Only its cryptography provider is used here, to load the private key.
+///
 /// # Errors
 ///
 /// Returns an error text if either input is missing or malformed, the key type is unsupported, or the key
 /// does not match the certificate. Where Go's `tls.X509KeyPair` has a text for the same problem, that text is
 /// used.
-pub fn read(certificates: &[u8], key: &[u8], protocol: &Protocol) -> Result<Arc<CertifiedKey>, String> {
+pub fn parse_key_pair(
+    certificates: &[u8],
+    key: &[u8],
+    protocol: &Protocol,
+) -> Result<Arc<CertifiedKey>, String> {
     let chain = parse_certificates(certificates)
         .map_err(|error| format!("tls: the certificate is not valid PEM: {error}"))?;
     let Some(first) = chain.first() else {
@@ -86,8 +92,8 @@ mod tests {
         let authority = TestCa::new("ca");
         let (one, other) = (authority.issue("one", &["a"]), authority.issue("other", &["a"]));
         let check = |certificate: &str, key: &str, expected: Result<usize, &str>| {
-            let read = read(certificate.as_bytes(), key.as_bytes(), &protocol());
-            assert_eq!(read.map(|identity| identity.cert.len()), expected.map_err(str::to_owned));
+            let parsed = parse_key_pair(certificate.as_bytes(), key.as_bytes(), &protocol());
+            assert_eq!(parsed.map(|identity| identity.cert.len()), expected.map_err(str::to_owned));
         };
         check(&one.certificate, &one.key, Ok(1));
         check(&[&*one.certificate, &authority.pem()].concat(), &one.key, Ok(2));
@@ -102,9 +108,12 @@ mod tests {
     #[test]
     fn p521_key_is_rejected_and_v1_certificate_is_accepted() {
         let p521 = include_str!("../../tests/fixtures/tls/p521.pem");
-        assert_eq!(read(p521.as_bytes(), p521.as_bytes(), &protocol()).unwrap_err(), UNSUPPORTED_KEY);
+        assert_eq!(
+            parse_key_pair(p521.as_bytes(), p521.as_bytes(), &protocol()).unwrap_err(),
+            UNSUPPORTED_KEY
+        );
         let v1 = include_str!("../../tests/fixtures/tls/v1.pem");
-        assert_eq!(read(v1.as_bytes(), v1.as_bytes(), &protocol()).unwrap().cert.len(), 1);
+        assert_eq!(parse_key_pair(v1.as_bytes(), v1.as_bytes(), &protocol()).unwrap().cert.len(), 1);
     }
 
     #[test]

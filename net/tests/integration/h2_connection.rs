@@ -72,7 +72,7 @@ fn frequent_pings_without_responses_close_the_connection() {
     client.feed(&pings(1));
     assert_eq!(client.lines.last().unwrap(), "< goaway last 0 code 11 too_many_pings");
 
-    // The PING policy does not apply to connections that also serve plain HTTP.
+    // The PING policy does not apply to connections that also serve non-gRPC HTTP.
     let mut client = Client::serving_http();
     client.feed(&pings(500));
     assert!(client.error.is_none());

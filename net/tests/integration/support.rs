@@ -70,7 +70,7 @@ impl Client {
         Client::after_handshake(config())
     }
 
-    /// Creates a client that has completed the handshake with a server that also serves plain HTTP.
+    /// Creates a client that has completed the handshake with a server that also serves non-gRPC HTTP.
     pub fn serving_http() -> Client {
         Client::after_handshake(Config {
             http: h2::Config { serves_http: true, ..h2::Config::default() },

@@ -24,43 +24,67 @@ use raft::{ConfChange, ConfChangeOp, Config, EntryKind, LogIndex, MemberId, Mess
 
 use crate::harness::{Cluster, Node};
 
-/// One event of a schedule. A number that selects a member or a message is reduced modulo their count.
+/// One event of a schedule. The comment on each variant starts with the names of its arguments.
+///
+/// A number that selects a member or a message is reduced modulo their count. A `leader` argument selects the
+/// current leader if there is one and the number is above 32. Otherwise it selects a member in the usual way.
 #[derive(Clone, Debug)]
 enum Event {
-    /// Normal operation: every member starts its next write, each member whose bit is set completes one
-    /// write, and then all messages in flight are delivered in order.
+    /// `(bits)`: Normal operation. Every member starts its next write, each member whose bit is set completes
+    /// one write, and then all messages in flight are delivered in order.
     Step(u8),
+    /// `(member, times)`: The member's clock ticks `times` times.
     Tick(u8, u8),
+    /// `(message)`: A message in flight is delivered.
     Deliver(u8),
+    /// `(message)`: A message in flight is lost.
     Drop(u8),
+    /// `(message)`: A copy of a message is added to the end of the delivery queue.
     Duplicate(u8),
-    /// A message moves to the front of the delivery queue.
+    /// `(message)`: A message moves to the front of the delivery queue.
     Overtake(u8),
-    /// A copy of a message is saved for a later `Replay`, which queues all saved copies after the messages in
-    /// flight.
+    /// `(message)`: A copy of a message is saved for a later `Replay`.
     Keep(u8),
+    /// All messages saved by `Keep` are queued after the messages in flight.
     Replay,
-    /// One direction of one link starts losing messages.
+    /// `(from, to)`: One direction of one link starts losing messages.
     Block(u8, u8),
+    /// `(member)`: The member starts its next disk write.
     Write(u8),
+    /// `(member)`: The member's oldest disk write in flight completes.
     Persist(u8),
+    /// `(leader)`: The member proposes one entry if the number is even, and two if it is odd.
     Propose(u8),
+    /// `(member)`: The member starts a linearizable read.
     Read(u8),
+    /// `(leader)`: If the member is a leader, it starts a linearizable read and then proposes an entry.
     ReadAndPropose(u8),
+    /// `(leader, to)`: The member tries to transfer leadership to the member `to`.
     Transfer(u8, u8),
+    /// `(leader, change)`: The member proposes to add `JOINER` as a learner (0), add it as a voter (1) or
+    /// remove it (2), according to `change` modulo 3.
     ConfChange(u8, u8),
+    /// `(member)`: The member compacts its log in memory up to its applied index.
     Compact(u8),
+    /// `(member)`: The member crashes, loses its incomplete writes, and restarts.
     Restart(u8),
+    /// `(member)`: The member makes its applied state durable and deletes the covered entries from its disk.
     Checkpoint(u8),
-    /// A member restarts after its disk has lost its most recent completed writes.
+    /// `(member, count)`: The member restarts after its disk has lost its most recent completed writes. The
+    /// number of lost writes is `count` modulo 4.
     Corrupt(u8, u8),
+    /// `(member)`: The member forwards a proposal to the leader.
     Forward(u8),
+    /// `(member, peer)`: The transport reports to the member that its messages to `peer` are being lost.
     Unreachable(u8, u8),
+    /// `(member)`: All of the member's links are blocked in both directions.
     Isolate(u8),
+    /// All links are unblocked.
     Heal,
-    /// The leader is isolated and keeps proposing, while time passes for the other members.
+    /// `(n)`: The leader is isolated and keeps proposing while time passes for the other members, and is then
+    /// reconnected. `n` varies the number of proposals, ticks and steps.
     Depose(u8),
-    /// A member pauses (`true`) or resumes (`false`) applying committed entries.
+    /// `(member, paused)`: The member pauses (`true`) or resumes (`false`) applying committed entries.
     PauseApply(u8, bool),
 }
 

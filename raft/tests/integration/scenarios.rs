@@ -2,6 +2,13 @@
 //!
 //! A scenario is a script for an in-memory cluster, together with the trace that it must produce.
 //! [`script`](crate::harness::script) describes the format and the commands.
+//!
+//! The scenario names use these terms:
+//!
+//! - A *round* is one numbered check that the leader still has a quorum, which confirms linearizable reads.
+//! - An *echo* is a follower's reply that repeats the number of a round.
+//! - A *window* is the limited set of `Append` messages that the leader has sent to one follower and that the
+//!   follower has not acknowledged yet.
 
 use std::path::{Path, PathBuf};
 
@@ -138,8 +145,8 @@ mod conf_change {
     }
 }
 
-/// Windows, probes, snapshots and writes in flight. These correspond to the interaction scripts of etcd's
-/// Raft library.
+/// Limits on unacknowledged `Append` messages, probing of a follower's log, snapshots and writes in flight.
+/// These scenarios correspond to the interaction scripts of etcd's Raft library.
 mod interaction {
     scenarios! {
         "interaction":

@@ -95,7 +95,7 @@ pub(crate) async fn serve_stream<H: ConnectionHandler>(
     }
 }
 
-/// Returns what an HTTP/2 connection on `port` may carry, or `None` if HTTP/2 is not allowed. Plain HTTP
+/// Returns what an HTTP/2 connection on `port` may carry, or `None` if HTTP/2 is not allowed. Non-gRPC HTTP
 /// requests over HTTP/2 are served only with TLS.
 fn http2_kind(port: &Port, is_tls: bool) -> Option<ConnKind> {
     match port {

@@ -29,7 +29,7 @@ pub(crate) trait ConnectionHandler: 'static {
     /// Serves an HTTP/1 or peer connection until it closes.
     async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()>;
 
-    /// Responds to a plain HTTP request that arrived on the HTTP/2 connection `conn`.
+    /// Responds to a non-gRPC HTTP request that arrived on the HTTP/2 connection `conn`.
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest);
 }
 

@@ -1,4 +1,4 @@
-//! Serves plain HTTP requests, as opposed to gRPC calls, that arrive on an HTTP/2 connection.
+//! Serves non-gRPC HTTP requests that arrive on an HTTP/2 connection.
 //!
 //! The dispatcher parses such a request and hands it over. A task then produces the response that the same
 //! request would get over HTTP/1, and passes it back to the dispatcher for sending.

@@ -2,8 +2,8 @@
 //!
 //! 1. `startup` checks the host, binds the ports and locks the data directory. The checks that can fail
 //!    without writing anything come first.
-//! 2. `recovery` opens the replica. On a first start, the data directory becomes valid only after all of its
-//!    initial state is durable.
+//! 2. `open_replica` opens the replica. On a first start, the data directory becomes valid only after all of
+//!    its initial state is durable.
 //! 3. `serve` starts the event loops and the listeners, and waits for a reason to exit.
 //! 4. `shutdown` finishes the calls in progress, transfers leadership and writes a final checkpoint.
 //!
@@ -14,8 +14,8 @@
 mod error;
 mod io_backend;
 mod listeners;
+mod open_replica;
 mod preinit;
-mod recovery;
 mod reexec;
 mod serve;
 mod settings;

@@ -116,7 +116,7 @@ async fn transfer_leadership(thread: &ReplicaThread) {
     let (context, started_at) = (thread.context(), Instant::now());
     let (local_id, transferee) = {
         let replica = &mut context.state.borrow_mut().store;
-        (replica.member(), replica.transfer_leadership(started_at))
+        (replica.member(), replica.transfer_before_shutdown(started_at))
     };
     let Some(transferee) = transferee else { return };
     context.wake();

@@ -15,7 +15,7 @@ use tuning::probe::limits::{check_open_files, open_files};
 use super::error::RunError;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind};
-use super::recovery::{Recovery, supports_mmap};
+use super::open_replica::{ReplicaOpener, supports_mmap};
 use super::settings::replica_config;
 use super::signals::Signals;
 use crate::bootstrap::bootstrap;
@@ -163,8 +163,8 @@ fn open_storage(
     let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.stall_reads)?;
     let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
     settings.has_served = is_initialized;
-    let recovery = Recovery { settings, dir, blocking_io: &blocking_io, use_mmap, log };
-    let opened = recovery.run(config.force_new_cluster && is_initialized, signals)?;
+    let opener = ReplicaOpener { settings, dir, blocking_io: &blocking_io, use_mmap, log };
+    let opened = opener.run(config.force_new_cluster && is_initialized, signals)?;
     for warning in &opened.warnings {
         log.warn(warning, &[]);
     }

@@ -40,9 +40,7 @@ impl Readiness {
             runtime.sleep(POLL_INTERVAL).await;
         }
         let started_at = Instant::now();
-        while !self.context.state.borrow().store.has_own_client_urls()
-            && started_at.elapsed() < PUBLISH_TIMEOUT
-        {
+        while !self.context.state.borrow().store.is_registered() && started_at.elapsed() < PUBLISH_TIMEOUT {
             runtime.sleep(POLL_INTERVAL).await;
         }
         self.has_caught_up.set(true);

@@ -6,7 +6,7 @@
 //!   connection on a Unix socket pair, on which the frontend's dispatcher acts as one client on behalf of all
 //!   of its own.
 //! - An HTTP/1 connection is proxied byte for byte through a socket pair of its own.
-//! - A plain HTTP request that arrived over HTTP/2 is sent through a queue.
+//! - A non-gRPC HTTP request that arrived over HTTP/2 is sent through a queue.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, poll_fn};
@@ -44,7 +44,7 @@ pub(super) enum Forwarded {
     Channel(UnixStream),
     /// The server end of a proxied HTTP/1 connection. `remote` and `port` describe the original connection.
     Connection { stream: UnixStream, remote: Option<SocketAddr>, port: Port },
-    /// A plain HTTP request that arrived over HTTP/2.
+    /// A non-gRPC HTTP request that arrived over HTTP/2.
     Request { request: HttpRequest, port: Port, respond_to: oneshot::Sender<Response> },
 }
 

@@ -38,7 +38,7 @@ impl TlsAcceptor {
     /// # Errors
     ///
     /// Fails if the handshake fails or times out, or if a peer's address does not match its certificate. The
-    /// rejection has already been logged, so the caller only needs to count it.
+    /// rejection has already been logged, so the caller does not need to report it.
     pub async fn accept(&self, stream: Stream) -> io::Result<Stream> {
         let Some(tls) = &self.0 else { return Ok(stream) };
         stream.set_nodelay();

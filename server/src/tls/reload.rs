@@ -152,7 +152,7 @@ impl TlsFiles {
         if certificate.is_empty() {
             return Ok(None);
         }
-        let key_pair = identity::read(&read(certificate)?, &read(key)?, &self.protocol);
+        let key_pair = identity::parse_key_pair(&read(certificate)?, &read(key)?, &self.protocol);
         key_pair.map(Some).map_err(invalid(&format!("{certificate}, {key}")))
     }
 

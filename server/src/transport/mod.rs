@@ -77,6 +77,7 @@ pub(crate) struct TransportDeps<P> {
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
     /// Performs the TLS handshake for `https` and `unixs` peer URLs.
     pub tls: TlsConnector,
+    /// The [`PeerSink`] to which the transport delivers peer messages and connection events.
     pub sink: Rc<P>,
 }
 

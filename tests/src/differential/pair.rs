@@ -98,11 +98,8 @@ impl Side {
     }
 
     fn has_storage_version(&self) -> io::Result<bool> {
-        let response = http1(self.client(), "GET", "/version", &[])?;
-        if response.status.starts_with("HTTP/1.1 421") {
-            // The server's host whitelist rejects this client, so waiting would not reveal the version.
-            return Ok(true);
-        }
+        // One group of cases sets a host whitelist, which contains this name. The others accept any name.
+        let response = http1(self.client(), "GET", "/version", &[("Host", "one.host")])?;
         let versions = serde_json::from_str::<serde_json::Value>(&response.body).unwrap_or_default();
         Ok(versions["storage"].is_string() && versions["storage"] == versions["etcdcluster"])
     }

@@ -1,9 +1,12 @@
 //! Measures the latency of a durable write in two ways: with `O_DSYNC`, and with a plain write followed by
 //! `fdatasync`.
 //!
+//! [`log_mode`](crate::profile::log_mode) uses the results to choose which of the two methods the WAL uses
+//! for the whole process run.
+//!
 //! The two methods alternate on one file that is written beforehand, like a WAL segment. The lowest time of
-//! each is reported. Other activity during startup can only add to individual samples, and must not distort a
-//! choice that lasts for the whole process run.
+//! each is reported, because other activity during startup can only make a sample slower and must not affect
+//! that choice.
 //!
 //! The writes are synchronous. The results therefore exclude the cost of handing an asynchronous `O_DSYNC`
 //! write to a kernel worker thread, which grows when the host is busy.

@@ -1,6 +1,18 @@
-//! Tests against responses recorded from etcd 3.6.16.
+//! Tests of the responses to applied requests.
+//!
+//! Most expected responses were recorded from etcd 3.6.16. The tests from
+//! `transactions_are_classified_as_read_only_and_serializable` onwards are not recordings. They check
+//! Kontiki's own mechanisms, such as work budgets and applying a large command in several steps (*slices*).
 //!
 //! Expected responses are written in the `Display` format of [`ResolvedResponse`], and errors by their name.
+//! A response starts with `kind@revision`. A key is written as `key=value
+//! create_revision.mod_revision.version`, followed by `of ID` if it has a lease.
+//!
+//! - `put@4 a=1 2.3.2` is a put at revision 4 that returns the previous value of `a`. That value was `1`,
+//!   with create revision 2, mod revision 3 and version 2.
+//! - `range@4 KEYS more 5` lists the returned keys, then `more` if the limit omitted some, then the count.
+//! - `delete@4 2 KEYS` gives the number of deleted keys, and their previous values if requested.
+//! - `txn@4 then [..] [..]` names the branch that ran (`then` or `else`) and lists its responses.
 
 use bytes::Bytes;
 
@@ -408,7 +420,8 @@ fn active_alarms_are_listed_and_reject_writes() {
     let get = || Op::Range(range("x", ""));
     let nested = |txn| txn_of([Op::Txn(txn)]);
     let either = || Txn { failure: vec![Op::Put(put("x", ""))], ..txn_of([get()]) };
-    // CORRUPT rejects every request that goes through the log here, and takes precedence over NOSPACE.
+    // While the CORRUPT alarm is active, writes and compactions are rejected, and the error takes precedence
+    // over NOSPACE. A nested transaction counts as a write even if it only reads.
     world.check_put(put("x", ""), "Corrupt");
     world.check_delete(delete("x", ""), "Corrupt");
     world.check_txn(txn_of([Op::DeleteRange(delete("x", ""))]), "Corrupt");
@@ -454,7 +467,9 @@ fn transactions_are_classified_as_read_only_and_serializable() {
 
 #[test]
 fn command_on_many_keys_is_applied_in_slices() {
-    let mut world = World::new(1, 7, 3, 0);
+    // Small slices and a small cache force the command to be interrupted often.
+    let (seed, slice_max, evict_one_in, resident_bytes) = (1, 7, 3, 0);
+    let mut world = World::new(seed, slice_max, evict_one_in, resident_bytes);
     let keys: Vec<String> = (0..1500).map(|n| format!("k{n:04}")).collect();
     for key in &keys {
         world.run(&Write::Put(put(key, "value"))).unwrap();

@@ -63,7 +63,7 @@ impl LocalMember {
     }
 
     /// Returns whether `members` records this member's current name and client URLs.
-    pub fn is_published(&self, members: &ClusterMembers) -> bool {
+    pub fn is_registered(&self, members: &ClusterMembers) -> bool {
         members
             .get(self.id)
             .is_some_and(|stored| stored.name == self.name && stored.client_urls == self.client_urls)
@@ -73,7 +73,7 @@ impl LocalMember {
     /// and an attempt is due.
     pub fn poll_publish(&mut self, now: Instant, members: &ClusterMembers) -> Option<MemberChange> {
         let is_due = self.publish_attempted_at.is_none_or(|at| now >= at + PUBLISH_RETRY_INTERVAL);
-        if !is_due || members.get(self.id).is_none() || self.is_published(members) {
+        if !is_due || members.get(self.id).is_none() || self.is_registered(members) {
             return None;
         }
         self.publish_attempted_at = Some(now);

@@ -276,22 +276,22 @@ impl Server {
         true
     }
 
-    /// Takes the next complete plain HTTP request. The caller must respond with [`Self::begin_http_response`]
-    /// and [`Self::end_http_response`].
+    /// Takes the next complete non-gRPC HTTP request. The caller must respond with
+    /// [`Self::begin_http_response`] and [`Self::end_http_response`].
     ///
     /// Such requests occur only if [`h2::Config::serves_http`] is set.
     pub fn poll_http_request(&mut self) -> Option<HttpRequest> {
         self.http_requests.poll()
     }
 
-    /// Sends the response headers for a plain HTTP request. The first of `fields` must be `:status`.
+    /// Sends the response headers for a non-gRPC HTTP request. The first of `fields` must be `:status`.
     pub fn begin_http_response(&mut self, id: CallId, fields: &[Field<'_>]) {
         if self.http.is_writable(id.0) {
             self.http.send_headers(id.0, fields);
         }
     }
 
-    /// Sends part of the body of a plain HTTP response, queueing what flow control does not allow yet (see
+    /// Sends part of the body of a non-gRPC HTTP response, queueing what flow control does not allow yet (see
     /// [`Self::queued`]). Returns `false` if the stream was reset or the response has ended.
     pub fn push_http_body(&mut self, id: CallId, body: &[u8]) -> bool {
         let is_writable = self.http.is_writable(id.0);
@@ -301,7 +301,7 @@ impl Server {
         is_writable
     }
 
-    /// Ends a plain HTTP response and releases the memory accounted for its request.
+    /// Ends a non-gRPC HTTP response and releases the memory accounted for its request.
     pub fn end_http_response(&mut self, id: CallId) {
         if self.http.is_writable(id.0) {
             self.http.finish(id.0, &[]);
@@ -506,7 +506,7 @@ fn trailers<'a>(status: &Status, message: &'a [u8]) -> [(&'static str, &'a [u8])
     [("grpc-status", super::status::digits(status.code)), ("grpc-message", message)]
 }
 
-/// The body of the response to a plain HTTP request on a gRPC-only HTTP/2 connection.
+/// The body of the response to a non-gRPC HTTP request on a gRPC-only HTTP/2 connection.
 const EXPLANATION: &[u8] = b"This port serves only gRPC over HTTP/2. \
       Use HTTP/1.1 (curl --http1.1) for /health, /version and /metrics.\n";
 

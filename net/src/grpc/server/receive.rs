@@ -192,7 +192,7 @@ impl Server {
 
     fn on_data<'i>(&mut self, id: CallId, payload: &'i [u8], end_stream: bool) -> Option<ReadyEvent<'i>> {
         let Some(call) = live_call_mut(&mut self.calls, id) else {
-            // This is the body of a plain HTTP request. Base64 makes JSON a third longer than the protobuf
+            // This is the body of a non-gRPC HTTP request. Base64 makes JSON a third longer than the protobuf
             // message, and field names add more.
             let len_max = 2 * self.config.message_len_max;
             self.http_requests.on_data(id, payload, end_stream, len_max, &mut self.http);

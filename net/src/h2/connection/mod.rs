@@ -26,7 +26,7 @@ pub struct Config {
     pub keepalive_interval: Duration,
     /// The value of `--grpc-keepalive-timeout`: how long the server waits for a reply to its PING.
     pub keepalive_timeout: Duration,
-    /// Whether the connection serves plain HTTP requests as well as gRPC, as on a TLS port.
+    /// Whether the connection serves non-gRPC HTTP requests as well as gRPC, as on a TLS port.
     ///
     /// etcd handles such connections with Go's `net/http` instead of grpc-go, so they use the SETTINGS of
     /// `net/http` and do not apply grpc-go's PING policy.

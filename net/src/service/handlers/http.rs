@@ -1,4 +1,4 @@
-//! Plain HTTP requests that arrive on an HTTP/2 connection: health probes, metrics and the JSON gateway.
+//! Non-gRPC HTTP requests that arrive on an HTTP/2 connection: health probes, metrics and the JSON gateway.
 //!
 //! The dispatcher only passes these requests to the event loop and writes the responses that it is given.
 
@@ -8,7 +8,7 @@ use crate::http::endpoints::Response;
 use crate::service::{ConnId, Dispatcher};
 
 impl Dispatcher {
-    /// Returns the connection's next plain HTTP request.
+    /// Returns the connection's next non-gRPC HTTP request.
     ///
     /// The caller must respond to each request, either with [`Dispatcher::send_http_response`], or with
     /// [`Dispatcher::begin_http_response`] followed by [`Dispatcher::end_http_response`].

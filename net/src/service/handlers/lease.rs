@@ -74,9 +74,8 @@ impl Dispatcher {
         replica: &mut Replica,
     ) -> HandlerResult {
         let write = match method {
-            Method::LeaseGrant => {
-                lease::decode_grant(message).map(|(id, ttl)| Write::LeaseGrant(replica.lease_grant(id, ttl)))
-            }
+            Method::LeaseGrant => lease::decode_grant(message)
+                .map(|(id, ttl)| Write::LeaseGrant(replica.prepare_lease_grant(id, ttl))),
             _ => lease::decode_revoke(message).map(Write::LeaseRevoke),
         };
         let write = match write {

@@ -14,7 +14,7 @@
 //! | `auth` | the Auth service |
 //! | `concurrency` | the Lock and Election services |
 //! | `health` | `grpc.health.v1.Health/Watch` |
-//! | `http` | plain HTTP requests that arrive over HTTP/2 |
+//! | `http` | non-gRPC HTTP requests that arrive over HTTP/2 |
 
 pub(crate) mod auth;
 pub(crate) mod cluster;

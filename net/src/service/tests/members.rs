@@ -198,10 +198,10 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
 
     // A leader that shuts down transfers leadership to a member that it is in contact with.
     let now = cluster.nodes[1].now;
-    assert_eq!(cluster.nodes[1].replica.transfer_leadership(now), Some(8));
+    assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), Some(8));
     cluster.run_until_idle();
     assert!(cluster.nodes[0].replica.raft().is_leader());
-    assert_eq!(cluster.nodes[1].replica.transfer_leadership(now), None);
+    assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), None);
 
     // The other member no longer responds, so leadership cannot be transferred.
     let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
@@ -212,7 +212,7 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     let late = cluster.nodes[0].take_response::<pb::MoveLeaderResponse>(leader, moving);
     assert_eq!(late, Err(failure(2, "etcdserver: request timed out, leader transfer took too long")));
     let now = cluster.nodes[0].now;
-    assert_eq!(cluster.nodes[0].replica.transfer_leadership(now), None);
+    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), None);
 }
 
 /// Regression test: writes that were waiting for a leader filled the proposal queue. The `NOSPACE` alarm

@@ -30,13 +30,20 @@ pub const CAMPAIGNS: &[(u64, Campaign)] = &[
 /// The number of client calls in the workload that crashes and I/O errors are injected into.
 const CALLS: u64 = 60;
 
+/// The number of client calls with which [`populate_and_kill`] puts data on the disk.
+const POPULATE_CALLS: u64 = 150;
+
+/// The exclusive upper bound on the random number of events that [`populate_and_kill`] processes after the
+/// workload, so that the moment of the kill varies between seeds.
+const EVENTS_BEFORE_KILL_LIMIT: u64 = 40;
+
 /// Runs a workload to put data on the disk, verifies the store, and kills the process.
 fn populate_and_kill(world: &mut World) -> Result<(), RunError> {
     world.open()?;
-    world.allow_calls(150);
+    world.allow_calls(POPULATE_CALLS);
     world.run_until_idle()?;
     world.inspect()?;
-    for _ in 0..world.rng.below(40) {
+    for _ in 0..world.rng.below(EVENTS_BEFORE_KILL_LIMIT) {
         world.step()?;
     }
     world.kill();

@@ -1,4 +1,5 @@
-//! The watchers of the cluster check, one for each member.
+//! Watches every member while the cluster check runs. That check, in the parent module, injects faults into a
+//! cluster of three processes and verifies that it stays linearizable.
 //!
 //! Whatever happens to the members, each watcher must receive every event exactly once and in order, with its
 //! previous value. A revision must not be split across responses, and a progress notification must not get
@@ -93,8 +94,8 @@ fn watch(
         read_stream(*member, &mut revision, last, &mut received.history)?;
         let end = last.load(Ordering::Relaxed);
         if revision >= end {
-            // An indeterminate write may take effect now and arrive in the same response as the final
-            // revision.
+            // A write whose client received no response can still take effect after the final revision was
+            // chosen. Its event may arrive in the same response as that revision, and is discarded.
             received.history.retain(|revision, _| *revision <= end);
             return Ok(received);
         }
@@ -172,7 +173,9 @@ fn record_response(
         let event_revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         ensure(event_revision > before && event_revision >= *revision, || {
             format!(
-                "an event at revision {event_revision} arrived after revision {before} was complete: {event:?}"
+                "an event at revision {event_revision} is repeated or out of order; it must be above \
+                 {before}, which earlier responses completed, and at least {revision}, the newest revision \
+                 received: {event:?}"
             )
         })?;
         *revision = event_revision;

@@ -1,4 +1,5 @@
-//! Opens the replica at startup, also when the disk is full.
+//! Opens the replica at startup, even when the disk is full. With `--force-new-cluster`, it first removes all
+//! other members from the stored membership.
 //!
 //! Opening can need disk space, for example to install a Raft snapshot. If there is none, startup first
 //! deletes the *reserve file*, which the data directory keeps for this purpose. If that is not enough, it
@@ -35,7 +36,7 @@ enum AttemptError {
 }
 
 /// The inputs for opening the replica.
-pub(super) struct Recovery<'a> {
+pub(super) struct ReplicaOpener<'a> {
     pub settings: replica::Config,
     pub dir: &'a DataDir,
     pub blocking_io: &'a BlockingIo,
@@ -44,12 +45,14 @@ pub(super) struct Recovery<'a> {
     pub log: &'a Logger,
 }
 
-impl Recovery<'_> {
+impl ReplicaOpener<'_> {
     /// Opens the replica, retrying for as long as the disk is full. With `force_new_cluster`, all other
     /// members are removed first. A signal that arrives between two attempts terminates the process.
     pub fn run(&self, mut force_new_cluster: bool, signals: &Signals) -> Result<OpenedReplica, RunError> {
         if force_new_cluster && was_reexeced() {
-            // Members have been added since the flag took effect, and one of them has just sent a snapshot.
+            // The process has re-executed itself with the same arguments to install a Raft snapshot. The flag
+            // took effect before that. Applying it again would remove the members that have been added since,
+            // one of which sent the snapshot.
             self.log.warn(
                 "ignoring --force-new-cluster, which was already applied when this process started",
                 &[],
