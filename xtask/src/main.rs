@@ -24,7 +24,7 @@ enum Command {
         #[arg(long)]
         full: bool,
     },
-    /// Run the long checks that do not fit into CI. Needs Go and takes about an hour
+    /// Run the long checks that do not fit into CI. Needs Go and takes about half an hour
     Nightly {
         /// Run only the checks whose command line contains this text
         #[arg(long, value_name = "TEXT")]
