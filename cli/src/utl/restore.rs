@@ -127,7 +127,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RestoreError> {
     let mut disk = FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?;
     let nonce = u64::from_le_bytes(server::lifecycle::random());
     let state = restore::restore(&database, &target, &mut disk, nonce)
-        .map_err(|error| RestoreError::Incomplete { data_dir: dir.path().to_owned(), error })?;
+        .map_err(|error| RestoreError::Incomplete { data_dir: config.data_dir.clone(), error })?;
     dir.end_restoring()?;
     Ok(format!(
         "Restored {} into {} at revision {}, as member {:x} of cluster {:x}.\n",

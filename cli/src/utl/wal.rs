@@ -98,7 +98,7 @@ struct OfflineMember {
 /// Locks the data directory at `path` and reads its latest checkpoint, without modifying any file.
 fn open_member(path: &Path, wal_dir: Option<&Path>) -> Result<OfflineMember, WalToolError> {
     let dir = DataDir::open(path, wal_dir, LOCK_WAIT)?;
-    let mut disk = FileDisk::existing(path, dir.wal_dir());
+    let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
     let applied = match pager::read_checkpoint_payload(&mut disk)? {
         Some(bytes) => {
             CheckpointMeta::decode(&bytes)
@@ -118,7 +118,7 @@ fn check(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
 
 fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     let OfflineMember { dir, mut disk, applied } = open_member(path, wal_dir)?;
-    let backup = path.join("log.bak");
+    let backup = dir.path().join("log.bak");
     if backup.exists() {
         return Err(WalToolError::BackupExists(backup));
     }
@@ -155,7 +155,8 @@ mod tests {
         let mut dir = DataDir::create(&path, Some(&wal_dir), identity).unwrap();
         let mut config = replica::Config::new(1, 2, 3);
         config.reserve_bytes = 0;
-        force_new_cluster(config, &mut FileDisk::existing(&path, &wal_dir), 1 << 40, Instant::now()).unwrap();
+        force_new_cluster(config, &mut FileDisk::existing(dir.path(), &wal_dir), 1 << 40, Instant::now())
+            .unwrap();
         dir.commit(None).unwrap();
         (path, wal_dir)
     }
@@ -174,15 +175,15 @@ mod tests {
         let (path, wal_dir) = create_member(parent.path());
         let error = check(&path, None).unwrap_err().to_string();
         assert!(error.contains("--wal-dir"), "{error}");
-        assert!(!path.join("log").exists());
-        let index = fs::read(path.join("index.db")).unwrap();
+        assert!(!path.join("member/log").exists());
+        let index = fs::read(path.join("member/index.db")).unwrap();
         let before = names(parent.path());
         let report = check(&path, Some(&wal_dir)).unwrap();
         assert!(report.contains("WAL of member 2 of cluster 1") && report.ends_with("intact\n"), "{report}");
         assert_eq!(names(parent.path()), before);
-        assert_eq!(fs::read(path.join("index.db")).unwrap(), index);
+        assert_eq!(fs::read(path.join("member/index.db")).unwrap(), index);
         cut(&path, Some(&wal_dir)).unwrap();
         assert!(check(&path, Some(&wal_dir)).is_ok());
-        assert!(!path.join("log").exists() && path.join("log.bak").is_dir());
+        assert!(!path.join("member/log").exists() && path.join("member/log.bak").is_dir());
     }
 }

@@ -8,20 +8,57 @@ use super::identity::IdentityError;
 /// The reason why a data directory cannot be used.
 ///
 /// Each message says what was found and what the operator can do. Unless noted otherwise, the first field is
-/// the path of the data directory.
+/// the path of the directory `member`.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// The directory holds etcd's data.
+    /// The given directory holds etcd's database or WAL.
     #[error(
-        "data directory {0} contains etcd data (member/ is a directory), which Kontiki cannot open; to keep \
-         the data, save a snapshot with etcdctl and restore it into a new directory with \
-         `kontiki utl snapshot restore`"
+        "directory {0} contains etcd data, which Kontiki cannot open; do not delete it; start etcd on it, run \
+         `etcdctl snapshot save FILE`, then run `kontiki utl snapshot restore FILE --data-dir NEW` and \
+         start Kontiki on NEW (a snapshot that `etcdutl` restored must be restored again in this way)"
     )]
     Etcd(PathBuf),
+    /// The given data directory has a member's files at its top level.
+    #[error(
+        "data directory {0} has the layout of a development version, with its files outside member/; start \
+         that version on it, run `etcdctl snapshot save FILE`, then run \
+         `kontiki utl snapshot restore FILE --data-dir NEW`"
+    )]
+    OldLayout(PathBuf),
+    /// The given data directory is itself a member directory, of Kontiki or of etcd.
+    #[error(
+        "data directory {0} holds the contents of a member directory; the data directory must be the parent \
+         of a directory named member that holds these files"
+    )]
+    IsMemberDir(PathBuf),
+    /// `member` is a file or a broken symbolic link.
+    #[error(
+        "{0} is not a directory; if it is a symbolic link, mount or create its target, and otherwise move \
+         it away"
+    )]
+    NotADirectory(PathBuf),
+    /// There is no member, but the WAL directory in the second field holds segments.
+    #[error(
+        "WAL directory {1} holds the WAL of a member, but {0} holds no member; to keep the data, mount or \
+         move back that directory; to discard the data, run `rm {1}/????????????????.log` and start again"
+    )]
+    LeftoverWal(PathBuf, PathBuf),
+    /// The WAL directory in the second field was created with another member directory.
+    #[error(
+        "the WAL in {1} was not created with {0}; set --wal-dir to the WAL that was; after a restore \
+         without --wal-dir, that is {0}/log, whose files you can also move into an empty WAL directory"
+    )]
+    WalOfOtherMember(PathBuf, PathBuf),
+    /// One member directory was copied over another.
+    #[error(
+        "directory {0} mixes the files of two members, because one was copied over the other; move it \
+         away, and copy or restore the member again"
+    )]
+    MixedMembers(PathBuf),
     /// The directory has no identity file, and contains the listed files that do not belong to Kontiki.
     #[error(
-        "data directory {} contains unknown files ({}); move them away, or set --data-dir to an empty \
-         directory",
+        "directory {} holds no member but contains unknown files ({}); if they are a member's data, move \
+         that data directly into this directory, and otherwise move them away",
         .0.display(),
         .1.join(", ")
     )]
@@ -59,7 +96,8 @@ pub enum DataDirError {
     /// The directory is initialized, but the WAL directory in the second field contains no segment.
     #[error(
         "data directory {0} belongs to a member, but its WAL was not found in {1}; mount the volume that \
-         holds the WAL, or set --wal-dir to its directory"
+         holds the WAL, or set --wal-dir to its directory, which is {0}/log after a restore without \
+         --wal-dir"
     )]
     WalMissing(PathBuf, PathBuf),
     /// A file operation failed. The fields are the path, the operation and the system's error.

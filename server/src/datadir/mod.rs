@@ -1,26 +1,30 @@
 //! The data directory: its layout, its lock, and its creation.
 //!
 //! ```text
-//! <data-dir>/        0700
-//!   member           a marker file; etcd needs a directory of this name, so it refuses to start here
-//!   identity         the cluster ID and member ID; locked while a process uses the directory
-//!   identity.new     the identity file during the first start, before any request was served
-//!   restoring        exists while a snapshot is being restored into the directory
-//!   log/             WAL segments, unless --wal-dir names another directory
-//!   history/         history segments, which hold the revisions of the keys
-//!   index.db         the key index
-//!   reserve          preallocated space that is released when the disk is full
+//! <data-dir>/          0700
+//!   member/            all state; it may be a symbolic link or a mount point
+//!     snap             a file where etcd needs a directory, so that etcd does not start here (see `guard`)
+//!     identity         the cluster ID and member ID; locked while a process uses the directory
+//!     identity.new     the identity file during the first start, before any request was served
+//!     restoring        exists while a snapshot is being restored into the directory
+//!     NUMBER.stamp     ties the WAL directory, which has the same file, to this one (see `stamp`)
+//!     log/             WAL segments, unless --wal-dir names another directory
+//!     history/         history segments, which hold the revisions of the keys
+//!     index.db         the key index
+//!     reserve          preallocated space that is released when the disk is full
 //! ```
 //!
-//! **A directory with unexpected contents never becomes a new cluster.** Given a directory of unknown files,
-//! etcd logs a warning and serves an empty cluster, and a kubelet that sees an empty cluster deletes every
-//! pod (kubernetes#38918). Kontiki instead fails to start if the directory holds etcd's `member` directory,
-//! or holds unknown files and no identity. The error says what was found and what to do.
+//! As in etcd, `member` is the unit that operators delete, move and copy, and files beside it only cause a
+//! warning. The engine's file names are relative to it.
+//!
+//! **Data that Kontiki cannot use never turns into a new cluster**, because a kubelet that sees an empty
+//! cluster deletes every pod (kubernetes#38918). Startup fails if it finds etcd's files, files in `member`
+//! but no identity, or a WAL whose `member` is gone. The error says what was found and what to do.
 //!
 //! The first start has four steps. After a crash between any two, the next start can tell what happened.
 //!
-//! 1. [`DataDir::create`] creates and syncs the directory, the marker file and `identity.new`, which it
-//!    locks.
+//! 1. [`DataDir::create`] creates and syncs the directory, the guard file, `identity.new`, which it locks,
+//!    and the stamps, in this order.
 //! 2. The caller creates and syncs the WAL, the history and the index.
 //! 3. [`DataDir::commit`] renames `identity.new` to `identity` and syncs the directory.
 //! 4. The member starts serving requests.
@@ -29,13 +33,16 @@
 //! reports it as [`DirState::Unfinished`], and it is created again.
 
 mod error;
+mod guard;
 mod identity;
+mod inspect;
 mod lock;
 mod restoring;
+mod stamp;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -44,8 +51,10 @@ use engine::disk::file::free_bytes;
 use engine::disk::record::Recorder;
 pub use error::DataDirError;
 pub use identity::{Identity, IdentityError};
+pub use inspect::{DirState, Inspection, inspect};
 
-const MARKER: &str = "member";
+const MEMBER: &str = "member";
+const GUARD: &str = "snap";
 const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
 const WAL: &str = "log";
@@ -55,110 +64,32 @@ const RESERVE: &str = "reserve";
 const INCOMING: &str = "incoming";
 const RESTORING: &str = "restoring";
 
-/// The top-level names that Kontiki uses. Any other name is reported as an unknown file.
-const KNOWN_NAMES: &[&str] =
-    &[MARKER, IDENTITY, IDENTITY_NEW, WAL, HISTORY, INDEX, RESERVE, INCOMING, RESTORING];
-
-/// Unknown names that may exist in a new data directory: `lost+found` on a new file system, and `fixtures`,
-/// where automatic TLS stores its certificates before the directory is initialized.
-const ALLOWED_WHEN_FRESH: &[&str] = &["lost+found", "fixtures"];
+/// The names in `member` that show that it has held a member's data.
+const KNOWN_NAMES: &[&str] = &[IDENTITY, IDENTITY_NEW, WAL, HISTORY, INDEX, RESERVE, INCOMING, RESTORING];
 
 /// How long startup waits for another process to release the directory. A process that is exiting may hold
 /// the lock until its last writes have completed.
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 
-/// The contents of the marker file. Existing directories are recognized by this exact text, so it must not
-/// change.
-const MARKER_TEXT: &str = "\
-This directory holds the data of a Kontiki server, not of etcd.
-
-This file has the name of the folder in which etcd keeps its data. It is here so that an etcd started on this
-directory by mistake stops, instead of serving an empty cluster in place of the data below. Leave it where it is.
-To move the data to etcd, take a snapshot with `etcdctl snapshot save` and restore it with `etcdutl snapshot restore`.
-";
-
-/// The result of [`inspect`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Inspection {
-    /// The state of the directory.
-    pub state: DirState,
-    /// The top-level names that Kontiki does not use. As in etcd, the server logs
-    /// `found invalid file under data directory` for each of them.
-    pub unknown_files: Vec<String>,
-    /// The permission bits of the directory, if they grant any access to the group or to other users.
-    pub permissive_mode: Option<u32>,
+/// Returns the directory in `data_dir` that holds the member's state.
+pub fn member_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(MEMBER)
 }
 
-/// The state of a usable data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DirState {
-    /// The directory does not exist or holds no data.
-    Fresh,
-    /// An earlier first start was interrupted before the member served any request.
-    Unfinished,
-    /// The directory holds the data of the given member.
-    Initialized(Identity),
+/// Returns the WAL directory of the member directory `member`. `wal_dir` is the value of `--wal-dir`.
+fn wal_path(member: &Path, wal_dir: Option<&Path>) -> PathBuf {
+    wal_dir.map_or_else(|| member.join(WAL), Path::to_owned)
 }
 
-/// Determines the state of the data directory at `path` without modifying it.
-///
-/// `wal_dir` is the value of `--wal-dir`. If it is directly inside `path`, it is not counted as an unknown
-/// file.
-///
-/// # Errors
-///
-/// Fails if the directory cannot be read, holds etcd's data, holds files but no identity, holds an incomplete
-/// restore, or has an invalid identity file.
-pub fn inspect(path: &Path, wal_dir: Option<&Path>) -> Result<Inspection, DataDirError> {
-    let mut names = match list(path) {
-        Ok(names) => names,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(Inspection {
-                state: DirState::Fresh,
-                unknown_files: Vec::new(),
-                permissive_mode: None,
-            });
-        }
-        Err(error) => return Err(DataDirError::Io(path.to_owned(), "read directory", error)),
+/// Returns the sorted names in the directory `path`, or none if it does not exist.
+fn list(path: &Path) -> Result<Vec<String>, DataDirError> {
+    let names = fs::read_dir(path).and_then(|entries| {
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    });
+    let mut names: Vec<String> = match names {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        names => names.map_err(|error| DataDirError::Io(path.to_owned(), "read directory", error))?,
     };
-    names.retain(|name| wal_dir.is_none_or(|wal_dir| path.join(name) != wal_dir));
-    if path.join(MARKER).is_dir() {
-        return Err(DataDirError::Etcd(path.to_owned()));
-    }
-    let (known, unknown_files): (Vec<_>, Vec<_>) =
-        names.into_iter().partition(|name| KNOWN_NAMES.contains(&name.as_str()));
-    let has = |name: &str| known.iter().any(|known| known == name);
-    let state = if has(IDENTITY) {
-        let file = path.join(IDENTITY);
-        let bytes = fs::read(&file).map_err(|error| DataDirError::Io(file.clone(), "read", error))?;
-        DirState::Initialized(Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file, error))?)
-    } else if has(RESTORING) {
-        return Err(DataDirError::IncompleteRestore(path.to_owned()));
-    } else if has(IDENTITY_NEW) {
-        DirState::Unfinished
-    } else if !known.is_empty() && known != [MARKER] {
-        return Err(DataDirError::IdentityMissing(path.to_owned(), known));
-    } else if has(MARKER) && !is_kontiki_marker(path) {
-        return Err(DataDirError::UnknownFiles(path.to_owned(), known));
-    } else if unknown_files.iter().any(|name| !ALLOWED_WHEN_FRESH.contains(&name.as_str())) {
-        return Err(DataDirError::UnknownFiles(path.to_owned(), unknown_files));
-    } else {
-        DirState::Fresh
-    };
-    let mode = fs::metadata(path).map(|meta| meta.permissions().mode() & 0o777).unwrap_or(0o700);
-    Ok(Inspection { state, unknown_files, permissive_mode: Some(mode).filter(|mode| mode & 0o077 != 0) })
-}
-
-/// Returns true if Kontiki wrote the marker file. Any other file of that name must not be overwritten.
-fn is_kontiki_marker(path: &Path) -> bool {
-    fs::read(path.join(MARKER)).is_ok_and(|text| text == MARKER_TEXT.as_bytes())
-}
-
-fn list(path: &Path) -> io::Result<Vec<String>> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(path)? {
-        names.push(entry?.file_name().to_string_lossy().into_owned());
-    }
     names.sort();
     Ok(names)
 }
@@ -185,10 +116,18 @@ impl DataDir {
     /// # Errors
     ///
     /// Returns [`DataDirError::Locked`] if another process is creating the directory,
-    /// [`DataDirError::InitializedConcurrently`] if another process has already done so, and
+    /// [`DataDirError::InitializedConcurrently`] if another process has already done so,
+    /// [`DataDirError::LeftoverWal`] if the WAL directory holds the WAL of an earlier member, and
     /// [`DataDirError::Io`] if a file operation fails.
-    pub fn create(path: &Path, wal_dir: Option<&Path>, identity: Identity) -> Result<DataDir, DataDirError> {
+    pub fn create(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        identity: Identity,
+    ) -> Result<DataDir, DataDirError> {
+        let path = &member_dir(data_dir);
+        let wal = wal_path(path, wal_dir);
         make_dir(path)?;
+        guard::install(path)?;
         let new = path.join(IDENTITY_NEW);
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&new);
@@ -197,27 +136,22 @@ impl DataDir {
         // Another process may have initialized the directory since the caller inspected it. Its data must not
         // be removed.
         if path.join(IDENTITY).exists() {
+            // If this file stayed and the identity were lost, the data would pass for an unfinished start.
+            fs::remove_file(&new).map_err(|error| DataDirError::Io(new, "remove", error))?;
             return Err(DataDirError::InitializedConcurrently(path.to_owned()));
         }
-        clear_unfinished(path)?;
+        sync_dir(path)?;
+        make_dir(&wal)?;
+        let wal_lock = lock_dir(&wal, Duration::ZERO)?;
+        inspect::check_wal_is_unused(path, &wal)?;
+        clear_unfinished(path, &wal)?;
         let write = |file: &mut File, bytes: &[u8]| {
             file.set_len(0)?;
             file.write_all(bytes)?;
             file.sync_all()
         };
         write(&mut file, &identity.encode()).map_err(|error| DataDirError::Io(new, "write", error))?;
-        let marker = path.join(MARKER);
-        OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&marker)
-            .and_then(|mut file| write(&mut file, MARKER_TEXT.as_bytes()))
-            .map_err(|error| DataDirError::Io(marker, "write", error))?;
-        let wal = wal_dir.map_or_else(|| path.join(WAL), Path::to_owned);
-        make_dir(&wal)?;
-        let wal_lock = lock_dir(&wal, Duration::ZERO)?;
+        stamp::renew(path, &wal)?;
         make_dir(&path.join(HISTORY))?;
         sync_dir(path)?;
         Ok(DataDir { path: path.to_owned(), wal, identity, _locks: [file, wal_lock] })
@@ -244,9 +178,11 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// Fails if another process holds a lock, if the identity file is missing or invalid, or if the WAL
-    /// directory contains no segment.
-    pub fn open(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Result<DataDir, DataDirError> {
+    /// Fails if another process holds a lock, if the identity file is missing or invalid, if the directory
+    /// has another layout, or if the WAL directory contains no segment or belongs to other data.
+    pub fn open(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Result<DataDir, DataDirError> {
+        inspect::check_layout(data_dir, wal_dir)?;
+        let path = &member_dir(data_dir);
         let file_path = path.join(IDENTITY);
         let io = |operation, error| DataDirError::Io(file_path.clone(), operation, error);
         let file = OpenOptions::new().read(true).write(true).open(&file_path).map_err(|e| io("open", e))?;
@@ -254,12 +190,22 @@ impl DataDir {
         let bytes = fs::read(&file_path).map_err(|error| io("read", error))?;
         let identity =
             Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file_path.clone(), error))?;
-        let wal = wal_dir.map_or_else(|| path.join(WAL), Path::to_owned);
+        let wal = wal_path(path, wal_dir);
         if !has_wal(&wal)? {
             return Err(DataDirError::WalMissing(path.to_owned(), wal));
         }
         let wal_lock = lock_dir(&wal, wait)?;
+        stamp::check(path, &wal)?;
         Ok(DataDir { path: path.to_owned(), wal, identity, _locks: [file, wal_lock] })
+    }
+
+    /// Creates the file that keeps etcd from starting on this directory again, if it has been deleted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataDirError::Io`] if the file cannot be created.
+    pub fn restore_guard(&self) -> Result<(), DataDirError> {
+        guard::install(&self.path)
     }
 
     /// Deletes the reserve file to free space on a full disk. Returns false if there was no reserve file.
@@ -289,7 +235,7 @@ impl DataDir {
         &self.identity
     }
 
-    /// Returns the path of the data directory.
+    /// Returns the path of `member`, to which the engine's file names are relative.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -317,27 +263,25 @@ impl DataDir {
 fn has_wal(dir: &Path) -> Result<bool, DataDirError> {
     let is_segment =
         |name: &String| matches!(FileName::parse(&Path::new(WAL).join(name)), Some(FileName::Wal(_)));
-    match list(dir) {
-        Ok(names) => Ok(names.iter().any(is_segment)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(DataDirError::Io(dir.to_owned(), "read directory", error)),
-    }
+    Ok(list(dir)?.iter().any(is_segment))
 }
 
-/// Removes the files of an interrupted first start. A separate `--wal-dir` is not touched: WAL recovery
-/// checks which member its segments belong to.
-fn clear_unfinished(path: &Path) -> Result<(), DataDirError> {
-    for name in [WAL, HISTORY, INDEX, RESERVE] {
-        let leftover = path.join(name);
-        let removed = match name {
-            INDEX | RESERVE => fs::remove_file(&leftover),
-            _ => fs::remove_dir_all(&leftover),
-        };
-        match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(DataDirError::Io(leftover, "remove", error));
-            }
-            _ => {}
+/// Returns true if the engine uses the name `name` in the WAL directory.
+fn is_wal_file(name: &str) -> bool {
+    FileName::parse(&Path::new(WAL).join(name)).is_some()
+}
+
+/// Durably removes the engine's files of an interrupted first start. Other files stay, because the WAL
+/// directory may be shared with them.
+fn clear_unfinished(member: &Path, wal: &Path) -> Result<(), DataDirError> {
+    for (dir, prefix) in [(member, ""), (&member.join(HISTORY), HISTORY), (wal, WAL)] {
+        let mut names = list(dir)?;
+        names.retain(|name| FileName::parse(&Path::new(prefix).join(name)).is_some());
+        for leftover in names.iter().map(|name| dir.join(name)) {
+            fs::remove_file(&leftover).map_err(|error| DataDirError::Io(leftover, "remove", error))?;
+        }
+        if !names.is_empty() {
+            sync_dir(dir)?;
         }
     }
     Ok(())

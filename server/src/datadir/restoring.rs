@@ -2,31 +2,33 @@
 //!
 //! The directory is created as on a first start. However, an interrupted first start is simply repeated,
 //! whereas an interrupted restore must not turn into an empty cluster. The file `restoring` therefore is
-//! created before any other file and removed last, and the server does not start on an uncommitted directory
+//! created before any data and removed last, and the server does not start on an uncommitted directory
 //! that contains it.
 
 use std::fs;
 use std::path::Path;
 
-use super::{DataDir, DataDirError, Identity, RESTORING, make_dir, sync_dir};
+use super::{DataDir, DataDirError, Identity, RESTORING, guard, make_dir, member_dir, sync_dir};
 
 impl DataDir {
     /// Creates a data directory for a restore. No server starts on it until [`DataDir::end_restoring`] is
-    /// called. The caller must have checked that `path` is empty or does not exist.
+    /// called. The caller must have checked that `data_dir` is empty or does not exist.
     ///
     /// # Errors
     ///
     /// Fails for the same reasons as [`DataDir::create`].
     pub fn begin_restoring(
-        path: &Path,
+        data_dir: &Path,
         wal_dir: Option<&Path>,
         identity: Identity,
     ) -> Result<DataDir, DataDirError> {
+        let path = &member_dir(data_dir);
         make_dir(path)?;
+        guard::install(path)?;
         let marker = path.join(RESTORING);
         fs::write(&marker, []).map_err(|error| DataDirError::Io(marker, "create", error))?;
         sync_dir(path)?;
-        DataDir::create(path, wal_dir, identity)
+        DataDir::create(data_dir, wal_dir, identity)
     }
 
     /// Marks the restore as complete. All restored files must already be durable.
@@ -57,6 +59,6 @@ mod tests {
         assert!(error.contains("contains an incomplete snapshot restore"), "{error}");
         dir.end_restoring().unwrap();
         assert_eq!(inspect(&path, None).unwrap().state, DirState::Initialized(identity));
-        assert!(!path.join(RESTORING).exists());
+        assert!(!member_dir(&path).join(RESTORING).exists());
     }
 }

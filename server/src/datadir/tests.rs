@@ -1,5 +1,7 @@
 //! Tests of each state in which startup can find a data directory.
 
+use std::os::unix::fs::{PermissionsExt, symlink};
+
 use super::*;
 
 const ID: Identity = Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
@@ -29,7 +31,10 @@ fn inspect_with(entries: &[&str]) -> Result<Inspection, DataDirError> {
     for entry in entries {
         match entry.strip_suffix('/') {
             Some(folder) => fs::create_dir_all(path.join(folder)).unwrap(),
-            None => fs::write(path.join(entry), "x").unwrap(),
+            None => {
+                fs::create_dir_all(path.join(entry).parent().unwrap()).unwrap();
+                fs::write(path.join(entry), "x").unwrap();
+            }
         }
     }
     inspect(&path, None)
@@ -37,7 +42,13 @@ fn inspect_with(entries: &[&str]) -> Result<Inspection, DataDirError> {
 
 #[test]
 fn missing_or_empty_directory_is_fresh() {
-    for (entries, unknown_files) in [(&[] as &[&str], &[] as &[&str]), (&["lost+found/"], &["lost+found"])] {
+    for (entries, unknown_files) in [
+        (&[] as &[&str], &[] as &[&str]),
+        (&[".keep", "etcd.log", "lost+found/"], &[".keep", "etcd.log", "lost+found"]),
+        (&["member/", "fixtures/"], &[]),
+        (&["member/snap/", "member/wal/", "member/lost+found/x", "member/.keep"], &[]),
+        (&["member/snap"], &[]),
+    ] {
         let inspection = inspect_with(entries).unwrap();
         assert_eq!(inspection.state, DirState::Fresh, "{entries:?}");
         assert_eq!(inspection.unknown_files, unknown_files);
@@ -46,24 +57,20 @@ fn missing_or_empty_directory_is_fresh() {
 }
 
 #[test]
-fn directory_with_only_the_marker_file_is_fresh() {
-    let (_parent, path) = dir();
-    fs::create_dir_all(&path).unwrap();
-    fs::write(path.join(MARKER), MARKER_TEXT).unwrap();
-    assert_eq!(inspect(&path, None).unwrap().state, DirState::Fresh);
-}
-
-#[test]
 fn directory_with_unexpected_contents_is_rejected() {
     for (entries, text) in [
-        (&["member/"] as &[&str], "contains etcd data (member/ is a directory)"),
-        (&["member/", "identity"], "contains etcd data"),
-        (&["member"], "contains unknown files (member)"),
-        (&["x.db"], "contains unknown files (x.db)"),
-        (&["lost+found/", "proxy/"], "contains unknown files (lost+found, proxy)"),
-        (&["member", "index.db"], "has no identity file but still contains index.db, member"),
-        (&["log/"], "has no identity file but still contains log"),
-        (&["identity"], "not an identity file"),
+        (&["member/snap/db"] as &[&str], "member/snap contains etcd data"),
+        (&["member/snap/db", "member/identity"], "contains etcd data"),
+        (&["member/wal/0000000000000000-0000000000000000.wal"], "member/wal contains etcd data"),
+        (&["member"], "member is not a directory"),
+        (&["member", "identity", "index.db"], "has the layout of a development version"),
+        (&["identity", "index.db"], "has the layout of a development version"),
+        (&["snap", "identity", "index.db"], "holds the contents of a member directory"),
+        (&["snap/db"], "holds the contents of a member directory"),
+        (&["member/member/identity"], "contains unknown files (member)"),
+        (&["member/snap", "member/index.db"], "has no identity file but still contains index.db"),
+        (&["member/log/0000000000000001.log"], "has no identity file but still contains log"),
+        (&["member/identity"], "not an identity file"),
     ] {
         let error = inspect_with(entries).unwrap_err().to_string();
         assert!(error.contains(text), "{entries:?}: {error}");
@@ -83,19 +90,19 @@ fn directory_is_unfinished_until_it_is_committed() {
         Inspection { state: DirState::Initialized(ID), unknown_files: Vec::new(), permissive_mode: None }
     );
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
-    assert_eq!(fs::metadata(path.join(IDENTITY)).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(data.path().join(IDENTITY)).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
 #[test]
 fn unfinished_directory_is_cleared_and_created_again() {
     let (_parent, path) = dir();
     let data = DataDir::create(&path, None, Identity { cluster_id: 7, member_id: 7, ..ID }).unwrap();
-    fs::write(data.wal_dir().join("segment"), "half").unwrap();
+    write_wal(data.wal_dir());
     fs::write(data.index_file(), "half").unwrap();
     drop(data);
     let mut data = DataDir::create(&path, None, ID).unwrap();
     assert!(!data.index_file().exists());
-    assert_eq!(fs::read_dir(data.wal_dir()).unwrap().count(), 0);
+    assert!(!has_wal(data.wal_dir()).unwrap());
     data.commit(None).unwrap();
     assert_eq!(inspect(&path, None).unwrap().state, DirState::Initialized(ID));
 }
@@ -118,9 +125,9 @@ fn locked_directory_cannot_be_created_or_opened_again() {
 fn create_does_not_clear_a_directory_that_was_initialized_concurrently() {
     let (_parent, path) = dir();
     initialize(&path);
-    fs::write(path.join(INDEX), "data").unwrap();
+    fs::write(member_dir(&path).join(INDEX), "data").unwrap();
     assert!(matches!(DataDir::create(&path, None, ID), Err(DataDirError::InitializedConcurrently(_))));
-    assert!(path.join(INDEX).exists());
+    assert!(member_dir(&path).join(INDEX).exists());
 }
 
 #[test]
@@ -129,7 +136,7 @@ fn wal_can_be_outside_the_data_directory() {
     let wal = path.with_file_name("wal");
     let data = DataDir::create(&path, Some(&wal), ID).unwrap();
     assert_eq!(data.wal_dir(), wal);
-    assert!(wal.is_dir() && !path.join(WAL).exists());
+    assert!(wal.is_dir() && !data.path().join(WAL).exists());
 }
 
 #[test]
@@ -174,8 +181,8 @@ fn reserve_is_released_only_once() {
     let (_parent, path) = dir();
     let data = DataDir::create(&path, None, ID).unwrap();
     assert!(!data.release_reserve().unwrap());
-    fs::write(path.join(RESERVE), "zeroes").unwrap();
-    assert!(data.release_reserve().unwrap() && !path.join(RESERVE).exists());
+    fs::write(data.path().join(RESERVE), "zeroes").unwrap();
+    assert!(data.release_reserve().unwrap() && !data.path().join(RESERVE).exists());
     assert!(!data.release_reserve().unwrap());
 }
 
@@ -191,11 +198,90 @@ fn inspection_reports_unknown_files_and_permissive_mode() {
     assert_eq!(inspection.permissive_mode, Some(0o755));
 }
 
-/// etcd calls `MkdirAll(member/snap)` at startup. The marker file exists to make that call fail.
 #[test]
-fn marker_file_prevents_etcd_from_creating_its_directory() {
+fn guard_file_exists_before_any_data_and_is_restored() {
     let (_parent, path) = dir();
+    let guard = member_dir(&path).join(GUARD);
+    fs::create_dir_all(&guard).unwrap();
+    let data = DataDir::create(&path, None, ID).unwrap();
+    assert!(fs::read_to_string(&guard).unwrap().contains("not of etcd"));
+    fs::remove_file(&guard).unwrap();
+    data.restore_guard().unwrap();
+    assert!(guard.is_file());
+}
+
+#[test]
+fn member_can_be_a_symbolic_link_unless_it_is_broken() {
+    let (parent, path) = dir();
+    let target = parent.path().join("volume");
+    fs::create_dir_all(&path).unwrap();
+    symlink(&target, member_dir(&path)).unwrap();
+    assert!(matches!(inspect(&path, None), Err(DataDirError::NotADirectory(_))));
+    fs::create_dir(&target).unwrap();
     initialize(&path);
-    assert!(fs::create_dir_all(path.join("member/snap")).is_err());
-    assert!(fs::read_to_string(path.join(MARKER)).unwrap().contains("not of etcd"));
+    assert!(target.join(IDENTITY).exists());
+    assert_eq!(inspect(&path, None).unwrap().state, DirState::Initialized(ID));
+}
+
+#[test]
+fn wal_can_be_anywhere_and_beside_other_files() {
+    for place in
+        [".", "wal", "a/b", "member", "member/wal", "member/log", "member/a/b", "../data/x", "../link"]
+    {
+        let (_parent, path) = dir();
+        fs::create_dir_all(path.join("linked")).unwrap();
+        symlink(path.join("linked"), path.with_file_name("link")).unwrap();
+        let wal = path.join(place);
+        fs::create_dir_all(&wal).unwrap();
+        fs::write(wal.join(".unrelated"), "x").unwrap();
+        let state = || {
+            let mut inspection = inspect(&path, Some(&wal)).unwrap();
+            inspection.unknown_files.retain(|name| name != ".unrelated" && name != "linked");
+            assert_eq!(inspection.unknown_files, [""; 0], "{place}");
+            inspection.state
+        };
+        assert_eq!(state(), DirState::Fresh, "{place}");
+        write_wal(DataDir::create(&path, Some(&wal), ID).unwrap().wal_dir());
+        assert_eq!(state(), DirState::Unfinished, "{place}");
+        let mut data = DataDir::create(&path, Some(&wal), ID).unwrap();
+        assert!(!has_wal(&wal).unwrap() && wal.join(".unrelated").exists(), "{place}");
+        write_wal(&wal);
+        data.commit(None).unwrap();
+        drop(data);
+        assert_eq!(state(), DirState::Initialized(ID), "{place}");
+        DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap();
+    }
+}
+
+#[test]
+fn old_wal_is_never_combined_with_a_new_or_restored_member() {
+    let (_parent, path) = dir();
+    let (restored, wal) = (path.with_file_name("restored"), path.with_file_name("wal"));
+    DataDir::create(&path, Some(&wal), ID).unwrap().commit(None).unwrap();
+    write_wal(&wal);
+    fs::remove_dir_all(member_dir(&path)).unwrap();
+    assert!(matches!(inspect(&path, Some(&wal)), Err(DataDirError::LeftoverWal(..))));
+    // The second attempt finds the `identity.new` of the first.
+    for _ in 0..2 {
+        assert!(matches!(DataDir::create(&path, Some(&wal), ID), Err(DataDirError::LeftoverWal(..))));
+    }
+    fs::remove_dir_all(member_dir(&path)).unwrap();
+    initialize(&restored);
+    fs::rename(member_dir(&restored), member_dir(&path)).unwrap();
+    let opened = DataDir::open(&path, Some(&wal), Duration::ZERO);
+    assert!(matches!(opened, Err(DataDirError::WalOfOtherMember(..))), "{opened:?}");
+    fs::remove_dir_all(&wal).unwrap();
+    fs::rename(member_dir(&path).join(WAL), &wal).unwrap();
+    DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap();
+}
+
+#[test]
+fn member_that_was_copied_over_another_is_rejected() {
+    let (_parent, path) = dir();
+    let other = path.with_file_name("other");
+    initialize(&path);
+    initialize(&other);
+    let copy = std::process::Command::new("cp").arg("-r").arg(member_dir(&other)).arg(&path).status();
+    assert!(copy.unwrap().success());
+    assert!(matches!(DataDir::open(&path, None, Duration::ZERO), Err(DataDirError::MixedMembers(_))));
 }

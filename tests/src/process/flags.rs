@@ -88,7 +88,7 @@ pub fn run(binary: &Binary, is_etcd: bool, targets: &mut Targets) -> CheckResult
         );
         record("second server on the same data", same_data(binary));
         record("etcd's data directory", foreign_data_dir(binary, "member/snap/db"));
-        record("a directory of unknown files", foreign_data_dir(binary, "precious.txt"));
+        record("a directory of unknown files", foreign_data_dir(binary, "member/precious.txt"));
         record("data of an older and of a newer format", other_formats(binary));
     }
     if failures.is_empty() {
@@ -204,7 +204,7 @@ fn other_formats(binary: &Binary) -> Result<(), Failure> {
     expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
     let (_, site) = server.terminate()?;
     // The layout is documented in `server/src/datadir/identity.rs`. Format 1 ends after the IDs.
-    let path = site.data_dir().join("identity");
+    let path = site.member_dir().join("identity");
     let ids = fs::read(&path)?[..32].to_vec();
     let in_format = |format: u8| {
         let mut bytes = ids.clone();

@@ -66,7 +66,7 @@ pub fn run(binary: &Binary, rounds: u64, seed: u64) -> CheckResult {
 
 fn check_wal_size(server: &Server) -> Result<(), Failure> {
     let mut bytes = 0;
-    for entry in std::fs::read_dir(server.site().data_dir().join("log"))? {
+    for entry in std::fs::read_dir(server.site().member_dir().join("log"))? {
         // The server may rename a segment during the scan.
         bytes += entry?.metadata().map_or(0, |meta| meta.len());
     }

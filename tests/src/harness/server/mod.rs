@@ -234,6 +234,11 @@ impl Site {
         self.scratch.path().join("data")
     }
 
+    /// Returns the directory that holds the member's files.
+    pub fn member_dir(&self) -> PathBuf {
+        self.data_dir().join("member")
+    }
+
     /// Returns the client address.
     pub fn client(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.client).into()

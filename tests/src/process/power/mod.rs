@@ -160,7 +160,7 @@ impl Run {
         thread::sleep(Duration::from_millis(PAUSE_MS));
         self.recordings.push(recording::parse(&fs::read(&recording)?)?);
         let final_dir = scratch.join(format!("{incarnation}.left"));
-        disk_model::write_tree(&disk_model::read_tree(&self.site.data_dir())?, &final_dir)?;
+        disk_model::write_tree(&disk_model::read_tree(&self.site.member_dir())?, &final_dir)?;
         self.final_dirs.push(final_dir);
         Ok(self)
     }
@@ -214,8 +214,10 @@ impl Run {
 
     /// Returns the files that the server wrote before the recording began, which hold the member's identity.
     fn initial_files(&self) -> Result<disk_model::Image, Failure> {
-        let read = |name: &str| fs::read(self.final_dirs[0].join(name));
-        Ok([("member".to_owned(), read("member")?), ("identity.new".to_owned(), read("identity")?)].into())
+        let mut files = disk_model::read_tree(&self.final_dirs[0])?;
+        files.retain(|name, _| name == "snap" || name.ends_with(".stamp"));
+        files.insert("identity.new".to_owned(), fs::read(self.final_dirs[0].join("identity"))?);
+        Ok(files)
     }
 
     /// Builds and verifies the image for time `at`. Returns the number of unacknowledged writes that it
@@ -229,7 +231,7 @@ impl Run {
     ) -> Result<u64, Failure> {
         let site = Site::with_scratch(Scratch::new("image")?)?;
         let image = disk.power_failure(random);
-        disk_model::write_tree(&image, &site.data_dir())?;
+        disk_model::write_tree(&image, &site.member_dir())?;
         let (checked, mut site) = match Server::start_at(binary, site, &[]) {
             Ok(server) => (self.check(&server, at, random), server.kill()?),
             Err((error, site)) => {

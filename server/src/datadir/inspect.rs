@@ -1,0 +1,142 @@
+//! Decides what a data directory holds, without modifying it.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use super::{
+    DataDirError, GUARD, IDENTITY, IDENTITY_NEW, INDEX, Identity, KNOWN_NAMES, MEMBER, RESTORING, has_wal,
+    is_wal_file, list, member_dir, stamp, wal_path,
+};
+
+/// The directory beside `member` in which automatic TLS stores its certificates.
+const FIXTURES: &str = "fixtures";
+
+/// etcd's default WAL directory, inside `member`.
+const ETCD_WAL: &str = "wal";
+
+/// The result of [`inspect`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Inspection {
+    /// The state of the directory.
+    pub state: DirState,
+    /// The names beside `member` that Kontiki does not use. As in etcd, the server logs
+    /// `found invalid file under data directory` for each of them.
+    pub unknown_files: Vec<String>,
+    /// The permission bits of the directory, if they grant any access to the group or to other users.
+    pub permissive_mode: Option<u32>,
+}
+
+/// The state of a usable data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DirState {
+    /// The directory does not exist or holds no data.
+    Fresh,
+    /// An earlier first start was interrupted before the member served any request.
+    Unfinished,
+    /// The directory holds the data of the given member.
+    Initialized(Identity),
+}
+
+/// Determines the state of `data_dir` without modifying it. `wal_dir` is the value of `--wal-dir`.
+///
+/// # Errors
+///
+/// Fails if a directory cannot be read, or holds something that must not be replaced by a new cluster: etcd's
+/// data, an unsupported layout, an incomplete restore, an invalid identity file, or a WAL or other files of
+/// a member without an identity.
+pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Inspection, DataDirError> {
+    check_layout(data_dir, wal_dir)?;
+    let state = member_state(&member_dir(data_dir), wal_dir)?;
+    let mut unknown_files = list_except_wal(data_dir, wal_dir)?;
+    unknown_files.retain(|name| name != MEMBER && name != FIXTURES);
+    let mode = fs::metadata(data_dir).map(|meta| meta.permissions().mode() & 0o777).unwrap_or(0o700);
+    Ok(Inspection { state, unknown_files, permissive_mode: Some(mode).filter(|mode| mode & 0o077 != 0) })
+}
+
+/// Rejects a directory that holds data in any other arrangement than Kontiki's.
+pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), DataDirError> {
+    let member = member_dir(data_dir);
+    if !member.join(IDENTITY).exists() {
+        let has_state = data_dir.join(IDENTITY).exists() && data_dir.join(INDEX).exists();
+        let guard = data_dir.join(GUARD);
+        if (has_state && guard.is_file()) || guard.join("db").exists() {
+            return Err(DataDirError::IsMemberDir(data_dir.to_owned()));
+        } else if has_state {
+            return Err(DataDirError::OldLayout(data_dir.to_owned()));
+        }
+    }
+    if member.symlink_metadata().is_ok() && !member.is_dir() {
+        return Err(DataDirError::NotADirectory(member));
+    }
+    let snap = member.join(GUARD);
+    if snap.is_dir() && !list(&snap)?.is_empty() {
+        return Err(DataDirError::Etcd(snap));
+    }
+    for dir in [member.join(ETCD_WAL).as_path()].into_iter().chain(wal_dir) {
+        if list(dir)?.iter().any(|name| is_etcd_segment(name)) {
+            return Err(DataDirError::Etcd(dir.to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true for a name of the form `SEQUENCE-INDEX.wal`.
+fn is_etcd_segment(name: &str) -> bool {
+    let numbers = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
+    numbers.is_some_and(|(sequence, index)| sequence.len() == 16 && index.len() == 16)
+}
+
+fn member_state(member: &Path, wal_dir: Option<&Path>) -> Result<DirState, DataDirError> {
+    let mut names = list_except_wal(member, wal_dir)?;
+    let has = |name: &str| member.join(name).symlink_metadata().is_ok();
+    if has(IDENTITY) {
+        let file = member.join(IDENTITY);
+        let bytes = fs::read(&file).map_err(|error| DataDirError::Io(file.clone(), "read", error))?;
+        let identity = Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file, error))?;
+        return Ok(DirState::Initialized(identity));
+    } else if has(RESTORING) {
+        return Err(DataDirError::IncompleteRestore(member.to_owned()));
+    }
+    let is_unfinished = has(IDENTITY_NEW);
+    names.retain(|name| !holds_no_data(member, name));
+    if !is_unfinished && names.iter().any(|name| KNOWN_NAMES.contains(&name.as_str())) {
+        return Err(DataDirError::IdentityMissing(member.to_owned(), names));
+    } else if !is_unfinished && !names.is_empty() {
+        return Err(DataDirError::UnknownFiles(member.to_owned(), names));
+    }
+    check_wal_is_unused(member, &wal_path(member, wal_dir))?;
+    Ok(if is_unfinished { DirState::Unfinished } else { DirState::Fresh })
+}
+
+/// Returns true if the entry `name` may be in the directory of a new member. File systems and provisioning
+/// tools create such entries, and `rm member/*` leaves the hidden ones.
+fn holds_no_data(member: &Path, name: &str) -> bool {
+    let is_empty_dir = || fs::read_dir(member.join(name)).is_ok_and(|mut entries| entries.next().is_none());
+    name == GUARD || name == "lost+found" || name.starts_with('.') || stamp::is_stamp(name) || is_empty_dir()
+}
+
+/// Checks that a new member may use the directory `wal`: it holds no segment, or only those of an
+/// interrupted first start in `member`.
+pub(super) fn check_wal_is_unused(member: &Path, wal: &Path) -> Result<(), DataDirError> {
+    let is_own = wal == wal_path(member, None) || !stamp::read(member)?.is_disjoint(&stamp::read(wal)?);
+    if has_wal(wal)? && !(is_own && member.join(IDENTITY_NEW).exists()) {
+        return Err(DataDirError::LeftoverWal(member.to_owned(), wal.to_owned()));
+    }
+    Ok(())
+}
+
+/// Lists `dir` without the entries that are there because of `--wal-dir`: a directory on the way to it, or
+/// the WAL's own files if it is `dir` itself. Paths are compared after resolving symbolic links.
+fn list_except_wal(dir: &Path, wal_dir: Option<&Path>) -> Result<Vec<String>, DataDirError> {
+    let mut names = list(dir)?;
+    let resolve = |path: &Path| path.canonicalize().ok();
+    let Some(wal) = wal_dir.and_then(|wal_dir| wal_dir.ancestors().find_map(resolve)) else {
+        return Ok(names);
+    };
+    if resolve(dir).is_some_and(|dir| dir == wal) {
+        names.retain(|name| !is_wal_file(name) && !stamp::is_stamp(name));
+    }
+    names.retain(|name| !resolve(&dir.join(name)).is_some_and(|entry| wal.starts_with(entry)));
+    Ok(names)
+}
