@@ -270,7 +270,11 @@ impl Disk for FileDisk {
 
     fn run(&mut self, op: Op) -> Outcome {
         self.execute(&op).map_err(|error| {
-            DiskError::new(format!("{op} in data directory {}", self.root.display()), &error)
+            let context = format!("{op} in data directory {}", self.root.display());
+            match op {
+                Op::Read { .. } => DiskError::from_read(context, &error),
+                _ => DiskError::new(context, &error),
+            }
         })
     }
 }

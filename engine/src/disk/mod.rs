@@ -280,6 +280,27 @@ impl DiskError {
         matches!(self.kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
     }
 
+    /// Wraps the error of a read. Errors with which the kernel reports unreadable or corrupt data get the
+    /// kind [`std::io::ErrorKind::InvalidData`], so that [`DiskError::is_damage`] recognizes them.
+    pub fn from_read(context: impl Into<String>, error: &std::io::Error) -> DiskError {
+        use rustix::io::Errno;
+        let mut wrapped = DiskError::new(context, error);
+        // Populating a mapping reports `EFAULT` where an access would have raised `SIGBUS`.
+        if let Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN | Errno::NODATA | Errno::FAULT) =
+            Errno::from_io_error(error)
+        {
+            wrapped.kind = std::io::ErrorKind::InvalidData;
+        }
+        wrapped
+    }
+
+    /// Returns whether the error shows that stored data is lost: the file is missing, too short or
+    /// unreadable. A failed write, or a lack of permissions or file descriptors, does not show that.
+    pub fn is_damage(&self) -> bool {
+        use std::io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+        matches!(self.kind, InvalidData | NotFound | UnexpectedEof)
+    }
+
     /// Returns whether the operation failed because the file does not exist.
     pub fn is_missing(&self) -> bool {
         self.kind == std::io::ErrorKind::NotFound
@@ -324,6 +345,15 @@ pub fn read(disk: &mut dyn Disk, file: FileName, offset: u64, len: usize) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_reads_that_show_lost_data_are_damage() {
+        use rustix::io::Errno;
+        let is_damage = |errno: Errno| DiskError::from_read("read", &errno.into()).is_damage();
+        assert_eq!([Errno::IO, Errno::BADMSG, Errno::NOENT].map(is_damage), [true; 3]);
+        assert_eq!([Errno::MFILE, Errno::NOMEM, Errno::ACCESS].map(is_damage), [false; 3]);
+        assert!(!DiskError::new("write", &Errno::IO.into()).is_damage());
+    }
 
     #[test]
     fn file_names_round_trip_and_foreign_names_are_rejected() {

@@ -201,16 +201,18 @@ impl Checkpoint {
     ///
     /// # Errors
     ///
-    /// Returns [`PagerError::Disk`] if an operation fails.
+    /// Returns [`PagerError::Disk`] if an operation fails. If a page write found the disk full, the next call
+    /// continues the checkpoint.
     ///
     /// # Panics
     ///
-    /// Panics if the checkpoint stops before it is durable, which happens when a page write finds the disk
-    /// full. A caller that must survive this has to use [`Checkpoint::poll`] instead.
+    /// Panics if it is called again after any other error.
     pub fn run(&mut self, disk: &mut dyn Disk) -> Result<(), PagerError> {
+        self.retry();
         while let Some((token, op)) = self.poll() {
             let outcome = disk.run(op);
-            self.on_completed(token, outcome)?;
+            self.on_completed(token, outcome.clone())?;
+            outcome.map_err(PagerError::Disk)?;
         }
         assert!(self.is_durable(), "the checkpoint stopped before it was durable");
         Ok(())

@@ -180,9 +180,21 @@ pub enum PagerError {
 }
 
 impl PagerError {
+    /// Returns whether the index file is corrupt, unreadable, truncated or missing.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            PagerError::Disk(error) => error.is_damage(),
+            PagerError::Corrupt { .. } => true,
+            PagerError::Format { .. }
+            | PagerError::TooLarge { .. }
+            | PagerError::OutOfFrames { .. }
+            | PagerError::Memory(_) => false,
+        }
+    }
+
     /// Creates the error for a page that could not be read through the mapping.
     fn unreadable(page: PageNo, error: &std::io::Error) -> PagerError {
         let context = format!("reading index.db, page {}, offset {}", page.0, offset_of(page));
-        PagerError::Disk(DiskError::new(context, error))
+        PagerError::Disk(DiskError::from_read(context, error))
     }
 }

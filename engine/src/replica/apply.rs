@@ -306,7 +306,5 @@ impl Replica {
 }
 
 fn undecodable(index: u64) -> Fatal {
-    Fatal::Corrupt(format!(
-        "cannot decode committed Raft entry {index}: it is corrupt, or a newer version of kontiki wrote it"
-    ))
+    Fatal::UndecodableEntry(index)
 }

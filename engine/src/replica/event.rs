@@ -133,9 +133,25 @@ pub enum Fatal {
     /// An operation on the index file or an incoming snapshot failed, or the index is corrupt.
     #[error("{0}")]
     Index(pager::PagerError),
-    /// Stored data is corrupt or cannot be decoded. The text describes which data.
+    /// The index or the history is corrupt. The text describes which data.
     #[error("{0}")]
     Corrupt(String),
+    /// The committed entry with this index cannot be decoded. Every member has the same entry.
+    #[error("cannot decode committed Raft entry {0}: it is corrupt, or a newer version of kontiki wrote it")]
+    UndecodableEntry(u64),
+}
+
+impl Fatal {
+    /// Returns whether this member's index or history is corrupt, unreadable, truncated or missing. A Raft
+    /// snapshot from another member repairs such *damage*.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Fatal::History(error) => error.is_damage(),
+            Fatal::Index(error) => error.is_damage(),
+            Fatal::Corrupt(_) => true,
+            Fatal::Wal(_) | Fatal::UndecodableEntry(_) => false,
+        }
+    }
 }
 
 #[cfg(test)]

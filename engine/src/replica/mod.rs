@@ -153,7 +153,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`Fatal::Corrupt`] if stored data is corrupt or a committed entry cannot be decoded.
+    /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
         if self.snapshot_receiver.is_installing() {
             // The store is about to be replaced. Only the WAL and the peers matter until the replica is

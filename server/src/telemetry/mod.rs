@@ -10,5 +10,6 @@ pub(crate) mod cluster_events;
 pub mod logging;
 pub(crate) mod metrics;
 pub(crate) mod rate_limit;
+pub(crate) mod repairs;
 pub(crate) mod slow_requests;
 pub(crate) mod status;

@@ -654,5 +654,15 @@ pub enum HistoryError {
     Corrupt(String),
 }
 
+impl HistoryError {
+    /// Returns whether a history file is corrupt, unreadable, truncated or missing.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            HistoryError::Disk(error) => error.is_damage(),
+            HistoryError::Corrupt(_) => true,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -79,3 +79,17 @@ fn checkpoints_are_crash_safe_after_a_failed_operation_and_a_restart() {
         }
     }
 }
+
+#[test]
+fn blocking_checkpoint_reports_a_full_disk_and_continues_later() {
+    let mut disk = MemDisk::default();
+    let mut writer = open_toy(&mut disk).writer;
+    let root = build(&mut writer, &[7; VALUE_COUNT as usize]);
+    writer.publish(root, [0; TAG_WORDS]);
+    let mut checkpoint = writer.begin_checkpoint(b"");
+    disk.inject(disk.operations(), Fault::Fail(ErrorKind::StorageFull));
+    assert!(matches!(checkpoint.run(&mut disk), Err(PagerError::Disk(error)) if error.is_full()));
+    checkpoint.run(&mut disk).unwrap();
+    let mut reopened = open_toy(&mut disk).writer;
+    assert_eq!(number(&mut disk, &mut reopened), 7);
+}

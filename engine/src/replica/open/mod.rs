@@ -67,6 +67,9 @@ pub enum Error {
     /// The history files cannot be opened, or are corrupt.
     #[error("{0}")]
     History(history::HistoryError),
+    /// The index or the history has lost data. The text names the file.
+    #[error("{0}")]
+    Corrupt(String),
     /// The WAL, the index and the history do not belong together, or contain data that this version cannot
     /// decode.
     #[error("{0}")]
@@ -80,6 +83,18 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the index or the history is corrupt, unreadable, truncated or missing. A Raft snapshot
+    /// from another member repairs such *damage*.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Error::Index(error) | Error::Snapshot(install::Error::Index(error)) => error.is_damage(),
+            Error::History(error) => error.is_damage(),
+            // A gap means that the index has lost the checkpoint from which the WAL continues.
+            Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. }) => true,
+            Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
+        }
+    }
+
     /// Returns whether the cause is a full disk. Nothing is lost in that case, and opening can be retried
     /// once there is free space.
     pub fn is_full(&self) -> bool {
@@ -480,14 +495,14 @@ fn read_table<T>(
                         last = Some(key.to_vec());
                     }
                     Err(index::Error::Miss(page)) => break page,
-                    Err(error) => return Err(Error::Mismatch(error.to_string())),
+                    Err(error) => return Err(Error::Corrupt(error.to_string())),
                 }
             }
         };
         match loader.load(index.pages_mut(), disk, missing).map_err(Error::Index)? {
             pager::LoadStatus::Ready => {}
             state => {
-                return Err(Error::Mismatch(format!(
+                return Err(Error::Corrupt(format!(
                     "cannot load index page {}: its state is {state:?}",
                     missing.0
                 )));

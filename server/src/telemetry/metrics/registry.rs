@@ -262,6 +262,12 @@ metrics! {
         db_in_use_size: OptionalGauge, "etcd_mvcc_db_total_size_in_use_in_bytes",
             "Size of the database in bytes, excluding compacted data.";
     }
+    "Repair" {
+        repairs: IntCounterVec(labels: &["kind"]), "kontiki_repairs_total",
+            "Number of repairs from other members that have completed, by the kind of data that was lost.";
+        repair_in_progress: GaugeVec(labels: &["kind"]), "kontiki_repair_in_progress",
+            "1 while this member is fetching lost data of this kind from the other members, otherwise 0.";
+    }
     "Key-value store" {
         ranges: IntCounter, "etcd_mvcc_range_total",
             "Number of range operations, including those in transactions.";
