@@ -15,6 +15,12 @@ pub struct Config {
     pub id: MemberId,
     /// The seed for the randomized election timeouts. Each member should have a different seed.
     pub seed: u64,
+    /// A random number that identifies this process run. It must be drawn again at every start.
+    ///
+    /// Read rounds and forwarded proposals are numbered from it, and term requests carry it, so that a
+    /// delayed message from an earlier run is not mistaken for one from this run. A counter on disk could not
+    /// do this, because it would repeat after the disk was emptied or rolled back.
+    pub nonce: u64,
     /// The minimum election timeout `n`, in ticks (heartbeat intervals). It must be at least 2.
     ///
     /// The actual timeout is drawn from `[n, 2n)` whenever the role or the term changes.
@@ -78,6 +84,7 @@ impl Config {
         Self {
             id,
             seed,
+            nonce: 0,
             election_ticks: 10,
             pre_vote: true,
             check_quorum: true,

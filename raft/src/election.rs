@@ -19,7 +19,7 @@ use crate::progress::Progress;
 use crate::quorum::{self, VoteResult};
 use crate::raft::{LeaderTransfer, Raft, Role};
 use crate::seeded::{self, Bug};
-use crate::types::{EntryKind, LogIndex, MemberId, Term};
+use crate::types::{EntryKind, LogIndex, MemberId, NUMBER_MAX, Term};
 
 /// The reason why a leader transfer could not be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -183,9 +183,13 @@ impl Raft {
             && !seeded::is(Bug::IgnoreActiveLeader)
     }
 
-    /// Returns whether this member is eligible to become leader.
+    /// Returns whether this member is eligible to become leader. In the last valid term no member is, because
+    /// the next term could not be sent or restored.
     fn is_promotable(&self) -> bool {
-        self.conf.is_voter(self.config.id) && self.recovering.is_none() && !self.log.is_installing()
+        self.conf.is_voter(self.config.id)
+            && self.recovering.is_none()
+            && !self.log.is_installing()
+            && self.term.0 < NUMBER_MAX
     }
 
     fn has_unapplied_conf_change(&self) -> bool {

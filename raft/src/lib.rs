@@ -98,6 +98,7 @@
 //! | `config`, `restore` | the settings and the stored state from which a member starts |
 //! | `raft`, `step` | the [`Raft`] type, and the dispatch of incoming messages |
 //! | `election`, `propose`, `replicate`, `confchange`, `read_index` | the protocol rules |
+//! | `recovery` | the state of a member that has lost acknowledged data |
 //! | `log`, `progress`, `inflights`, `quorum`, `random` | the data structures that the rules use |
 //! | `outbox`, `status` | pending outputs, and diagnostics |
 //! | [`seeded`] | deliberate bugs for testing the simulator |
@@ -121,6 +122,7 @@ mod quorum;
 mod raft;
 mod random;
 mod read_index;
+mod recovery;
 mod replicate;
 mod restore;
 pub mod seeded;
@@ -137,7 +139,8 @@ pub use crate::progress::ProgressState;
 pub use crate::propose::{ProposeError, Proposed};
 pub use crate::raft::{Raft, Role};
 pub use crate::read_index::{ReadError, ReadState};
-pub use crate::restore::{RecoveryTarget, RestoreError, Restored};
+pub use crate::recovery::RecoveryTarget;
+pub use crate::restore::{RestoreError, Restored};
 pub use crate::status::{FollowerStatus, Status};
 pub use crate::step::StepError;
 pub use crate::types::{

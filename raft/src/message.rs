@@ -13,6 +13,8 @@
 //! | `TimeoutNow` | leader to voter | leader transfer (§3.10) | nothing |
 //! | `Propose` | follower to leader | forwards client writes | nothing |
 //! | `ReadIndex`, `ReadIndexReply` | follower and leader | linearizable reads on a follower | nothing |
+//! | `TermRequest` | recovering member to voters | asks for the term after a data loss | nothing |
+//! | `TermReport` | voter to recovering member | reports the term | the term |
 //!
 //! The transport may lose, duplicate, delay and reorder messages. The caller chooses the encoding, and
 //! streams the data of a snapshot separately from the `Snapshot` message.
@@ -107,6 +109,10 @@ pub enum Payload {
     Heartbeat {
         /// The leader's commit index, limited to the last entry that this follower has acknowledged.
         commit: LogIndex,
+        /// The last entry that this follower has acknowledged. A follower that lacks it has lost data.
+        match_index: LogIndex,
+        /// The term of the entry at `match_index`, or zero if the leader has compacted that entry.
+        match_term: Term,
         /// The leader's newest closed read round, which the follower echoes in its reply.
         round: ReadRound,
     },
@@ -126,8 +132,8 @@ pub enum Payload {
     /// Forwards proposals to the leader. There is no response: if the message is lost or rejected, the
     /// request times out on the follower.
     Propose {
-        /// A sequence number that increases with each `Propose` from this sender, including across restarts.
-        /// The leader uses it to discard duplicates.
+        /// A sequence number that increases with each `Propose` from this process run. The leader uses
+        /// it to discard duplicates.
         number: u64,
         /// The kind of every entry in `data`.
         kind: EntryKind,
@@ -145,6 +151,21 @@ pub enum Payload {
         round: ReadRound,
         /// The follower may serve the reads of that round once it has applied this index.
         index: LogIndex,
+    },
+    /// Asks for the receiver's term on behalf of a member that has lost an unknown amount of data. It is
+    /// answered in every role and term, and changes no state.
+    TermRequest {
+        /// The [`Config::nonce`](crate::Config::nonce) of the sender.
+        nonce: u64,
+    },
+    /// The response to `TermRequest`. The reported term is that of the message.
+    TermReport {
+        /// The nonce of the request.
+        nonce: u64,
+        /// The index of the sender's last entry.
+        last_index: LogIndex,
+        /// Whether the sender is recovering from data loss itself.
+        recovering: bool,
     },
 }
 

@@ -38,6 +38,9 @@ pub enum ProgressState {
 pub(crate) struct Progress {
     /// The last entry that the follower has acknowledged.
     pub(crate) match_index: LogIndex,
+    /// The last entry that the follower has acknowledged while it was not recovering. It is separate from
+    /// `match_index` so that a delayed reply from before a data loss cannot make later replies count.
+    counted_index: LogIndex,
     /// The next entry to send.
     pub(crate) next: LogIndex,
     pub(crate) state: ProgressState,
@@ -64,6 +67,7 @@ impl Progress {
     pub(crate) fn new(config: &Config, next: LogIndex) -> Self {
         Self {
             match_index: LogIndex(0),
+            counted_index: LogIndex(0),
             next,
             state: ProgressState::Probe,
             active: false,
@@ -85,7 +89,7 @@ impl Progress {
 
     /// Returns the match index to use for quorum decisions, which is zero while the follower is recovering.
     pub(crate) fn quorum_match_index(&self) -> LogIndex {
-        if self.counts_for_quorum { self.match_index } else { LogIndex(0) }
+        if self.counts_for_quorum { self.counted_index } else { LogIndex(0) }
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -156,6 +160,13 @@ impl Progress {
         advanced
     }
 
+    /// Records that an acknowledgement of `index` counts toward a quorum. Returns whether it is the highest.
+    pub(crate) fn on_counted(&mut self, index: LogIndex) -> bool {
+        let advanced = index > self.counted_index;
+        self.counted_index = self.counted_index.max(index);
+        advanced
+    }
+
     /// Handles the follower's rejection of `prev_index`. `hint` is the greatest index at which the logs could
     /// still match. Returns `false` if the rejection is stale and was ignored.
     pub(crate) fn on_rejected(&mut self, prev_index: LogIndex, hint: LogIndex) -> bool {
@@ -166,6 +177,9 @@ impl Progress {
                 true
             }
             _ if self.next.prev() != prev_index => false,
+            // The follower rejects an entry that it has acknowledged, so the same probe would fail again. If
+            // it has lost that entry, the next heartbeat makes it start recovering.
+            _ if prev_index == self.match_index && prev_index > LogIndex(0) => false,
             _ => {
                 self.next = prev_index.min(hint.next()).max(self.match_index.next());
                 self.paused = false;
@@ -178,6 +192,7 @@ impl Progress {
     /// acknowledged.
     pub(crate) fn on_log_lost(&mut self, index: LogIndex) {
         self.match_index = self.match_index.min(index);
+        self.counted_index = self.counted_index.min(index);
     }
 
     /// Handles a heartbeat reply. Returns `true`, and resumes sending, for the first reply after each tick.
@@ -261,6 +276,7 @@ mod tests {
             lowers_next_by_at_least_one: (Probe, 0, 10, 9, 20, (true, 9));
             keeps_next_at_one_or_above: (Probe, 0, 1, 0, 0, (true, 1));
             keeps_next_above_the_match_index: (Probe, 4, 10, 9, 2, (true, 5));
+            of_an_acknowledged_entry_is_not_retried: (Probe, 9, 10, 9, 2, (false, 10));
             of_an_earlier_probe_during_a_snapshot_is_stale: (Snapshot, 4, 10, 7, 2, (false, 10));
         }
     }

@@ -9,9 +9,8 @@
 //! etcd enforces only the second limit (`server/etcdserver/v3_server.go`). Its Raft library offers the first
 //! as an option, but ignores the leader's own disk, which can fall far behind the followers.
 //!
-//! A member's *incarnation* is the number of times that it has been started before. A `seeded::is` condition
-//! selects a deliberate bug that the simulator must detect. It is always false in normal builds (see
-//! `raft::seeded`).
+//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 
@@ -22,7 +21,7 @@ use crate::log::entry_bytes;
 use crate::message::Payload;
 use crate::raft::Raft;
 use crate::seeded::{self, Bug};
-use crate::types::{EntryKind, LogIndex, MemberId, Term};
+use crate::types::{EntryKind, LogIndex, MemberId, NUMBER_MAX, Term};
 
 /// The log range that was assigned to a batch of proposals. The entries can still be lost in a leader change,
 /// so a proposal has succeeded only when it is applied.
@@ -69,21 +68,23 @@ fn describe_leader(leader: Option<MemberId>) -> String {
 /// Sequence numbers for forwarded proposals. The network may duplicate a message, but a command must be
 /// executed at most once.
 ///
-/// The leader accepts a message only if its number is higher than every number accepted from that member in
-/// the current term. [`Raft::step`] discards messages from earlier terms. A message that arrives after a
-/// later one is dropped, which is equivalent to losing it in the network.
+/// Each process run counts up from a random number, so the high bits of a number identify a *series* of
+/// messages from one run. The leader accepts a message only if its number is higher than every number
+/// accepted from that member and series in the current term. [`Raft::step`] discards messages from earlier
+/// terms. A message that arrives after a later one is dropped, which is equivalent to losing it in the
+/// network.
 #[derive(Debug)]
 pub(crate) struct ForwardSequence {
     /// The number of the last message that this member forwarded.
     last_sent: u64,
-    /// On the leader, the highest number accepted from each member in the current term.
-    last_accepted: BTreeMap<MemberId, u64>,
+    /// On the leader, the highest number accepted from each member and series in the current term.
+    last_accepted: BTreeMap<(MemberId, u64), u64>,
 }
 
 impl ForwardSequence {
-    /// Creates the state for a member that has been started `incarnation` times before.
-    pub(crate) fn new(incarnation: u64) -> Self {
-        Self { last_sent: incarnation << NUMBERS_PER_START_LOG2, last_accepted: BTreeMap::new() }
+    /// Creates the state for the process run that `nonce` identifies.
+    pub(crate) fn new(nonce: u64) -> Self {
+        Self { last_sent: nonce % NUMBER_MAX, last_accepted: BTreeMap::new() }
     }
 
     /// Forgets the accepted numbers when this member becomes leader. That is safe because messages from
@@ -97,9 +98,9 @@ impl ForwardSequence {
         self.last_sent
     }
 
-    /// Records `number` as received from `from`, and returns whether it is higher than all earlier ones.
+    /// Records `number` as received from `from`, and returns whether it is the highest of its series.
     fn accept(&mut self, from: MemberId, number: u64) -> bool {
-        let last_accepted = self.last_accepted.entry(from).or_default();
+        let last_accepted = self.last_accepted.entry((from, number >> SERIES_LENGTH_LOG2)).or_default();
         let is_new = number > *last_accepted || seeded::is(Bug::ProposeDuplicateForwards);
         *last_accepted = number.max(*last_accepted);
         is_new
@@ -262,6 +263,6 @@ impl Raft {
 /// holds the proposals from one event-loop iteration of a follower.
 const FORWARDS_WAITING_MAX: usize = 1024;
 
-/// The number of low bits in a sequence number that count messages; the high bits hold the incarnation. This
-/// allows one message per microsecond for twelve days in each process run, and sixteen million restarts.
-const NUMBERS_PER_START_LOG2: u32 = 40;
+/// The number of low bits in a sequence number that count the messages of one series. A process run that
+/// exhausts them continues with the next series.
+const SERIES_LENGTH_LOG2: u32 = 32;

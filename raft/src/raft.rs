@@ -1,7 +1,7 @@
 //! The [`Raft`] type: its state, constructors, completion callbacks and polled outputs.
 //!
 //! The protocol rules are methods of the same type in `step.rs`, `election.rs`, `propose.rs`, `replicate.rs`,
-//! `confchange.rs` and `read_index.rs`. A member moves between four roles:
+//! `confchange.rs`, `read_index.rs` and `recovery.rs`. A member moves between four roles:
 //!
 //! ```text
 //!                times out                 majority would vote           majority votes
@@ -12,11 +12,10 @@
 //! ```
 //! See thesis §3.3 and §9.6. This module corresponds to `raft.go` in etcd's Raft library.
 //!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A member's
-//! *incarnation* is the number of times that it has been started before. A *read round* is a numbered batch
-//! of linearizable reads that the leader confirms together (see `raft::read_index`). A `seeded::is` condition
-//! selects a deliberate bug that the simulator must detect. It is always false in normal builds (see
-//! `raft::seeded`).
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
+//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`). A
+//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 
@@ -30,7 +29,8 @@ use crate::progress::Progress;
 use crate::propose::ForwardSequence;
 use crate::random::Pcg;
 use crate::read_index::{ReadRounds, ReadState};
-use crate::restore::{BOOTSTRAP_TERM, RecoveryTarget, RestoreError, Restored, bootstrap_changes};
+use crate::recovery::{RecoveryTarget, TermReports};
+use crate::restore::{BOOTSTRAP_TERM, RestoreError, Restored, bootstrap_changes};
 use crate::seeded::{self, Bug};
 use crate::types::{ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, Term};
 
@@ -69,11 +69,12 @@ pub struct Raft {
     pub(crate) forwards: ForwardSequence,
     /// Set while this member is recovering from the loss of acknowledged data.
     pub(crate) recovering: Option<RecoveryTarget>,
+    pub(crate) term_reports: TermReports,
     /// The last entry written by [`Raft::bootstrap`]. These entries are identical on all initial members, so
     /// they are committed as soon as they are durable.
     bootstrap_index: LogIndex,
     /// The position of the write that carries the current term and vote.
-    hard_state_position: LogPosition,
+    pub(crate) hard_state_position: LogPosition,
     pub(crate) outbox: Outbox,
 }
 
@@ -117,16 +118,8 @@ impl Raft {
     pub fn new(config: Config, restored: Restored) -> Result<Self, RestoreError> {
         config.check().map_err(RestoreError::Config)?;
         restored.check()?;
-        let Restored {
-            hard_state,
-            conf_state,
-            applied,
-            boundary_index,
-            boundary_term,
-            entries,
-            incarnation,
-            recovering,
-        } = restored;
+        let Restored { hard_state, conf_state, applied, boundary_index, boundary_term, entries, recovering } =
+            restored;
         // The stored commit index is only a hint, and can be older than the applied state.
         let commit = hard_state.commit.max(applied);
         let mut raft = Self {
@@ -146,9 +139,10 @@ impl Raft {
             pending_conf_index: LogIndex(0),
             pending_bytes: 0,
             quota_released_index: LogIndex(0),
-            reads: ReadRounds::new(incarnation),
-            forwards: ForwardSequence::new(incarnation),
+            reads: ReadRounds::new(config.nonce),
+            forwards: ForwardSequence::new(config.nonce),
             recovering,
+            term_reports: TermReports::new(),
             bootstrap_index: LogIndex(0),
             hard_state_position: LogPosition(0),
             outbox: Outbox::default(),
@@ -197,6 +191,7 @@ impl Raft {
             Role::Leader => self.tick_leader(),
             _ => self.tick_election(),
         }
+        self.request_terms();
     }
 
     /// Reports that every [`Append`] up to and including `position` is durable.

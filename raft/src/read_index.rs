@@ -17,9 +17,9 @@
 //! is confirmed before the leader has committed an entry in its term, because its commit index may be stale
 //! until then (etcd #7331).
 //!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A member's
-//! *incarnation* is the number of times that it has been started before. A `seeded::is` condition selects a
-//! deliberate bug that the simulator must detect. It is always false in normal builds (see `raft::seeded`).
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
+//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
+//! (see `raft::seeded`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,7 +27,7 @@ use crate::message::Payload;
 use crate::quorum;
 use crate::raft::{Raft, Role};
 use crate::seeded::{self, Bug};
-use crate::types::{LogIndex, MemberId, ReadRound};
+use crate::types::{LogIndex, MemberId, NUMBER_MAX, ReadRound};
 
 /// The confirmation of a read round. Every read in `round` *or an earlier round* may be served once `index`
 /// has been applied.
@@ -53,6 +53,8 @@ pub enum ReadError {
 /// The open read round, and the closed rounds that are waiting for a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRounds {
+    /// The number from which this process run counts its rounds.
+    first: ReadRound,
     /// The newest closed round. The open round has the next number.
     closed: ReadRound,
     open: Readers,
@@ -79,10 +81,11 @@ struct PendingRound {
 }
 
 impl ReadRounds {
-    /// Creates the state for a member that has been started `incarnation` times before.
-    pub(crate) fn new(incarnation: u64) -> Self {
-        // Numbering starts at one, because an echo of zero indicates a recovering member.
-        Self { closed: ReadRound((incarnation << ROUNDS_PER_START_LOG2) + 1), ..Self::default() }
+    /// Creates the state for the process run that `nonce` identifies.
+    pub(crate) fn new(nonce: u64) -> Self {
+        // Numbering never starts at zero, because an echo of zero indicates a recovering member.
+        let first = ReadRound(nonce % NUMBER_MAX + 1);
+        Self { first, closed: first, ..Self::default() }
     }
 
     /// Adds a local read to the open round, and returns the number of that round.
@@ -158,10 +161,10 @@ impl Raft {
         self.advance_reads();
     }
 
-    /// On a follower, handles the leader's confirmation of `round`. A round that this member has not
-    /// requested yet is ignored.
+    /// On a follower, handles the leader's confirmation of `round`. A round that this process run has not
+    /// requested is ignored.
     pub(crate) fn handle_read_index_reply(&mut self, round: ReadRound, index: LogIndex) {
-        if round <= self.reads.closed {
+        if self.reads.first < round && round <= self.reads.closed {
             self.outbox.confirm_read(ReadState { round, index });
         }
     }
@@ -238,10 +241,6 @@ impl Raft {
         }
     }
 }
-
-/// The number of low bits in a round number that count rounds; the high bits hold the incarnation. This
-/// allows one round per microsecond for twelve days in each process run, and sixteen million restarts.
-const ROUNDS_PER_START_LOG2: u32 = 40;
 
 /// The maximum number of closed, unconfirmed rounds. At this limit the open round stays open, and new reads
 /// keep joining it.

@@ -10,8 +10,6 @@
 //! carry the round's number, and followers repeat that number in their replies. Replies from a majority prove
 //! that the sender was still the leader after those reads began. The `read_index` module has the details.
 //!
-//! This module also decides when a member that lost acknowledged data has finished recovering.
-//!
 //! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
 //! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
 //! (see `raft::seeded`).
@@ -128,9 +126,9 @@ impl Raft {
 
     /// Sends a heartbeat to `to`.
     ///
-    /// The commit index in the heartbeat is limited to the follower's match index. A heartbeat has no
-    /// consistency check, and beyond that index the follower's log may be missing entries or hold different
-    /// ones.
+    /// The commit index in the heartbeat is limited to the follower's match index, because beyond it the
+    /// follower's log may be missing entries or hold different ones. The heartbeat also names the entry at
+    /// the match index, so that a follower that has lost it notices.
     pub(crate) fn send_heartbeat(&mut self, to: MemberId) {
         let round = self.reads.closed();
         let Some(progress) = self.peers.get_mut(&to) else { return };
@@ -138,7 +136,9 @@ impl Raft {
             if seeded::is(Bug::HeartbeatCommitsAll) { self.log.commit() } else { progress.match_index };
         let commit = self.log.commit().min(bound);
         progress.record_sent_state(commit, round);
-        self.send(to, Payload::Heartbeat { commit, round });
+        let match_index = progress.match_index;
+        let match_term = self.log.term(match_index).unwrap_or_default();
+        self.send(to, Payload::Heartbeat { commit, match_index, match_term, round });
     }
 
     /// On a follower, runs the consistency check, stores the entries if it passes, and replies.
@@ -209,16 +209,22 @@ impl Raft {
         self.send_durable(to, Payload::AppendReply { outcome, round, counts_for_quorum });
     }
 
-    pub(crate) fn handle_heartbeat(&mut self, from: MemberId, commit: LogIndex, round: ReadRound) {
+    pub(crate) fn handle_heartbeat(
+        &mut self,
+        from: MemberId,
+        commit: LogIndex,
+        (match_index, match_term): (LogIndex, Term),
+        round: ReadRound,
+    ) {
+        let is_matched = self.check_acknowledged(match_index, match_term);
         if self.recovering.is_some() {
-            // The leader limits `commit` to what this member acknowledged before it lost data. The log may
-            // now hold different entries there, so the commit index is ignored.
             self.send_in_term(from, Payload::HeartbeatReply { round: ReadRound(0) });
             return;
         }
-        // `commit` is limited to what this member acknowledged in this term, so the log matches the leader's
-        // up to there.
-        self.commit_to(commit.min(self.log.last_index()));
+        if is_matched {
+            // A correct leader limits `commit` to `match_index`, which is within the log.
+            self.commit_to(commit.min(self.log.last_index()));
+        }
         self.send_in_term(from, Payload::HeartbeatReply { round });
     }
 
@@ -239,31 +245,6 @@ impl Raft {
         self.reply_append(from, AppendOutcome::Matched { index: commit }, ReadRound(0));
     }
 
-    /// Ends recovery if this member can no longer be missing a committed entry that it once acknowledged.
-    /// That is true in either of two cases:
-    ///
-    /// - The term has reached the [`RecoveryTarget`](crate::RecoveryTarget), and the log matches the leader's
-    ///   and is committed up to the target's index.
-    /// - The member has committed an entry of the current term, and that term is later than the target's. The
-    ///   leader was then elected without this member's vote and has every entry committed before, so any
-    ///   acknowledged entry that the leader lacks will never be committed. Without this case, recovery in a
-    ///   cluster without writes would wait forever for the log to reach the target.
-    ///
-    /// The member may also have voted in the current term and lost that vote. It therefore records a vote for
-    /// the current leader. This is harmless because the election is decided, and it prevents a vote for any
-    /// other candidate.
-    fn leave_recovery(&mut self, matched: LogIndex, leader_commit: LogIndex) {
-        let Some(target) = self.recovering else { return };
-        let has_all = self.term >= target.term && matched.min(leader_commit) >= target.index;
-        let is_superseded = self.term > target.term && self.log.matches(self.log.commit(), self.term);
-        if has_all || is_superseded {
-            self.recovering = None;
-            if self.vote.is_none() {
-                self.set_hard_state(self.term, self.leader);
-            }
-        }
-    }
-
     pub(crate) fn handle_append_reply(
         &mut self,
         from: MemberId,
@@ -282,7 +263,10 @@ impl Raft {
         match outcome {
             // No follower can match more than the leader's whole log, so the message is corrupt.
             AppendOutcome::Matched { index } if index > last => {}
-            AppendOutcome::Matched { index } => self.on_matched(from, index, counts_again),
+            AppendOutcome::Matched { index } => {
+                let counts_more = counts_for_quorum && progress.on_counted(index);
+                self.on_matched(from, index, counts_again || counts_more);
+            }
             AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
                 // Skip the leader's entries whose term is too high to match the follower's log.
                 let hint = match hint_term {
@@ -300,8 +284,9 @@ impl Raft {
         self.confirm_reads();
     }
 
-    /// Handles the acknowledgement of `index` by `from`. `counts_again` is true if that follower has just
-    /// finished recovering, which can advance the commit index even if its match index is unchanged.
+    /// Handles the acknowledgement of `index` by `from`. `counts_again` is true if more of that follower's
+    /// log counts toward a quorum than before. After a recovery, that can advance the commit index even if
+    /// the match index is unchanged.
     fn on_matched(&mut self, from: MemberId, index: LogIndex, counts_again: bool) {
         let first = self.log.first_index();
         let progress = self.peers.get_mut(&from).expect("the caller checked that the peer exists");
@@ -337,9 +322,9 @@ impl Raft {
         progress.round_acked = progress.round_acked.max(round.min(newest_round));
         // Send an `Append` to check the follower's log in two cases: it lacks entries, which may be in flight
         // or lost, or it is recovering (shown by round zero) and may have lost entries that it acknowledged.
-        let lacks_entries = progress.match_index < last || progress.state == ProgressState::Probe;
-        let recovering = !progress.counts_for_quorum || round == ReadRound(0);
-        if progress.on_heartbeat_reply() && (lacks_entries || recovering) {
+        let lacks_entries = progress.quorum_match_index() < last || progress.state == ProgressState::Probe;
+        progress.counts_for_quorum &= round != ReadRound(0);
+        if progress.on_heartbeat_reply() && (lacks_entries || !progress.counts_for_quorum) {
             self.send_append(from, true);
         }
         self.confirm_reads();

@@ -1,13 +1,11 @@
 //! The state from which a member starts, and the validation that keeps a member from starting with
 //! inconsistent data from a corrupt disk.
-//!
-//! A member's *incarnation* is the number of times that it has been started before. A *read round* is a
-//! numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use bytes::Bytes;
 
 use crate::confchange::{ConfChange, ConfChangeOp};
 use crate::config::ConfigError;
+use crate::recovery::RecoveryTarget;
 use crate::types::{ConfState, Entry, EntryKind, HardState, LogIndex, MemberId, NUMBER_MAX, Term};
 
 /// The durable state that the caller has read from disk. The default value describes a member that has never
@@ -27,27 +25,13 @@ pub struct Restored {
     pub boundary_term: Term,
     /// All valid entries after `boundary_index`, in order.
     pub entries: Vec<Entry>,
-    /// The number of times this member has been started before.
-    ///
-    /// It forms the high bits of read rounds and of the sequence numbers of forwarded proposals, so that a
-    /// delayed message from an earlier process run is not mistaken for one from this run.
-    pub incarnation: u64,
     /// Set if data that this member may have acknowledged is corrupt. The value is the highest term and index
-    /// for which any valid WAL block gives evidence.
+    /// for which any valid WAL block gives evidence, or [`RecoveryTarget::UNKNOWN`] if the evidence is lost
+    /// too.
     ///
     /// The member then starts in the *recovering* state. It stores entries, but it does not vote, campaign,
     /// serve linearizable reads or count toward a quorum until it has caught up with a leader.
     pub recovering: Option<RecoveryTarget>,
-}
-
-/// The highest term and index that a member may have acknowledged before it lost data. See
-/// [`Restored::recovering`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecoveryTarget {
-    /// The highest term in which the member may have acknowledged an entry or voted.
-    pub term: Term,
-    /// The highest index that the member may have acknowledged.
-    pub index: LogIndex,
 }
 
 /// The reason why a member cannot be created from the given settings and stored state.
@@ -195,7 +179,6 @@ mod tests {
             boundary_index: LogIndex(5),
             boundary_term: Term(2),
             entries: [(6, 2), (7, 3), (8, 3)].map(entry).to_vec(),
-            incarnation: 0,
             recovering: None,
         }
     }

@@ -86,4 +86,8 @@ seeded_bugs! {
     ReadWithoutRound,
     /// The leader proposes a forwarded write again for each duplicate of its message.
     ProposeDuplicateForwards,
+    /// A member that has lost an unknown amount of data counts again after its first successful append.
+    RecoverWithoutReports,
+    /// A follower trusts a heartbeat although it lacks the entry that the leader says it has acknowledged.
+    IgnoreLostEntries,
 }

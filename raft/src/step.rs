@@ -2,8 +2,9 @@
 //! message to its handler.
 //!
 //! The term is checked first (thesis §3.3). A higher term is adopted whatever the message type, except where
-//! that would let a disruptive member depose the leader (§4.2.3, §9.6). A message with a lower term never
-//! reaches a handler, although some are given a reply that carries the current term.
+//! that would let a disruptive member depose the leader (§4.2.3, §9.6). A message with a lower term
+//! reaches a handler only if it requests or reports a term. Some others are given a reply that carries the
+//! current term.
 //!
 //! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
 //! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
@@ -12,6 +13,7 @@
 use crate::confchange::ConfChange;
 use crate::message::{AppendOutcome, Message, Payload};
 use crate::raft::Raft;
+use crate::recovery::TermReport;
 use crate::seeded::{self, Bug};
 use crate::types::{Entry, EntryKind, LogIndex, MemberId, NUMBER_MAX, SnapshotMeta, Term};
 
@@ -28,19 +30,31 @@ pub enum StepError {
     /// safety.
     #[error("the message comes from a second leader of the current term")]
     SecondLeader,
+    /// The message would raise this member's term by more than 2^32.
+    #[error("the message has term {term}, which is more than 2^32 ahead of the current term")]
+    TermTooHigh {
+        /// The term of the message.
+        term: Term,
+    },
 }
+
+/// The largest amount by which one message may raise the term. Ten elections per second would need 13 years
+/// to cover it, and it takes 2^30 such messages to use up the range of terms.
+const TERM_INCREASE_MAX: u64 = 1 << 32;
 
 impl Raft {
     /// Processes a message from another member.
     ///
     /// # Errors
     ///
-    /// Returns a [`StepError`] if the message is misaddressed, is malformed, or comes from a second leader of
-    /// the current term. The fault lies with the sender or the network, and this member's state is unchanged.
+    /// Returns a [`StepError`] if the message is misaddressed, is malformed, has a term that is too far
+    /// ahead, or comes from a second leader of the current term. The fault lies with the sender or the
+    /// network, and this member's state is unchanged.
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
         if message.to != self.config.id || message.from == self.config.id || message.from == MemberId(0) {
             return Err(StepError::Misdelivered);
         }
+        self.check_term_increase(message.term)?;
         if !is_well_formed(&message) {
             return Err(StepError::Malformed);
         }
@@ -60,6 +74,23 @@ impl Raft {
         Ok(())
     }
 
+    /// Checks that a message of `term` would not raise the term by more than 2^32. [`step`](Self::step) does
+    /// this too; call it directly before storing the data of a snapshot.
+    ///
+    /// A member that is new or has forgotten its term has nothing to compare with, and accepts any term. It
+    /// cannot spread a term that is too high, because the other members reject its messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StepError::TermTooHigh`] if the term is too far ahead.
+    pub fn check_term_increase(&self, term: Term) -> Result<(), StepError> {
+        let is_too_high = term.0.saturating_sub(self.term.0) > TERM_INCREASE_MAX;
+        if is_too_high && self.term != Term(0) && !self.has_unknown_loss() {
+            return Err(StepError::TermTooHigh { term });
+        }
+        Ok(())
+    }
+
     /// Compares the message's term with the current term. Returns whether the message should be dispatched.
     fn check_term(&mut self, message: &Message, from_leader: bool) -> bool {
         if message.term > self.term {
@@ -67,7 +98,7 @@ impl Raft {
         }
         if message.term < self.term {
             self.handle_older_term(message, from_leader);
-            return false;
+            return matches!(message.payload, Payload::TermRequest { .. } | Payload::TermReport { .. });
         }
         true
     }
@@ -81,6 +112,7 @@ impl Raft {
             // A pre-vote request and a granted pre-vote carry a term that has not started, so they do not
             // change this member's term.
             Payload::PreVote { .. } | Payload::PreVoteReply { granted: true, .. } => return true,
+            Payload::TermRequest { .. } => return true,
             _ => {}
         }
         self.become_follower(message.term, from_leader.then_some(message.from));
@@ -129,7 +161,9 @@ impl Raft {
             Payload::AppendReply { outcome, round, counts_for_quorum } => {
                 self.handle_append_reply(from, outcome, round, counts_for_quorum);
             }
-            Payload::Heartbeat { commit, round } => self.handle_heartbeat(from, commit, round),
+            Payload::Heartbeat { commit, match_index, match_term, round } => {
+                self.handle_heartbeat(from, commit, (match_index, match_term), round);
+            }
             Payload::HeartbeatReply { round } => self.handle_heartbeat_reply(from, round),
             Payload::Snapshot { meta } => self.handle_snapshot(from, meta),
             Payload::TimeoutNow => self.handle_timeout_now(from),
@@ -137,6 +171,10 @@ impl Raft {
             Payload::ReadIndex { round } if self.is_leader() => self.handle_read_index(from, round),
             Payload::ReadIndexReply { round, index } => self.handle_read_index_reply(round, index),
             Payload::ReadIndex { .. } => {}
+            Payload::TermRequest { nonce } => self.handle_term_request(from, nonce),
+            Payload::TermReport { nonce, last_index, recovering } => {
+                self.handle_term_report(from, nonce, TermReport { term, last_index, recovering });
+            }
         }
     }
 }

@@ -11,7 +11,7 @@ use raft::{MemberId, Raft};
 use super::cluster::leader_transfer;
 use super::lease::Authority;
 use super::view::MemberStatus;
-use super::{CallId, Event, Replica, TokenLookup, Urgency, tokens};
+use super::{CallId, Event, NoOtherVoter, Notice, Replica, TokenLookup, Urgency, tokens};
 use crate::auth::Auth;
 use crate::error::ApiError;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
@@ -166,6 +166,39 @@ impl Replica {
         self.cluster.local_member.mark_removed();
     }
 
+    /// Reports evidence from a peer that this member has lost data, for example because its data directory
+    /// was rolled back. The member steps down if it is the leader, and recovers as described for
+    /// [`Config::has_lost_data`](super::Config::has_lost_data). Repeated calls have no further effect until
+    /// it has recovered.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NoOtherVoter`] if this member is the only voter that it knows. It may then have committed
+    /// entries on its own that conflict with the cluster's, so the driver must exit.
+    pub fn report_data_loss(&mut self) -> Result<(), NoOtherVoter> {
+        if !self.raft.has_unknown_loss() && self.raft.conf_state().voters == [self.config.raft_id()] {
+            return Err(NoOtherVoter);
+        }
+        self.raft.report_data_loss();
+        Ok(())
+    }
+
+    /// Returns the next event that the driver should log. The driver drains this after
+    /// [`Replica::handle_timeout`].
+    pub fn poll_notice(&mut self) -> Option<Notice> {
+        self.cluster.recovery.poll_notice()
+    }
+
+    /// Returns how many followers are recovering from data loss. It is zero unless this member is the leader.
+    pub fn recovering_followers(&self) -> usize {
+        self.cluster.recovery.recovering_follower_count()
+    }
+
+    /// Returns how many peer messages were rejected because their term was too far ahead.
+    pub fn rejected_terms(&self) -> u64 {
+        self.cluster.recovery.rejected_term_count()
+    }
+
     /// Returns whether this member is a learner as of the last applied entry.
     pub fn is_learner(&self) -> bool {
         self.store.members().get(self.config.member).is_some_and(|local| local.is_learner)
@@ -183,8 +216,8 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`ApiError::NotLeader`], [`ApiError::BadLeaderTransferee`] if `to` is not a voter, or
-    /// [`ApiError::TooManyRequests`]. No transfer is started in these cases.
+    /// Returns [`ApiError::NotLeader`], [`ApiError::BadLeaderTransferee`] if `to` is not a voter or is
+    /// recovering, or [`ApiError::TooManyRequests`]. No transfer is started in these cases.
     pub fn move_leader(&mut self, now: Instant, call: CallId, to: u64) -> Result<(), ApiError> {
         let deadline = now + self.config.request_timeout;
         self.cluster.leader_transfers.begin(call.into(), MemberId(to), deadline, &mut self.raft)

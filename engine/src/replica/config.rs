@@ -28,6 +28,13 @@ pub struct Config {
     pub initial_members: Vec<Member>,
     /// Whether this member may have served from this data directory before. If so, a missing WAL is an error.
     pub has_served: bool,
+    /// Whether this member has run before and has lost an unknown part of its data, possibly all of it.
+    ///
+    /// The member then never founds a cluster, and a missing WAL is not an error. It neither votes nor counts
+    /// toward a quorum until every other voter has reported its term and it has caught up with a leader.
+    /// Opening records this state in the WAL, so later starts need not set the option. Opening fails if the
+    /// member is the only voter.
+    pub has_lost_data: bool,
     /// The name of this member, which it publishes to the cluster after it has started.
     pub name: String,
     /// The URLs at which clients reach this member, published together with the name.
@@ -90,6 +97,7 @@ impl Config {
             member,
             initial_members: vec![Member { id: member, ..Member::default() }],
             has_served: false,
+            has_lost_data: false,
             name: String::new(),
             client_urls: Vec::new(),
             strict_reconfig: true,

@@ -183,10 +183,25 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`StepError`] if the message is malformed or was delivered to the wrong member. The message is
-    /// dropped and the replica remains usable.
+    /// Returns [`StepError`] if the message is malformed, has a term that is too far ahead, or was delivered
+    /// to the wrong member. The message is dropped and the replica remains usable.
     pub fn step(&mut self, now: Instant, message: Message) -> Result<(), StepError> {
         let from = message.from();
+        let result = self.route_message(now, from, message);
+        if let Err(StepError::TermTooHigh { term }) = result {
+            self.cluster.recovery.on_term_rejected(now, from, term.0);
+        }
+        if self.raft.is_leader() {
+            let is_recovering = self.raft.is_follower_recovering(MemberId(from));
+            self.cluster.recovery.on_follower(from, is_recovering);
+            if is_recovering {
+                self.cluster.liveness.mark_down(from);
+            }
+        }
+        result
+    }
+
+    fn route_message(&mut self, now: Instant, from: u64, message: Message) -> Result<(), StepError> {
         if self.store.members().is_removed(from) {
             self.outbox.send_membership(from, MembershipBody::Removed);
             return Ok(());
@@ -213,6 +228,7 @@ impl Replica {
             }
             Message::Snapshot { request_id, body: SnapshotBody::Chunk { meta, bytes }, .. } => {
                 let Replica { snapshot_receiver, raft, store, outbox, next_tick, .. } = self;
+                raft.check_term_increase(meta.term)?;
                 if snapshot_receiver.accepts(*next_tick, from, &meta) {
                     snapshot_receiver.on_chunk(request_id, meta, &bytes, raft, store.history(), outbox);
                 }

@@ -21,15 +21,13 @@ pub struct RaftLog {
     term_and_vote: (u64, Option<u64>),
     /// Bytes of entry data submitted since the process started.
     appended_bytes: u64,
-    /// Whether the WAL still records that acknowledged entries or votes have been lost.
-    recovering: bool,
 }
 
 impl RaftLog {
     /// Wraps a newly opened WAL whose newest hard state is `hard_state`.
-    pub fn new(wal: wal::Writer, hard_state: &wal::HardState, recovering: bool) -> RaftLog {
+    pub fn new(wal: wal::Writer, hard_state: &wal::HardState) -> RaftLog {
         let term_and_vote = (hard_state.term, hard_state.vote);
-        RaftLog { wal, position: LogPosition(0), term_and_vote, appended_bytes: 0, recovering }
+        RaftLog { wal, position: LogPosition(0), term_and_vote, appended_bytes: 0 }
     }
 
     pub fn wal(&self) -> &wal::Writer {
@@ -102,11 +100,17 @@ impl RaftLog {
         }
     }
 
-    /// Records that the member has regained everything it had lost. Does nothing unless the WAL was opened in
-    /// the recovering state.
+    /// Records that the member has lost an unknown amount of data, unless the WAL already says so.
+    pub fn record_unknown_loss(&mut self) {
+        if self.wal.recovery_target() != Some(wal::recover::UNKNOWN_TARGET) {
+            self.wal.push_unknown_loss(self.position.0);
+        }
+    }
+
+    /// Records that the member has regained everything it had lost. Does nothing unless the WAL records a
+    /// loss.
     pub fn finish_recovery(&mut self) {
-        if self.recovering {
-            self.recovering = false;
+        if self.wal.recovery_target().is_some() {
             self.wal.push_recovered(self.position.0);
         }
     }

@@ -105,6 +105,7 @@ use snapshot::receive::SnapshotReceiver;
 use snapshot::send::SnapshotSender;
 use view::ViewPublisher;
 
+pub use cluster::recovery::{NoOtherVoter, Notice};
 pub use config::Config;
 pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
 pub use maintenance::checkpoint::{CheckpointJob, Urgency};
@@ -221,6 +222,7 @@ impl Replica {
             self.next_tick += self.config.heartbeat;
             self.raft.tick();
         }
+        self.cluster.recovery.on_tick(now, &self.raft);
         self.expire_proposals(now);
         self.cluster.local_member.probe_membership(now, &self.raft, &mut self.outbox);
         self.reads.retry(now, &mut self.raft);
@@ -252,6 +254,9 @@ impl Replica {
     /// Moves Raft's appends to the WAL, its confirmed read indexes to the reads, and its committed entries to
     /// the apply queue.
     fn drain_raft(&mut self) {
+        if self.raft.has_unknown_loss() {
+            self.log.record_unknown_loss();
+        }
         while let Some(append) = self.raft.poll_append() {
             if append.snapshot.is_some() {
                 self.snapshot_receiver.on_wal_mark(append.position);

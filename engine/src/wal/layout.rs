@@ -114,6 +114,9 @@ pub mod flags {
     pub const CLEAN_SHUTDOWN: u32 = 1 << 2;
     /// The previous block contains a configuration, so a scan that skips frames must read that block.
     pub const AFTER_CONF_STATE: u32 = 1 << 3;
+    /// The member is recovering and does not know how much it has lost. This overrides the recovery target in
+    /// the segment's head block, which may have been written before the loss was detected.
+    pub const UNKNOWN_LOSS: u32 = 1 << 4;
 }
 
 /// The decoded header of a WAL block.

@@ -54,10 +54,14 @@ pub enum RecoveryStatus {
     /// Until its log matches the leader's beyond `recovery_target`, the member must not vote or serve reads,
     /// and its acknowledgements must not count toward a quorum.
     Recovering {
-        /// The highest index and the highest term that the member is known to have acknowledged.
+        /// The highest index and the highest term that the member is known to have acknowledged, or
+        /// [`UNKNOWN_TARGET`].
         recovery_target: EntryId,
     },
 }
+
+/// The recovery target of a member that does not know how much it has lost. It is higher than any other.
+pub const UNKNOWN_TARGET: EntryId = EntryId { index: u64::MAX, term: u64::MAX };
 
 /// The state recovered from a WAL. Pass it to [`super::open()`] to continue writing.
 #[derive(Clone, Debug)]
@@ -103,6 +107,22 @@ pub struct Recovered {
 }
 
 impl Recovered {
+    /// Records that an unknown amount of data is missing, possibly including the term and the vote.
+    /// [`super::open()`] makes this durable.
+    pub fn mark_unknown_loss(&mut self) {
+        self.status = RecoveryStatus::Recovering { recovery_target: UNKNOWN_TARGET };
+        self.clean_shutdown = false;
+        // The checkpoint may be newer than what is left of the WAL.
+        if self.hard_state.term < self.last().term {
+            (self.hard_state.term, self.hard_state.vote) = (self.last().term, None);
+        }
+    }
+
+    /// Returns whether the member is recovering with [`UNKNOWN_TARGET`].
+    pub fn has_unknown_loss(&self) -> bool {
+        self.status == RecoveryStatus::Recovering { recovery_target: UNKNOWN_TARGET }
+    }
+
     /// Returns the last entry of the Raft log, which is `boundary` if `entries` is empty.
     pub fn last(&self) -> EntryId {
         self.entries.last().map_or(self.boundary, Entry::id)
@@ -277,6 +297,9 @@ fn find_recovery_target(
     if !loss {
         return replayed.recovery_target;
     }
+    if scan.tail_headers(newest).any(|header| header.flags & flags::UNKNOWN_LOSS != 0) {
+        return Some(UNKNOWN_TARGET);
+    }
     let min_term = replayed.stale_term.map_or(0, |_| replayed.last.term);
     let (acknowledged, earlier) =
         (scan.highest_acknowledged(newest, min_term), replayed.recovery_target.unwrap_or_default());
@@ -303,9 +326,7 @@ fn replay_header(
     holds_applied_entry: bool,
     replay: &mut Replay,
 ) -> Result<(), RecoverError> {
-    if block.header.flags & flags::RECOVERING == 0 {
-        replay.clear_recovery_target();
-    }
+    replay.apply_flags(block.header.flags);
     replay.skip_block(block.header.first_index, block.header.last_index);
     if holds_applied_entry && let Some(body) = block.read_body(disk)? {
         replay.record_applied_term(&frame::decode(&body).unwrap_or_default());
@@ -315,9 +336,7 @@ fn replay_header(
 
 /// Decodes the frames of a block and replays them.
 fn replay_block(disk: &mut dyn Disk, block: &ValidBlock, replay: &mut Replay) -> Result<(), RecoverError> {
-    if block.header.flags & flags::RECOVERING == 0 {
-        replay.clear_recovery_target();
-    }
+    replay.apply_flags(block.header.flags);
     let malformed = |reason| RecoverError::Malformed { file: block.file(), offset: block.offset, reason };
     let body = block.read_body(disk)?;
     let body = body.ok_or_else(|| malformed(ReplayError::Changed))?;

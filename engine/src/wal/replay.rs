@@ -9,7 +9,8 @@
 use bytes::Bytes;
 
 use super::frame::{Frame, SegmentStart};
-use super::recover::{RecoverError, ReplayError};
+use super::layout::flags;
+use super::recover::{RecoverError, ReplayError, UNKNOWN_TARGET};
 use super::{Entry, EntryId};
 
 /// The state built from the frames replayed so far.
@@ -65,9 +66,13 @@ impl Replay {
         self.incarnation = incarnation;
     }
 
-    /// Clears the recovery target. Called for each block that does not have the `RECOVERING` flag.
-    pub fn clear_recovery_target(&mut self) {
-        self.recovery_target = None;
+    /// Updates the recovery target from the header flags of the next block.
+    pub fn apply_flags(&mut self, header_flags: u32) {
+        if header_flags & flags::RECOVERING == 0 {
+            self.recovery_target = None;
+        } else if header_flags & flags::UNKNOWN_LOSS != 0 {
+            self.recovery_target = Some(UNKNOWN_TARGET);
+        }
     }
 
     /// Replays a block of which only the header was read.

@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use super::block::Block;
 use super::frame::{self, SegmentStart};
 use super::layout::{HEAD_BLOCK_BYTES, Header, flags};
+use super::recover::UNKNOWN_TARGET;
 use super::{EntryId, HardState, Identity};
 
 /// The state of the WAL as of the last submitted block.
@@ -59,7 +60,11 @@ impl Tail {
     /// `durable_upto` is `None` if the WAL is written without syncing.
     pub fn finish_block(&mut self, block: Block, durable_upto: Option<u64>) -> Bytes {
         let no_fsync = if durable_upto.is_none() { flags::NO_FSYNC } else { 0 };
-        let recovering = if block.recovery_target.is_some() { flags::RECOVERING } else { 0 };
+        let recovering = match block.recovery_target {
+            None => 0,
+            Some(UNKNOWN_TARGET) => flags::RECOVERING | flags::UNKNOWN_LOSS,
+            Some(_) => flags::RECOVERING,
+        };
         let after_conf_state = if self.after_conf_state { flags::AFTER_CONF_STATE } else { 0 };
         let header = Header {
             flags: block.flags | recovering | no_fsync | after_conf_state,

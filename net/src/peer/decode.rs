@@ -147,12 +147,23 @@ fn payload(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Payload> {
         }
         Body::Heartbeat => {
             let body = envelope.body_as_heartbeat()?;
-            Payload::Heartbeat { commit: LogIndex(body.commit()), round: ReadRound(body.round()) }
+            Payload::Heartbeat {
+                commit: LogIndex(body.commit()),
+                match_index: LogIndex(body.match_index()),
+                match_term: Term(body.match_term()),
+                round: ReadRound(body.round()),
+            }
         }
         Body::HeartbeatReply => {
             Payload::HeartbeatReply { round: ReadRound(envelope.body_as_heartbeat_reply()?.round()) }
         }
         Body::Snapshot => Payload::Snapshot { meta: snapshot(&envelope.body_as_snapshot()?) },
+        Body::TermRequest => Payload::TermRequest { nonce: envelope.body_as_term_request()?.nonce() },
+        Body::TermReport => {
+            let body = envelope.body_as_term_report()?;
+            let last_index = LogIndex(body.last_index());
+            Payload::TermReport { nonce: body.nonce(), last_index, recovering: body.recovering() }
+        }
         Body::TimeoutNow => Payload::TimeoutNow,
         Body::Propose => {
             let body = envelope.body_as_propose()?;

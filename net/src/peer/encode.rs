@@ -102,14 +102,24 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
                 }
             }
         }
-        Payload::Heartbeat { commit, round } => {
-            body!(builder, Heartbeat, HeartbeatArgs { commit: commit.0, round: round.0 })
+        Payload::Heartbeat { commit, match_index, match_term, round } => {
+            let (match_index, match_term) = (match_index.0, match_term.0);
+            body!(
+                builder,
+                Heartbeat,
+                HeartbeatArgs { commit: commit.0, round: round.0, match_index, match_term }
+            )
         }
         Payload::HeartbeatReply { round } => {
             body!(builder, HeartbeatReply, HeartbeatReplyArgs { round: round.0 })
         }
         Payload::Snapshot { meta } => {
             (fb::Body::Snapshot, snapshot(builder, meta).as_union_value(), Data::Many(&[]))
+        }
+        Payload::TermRequest { nonce } => body!(builder, TermRequest, TermRequestArgs { nonce: *nonce }),
+        Payload::TermReport { nonce, last_index, recovering } => {
+            let (nonce, last_index, recovering) = (*nonce, last_index.0, *recovering);
+            body!(builder, TermReport, TermReportArgs { nonce, last_index, recovering })
         }
         Payload::TimeoutNow => body!(builder, TimeoutNow, TimeoutNowArgs {}),
         Payload::Propose { number, kind: entry_kind, data } => {

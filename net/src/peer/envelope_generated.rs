@@ -90,10 +90,10 @@ impl ::flatbuffers::SimpleToVerifyInSlice for Kind {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_BODY: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_BODY: u8 = 24;
+pub const ENUM_MAX_BODY: u8 = 26;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_BODY: [Body; 25] = [
+pub const ENUM_VALUES_BODY: [Body; 27] = [
   Body::NONE,
   Body::PreVote,
   Body::PreVoteReply,
@@ -119,6 +119,8 @@ pub const ENUM_VALUES_BODY: [Body; 25] = [
   Body::TransferTaken,
   Body::HashQuestion,
   Body::HashAnswer,
+  Body::TermRequest,
+  Body::TermReport,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -151,9 +153,11 @@ impl Body {
   pub const TransferTaken: Self = Self(22);
   pub const HashQuestion: Self = Self(23);
   pub const HashAnswer: Self = Self(24);
+  pub const TermRequest: Self = Self(25);
+  pub const TermReport: Self = Self(26);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 24;
+  pub const ENUM_MAX: u8 = 26;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::NONE,
     Self::PreVote,
@@ -180,6 +184,8 @@ impl Body {
     Self::TransferTaken,
     Self::HashQuestion,
     Self::HashAnswer,
+    Self::TermRequest,
+    Self::TermReport,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -209,6 +215,8 @@ impl Body {
       Self::TransferTaken => Some("TransferTaken"),
       Self::HashQuestion => Some("HashQuestion"),
       Self::HashAnswer => Some("HashAnswer"),
+      Self::TermRequest => Some("TermRequest"),
+      Self::TermReport => Some("TermReport"),
       _ => None,
     }
   }
@@ -1404,6 +1412,8 @@ impl<'a> ::flatbuffers::Follow<'a> for Heartbeat<'a> {
 impl<'a> Heartbeat<'a> {
   pub const VT_COMMIT: ::flatbuffers::VOffsetT = 4;
   pub const VT_ROUND: ::flatbuffers::VOffsetT = 6;
+  pub const VT_MATCH_INDEX: ::flatbuffers::VOffsetT = 8;
+  pub const VT_MATCH_TERM: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1415,6 +1425,8 @@ impl<'a> Heartbeat<'a> {
     args: &'args HeartbeatArgs
   ) -> ::flatbuffers::WIPOffset<Heartbeat<'bldr>> {
     let mut builder = HeartbeatBuilder::new(_fbb);
+    builder.add_match_term(args.match_term);
+    builder.add_match_index(args.match_index);
     builder.add_round(args.round);
     builder.add_commit(args.commit);
     builder.finish()
@@ -1435,6 +1447,20 @@ impl<'a> Heartbeat<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Heartbeat::VT_ROUND, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn match_index(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Heartbeat::VT_MATCH_INDEX, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn match_term(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Heartbeat::VT_MATCH_TERM, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Heartbeat<'_> {
@@ -1445,6 +1471,8 @@ impl ::flatbuffers::Verifiable for Heartbeat<'_> {
     v.visit_table(pos)?
      .visit_field::<u64>("commit", Self::VT_COMMIT, false)?
      .visit_field::<u64>("round", Self::VT_ROUND, false)?
+     .visit_field::<u64>("match_index", Self::VT_MATCH_INDEX, false)?
+     .visit_field::<u64>("match_term", Self::VT_MATCH_TERM, false)?
      .finish();
     Ok(())
   }
@@ -1452,6 +1480,8 @@ impl ::flatbuffers::Verifiable for Heartbeat<'_> {
 pub struct HeartbeatArgs {
     pub commit: u64,
     pub round: u64,
+    pub match_index: u64,
+    pub match_term: u64,
 }
 impl<'a> Default for HeartbeatArgs {
   #[inline]
@@ -1459,6 +1489,8 @@ impl<'a> Default for HeartbeatArgs {
     HeartbeatArgs {
       commit: 0,
       round: 0,
+      match_index: 0,
+      match_term: 0,
     }
   }
 }
@@ -1475,6 +1507,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HeartbeatBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_round(&mut self, round: u64) {
     self.fbb_.push_slot::<u64>(Heartbeat::VT_ROUND, round, 0);
+  }
+  #[inline]
+  pub fn add_match_index(&mut self, match_index: u64) {
+    self.fbb_.push_slot::<u64>(Heartbeat::VT_MATCH_INDEX, match_index, 0);
+  }
+  #[inline]
+  pub fn add_match_term(&mut self, match_term: u64) {
+    self.fbb_.push_slot::<u64>(Heartbeat::VT_MATCH_TERM, match_term, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HeartbeatBuilder<'a, 'b, A> {
@@ -1496,6 +1536,8 @@ impl ::core::fmt::Debug for Heartbeat<'_> {
     let mut ds = f.debug_struct("Heartbeat");
       ds.field("commit", &self.commit());
       ds.field("round", &self.round());
+      ds.field("match_index", &self.match_index());
+      ds.field("match_term", &self.match_term());
       ds.finish()
   }
 }
@@ -2156,6 +2198,232 @@ impl ::core::fmt::Debug for ReadIndexReply<'_> {
     let mut ds = f.debug_struct("ReadIndexReply");
       ds.field("round", &self.round());
       ds.field("index", &self.index());
+      ds.finish()
+  }
+}
+pub enum TermRequestOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct TermRequest<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for TermRequest<'a> {
+  type Inner = TermRequest<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> TermRequest<'a> {
+  pub const VT_NONCE: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    TermRequest { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args TermRequestArgs
+  ) -> ::flatbuffers::WIPOffset<TermRequest<'bldr>> {
+    let mut builder = TermRequestBuilder::new(_fbb);
+    builder.add_nonce(args.nonce);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn nonce(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TermRequest::VT_NONCE, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for TermRequest<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("nonce", Self::VT_NONCE, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct TermRequestArgs {
+    pub nonce: u64,
+}
+impl<'a> Default for TermRequestArgs {
+  #[inline]
+  fn default() -> Self {
+    TermRequestArgs {
+      nonce: 0,
+    }
+  }
+}
+
+pub struct TermRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TermRequestBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_nonce(&mut self, nonce: u64) {
+    self.fbb_.push_slot::<u64>(TermRequest::VT_NONCE, nonce, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TermRequestBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    TermRequestBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<TermRequest<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for TermRequest<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("TermRequest");
+      ds.field("nonce", &self.nonce());
+      ds.finish()
+  }
+}
+pub enum TermReportOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct TermReport<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for TermReport<'a> {
+  type Inner = TermReport<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> TermReport<'a> {
+  pub const VT_NONCE: ::flatbuffers::VOffsetT = 4;
+  pub const VT_LAST_INDEX: ::flatbuffers::VOffsetT = 6;
+  pub const VT_RECOVERING: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    TermReport { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args TermReportArgs
+  ) -> ::flatbuffers::WIPOffset<TermReport<'bldr>> {
+    let mut builder = TermReportBuilder::new(_fbb);
+    builder.add_last_index(args.last_index);
+    builder.add_nonce(args.nonce);
+    builder.add_recovering(args.recovering);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn nonce(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TermReport::VT_NONCE, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn last_index(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TermReport::VT_LAST_INDEX, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn recovering(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(TermReport::VT_RECOVERING, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for TermReport<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("nonce", Self::VT_NONCE, false)?
+     .visit_field::<u64>("last_index", Self::VT_LAST_INDEX, false)?
+     .visit_field::<bool>("recovering", Self::VT_RECOVERING, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct TermReportArgs {
+    pub nonce: u64,
+    pub last_index: u64,
+    pub recovering: bool,
+}
+impl<'a> Default for TermReportArgs {
+  #[inline]
+  fn default() -> Self {
+    TermReportArgs {
+      nonce: 0,
+      last_index: 0,
+      recovering: false,
+    }
+  }
+}
+
+pub struct TermReportBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TermReportBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_nonce(&mut self, nonce: u64) {
+    self.fbb_.push_slot::<u64>(TermReport::VT_NONCE, nonce, 0);
+  }
+  #[inline]
+  pub fn add_last_index(&mut self, last_index: u64) {
+    self.fbb_.push_slot::<u64>(TermReport::VT_LAST_INDEX, last_index, 0);
+  }
+  #[inline]
+  pub fn add_recovering(&mut self, recovering: bool) {
+    self.fbb_.push_slot::<bool>(TermReport::VT_RECOVERING, recovering, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TermReportBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    TermReportBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<TermReport<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for TermReport<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("TermReport");
+      ds.field("nonce", &self.nonce());
+      ds.field("last_index", &self.last_index());
+      ds.field("recovering", &self.recovering());
       ds.finish()
   }
 }
@@ -3723,6 +3991,34 @@ impl<'a> Envelope<'a> {
     }
   }
 
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_term_request(&self) -> Option<TermRequest<'a>> {
+    if self.body_type() == Body::TermRequest {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { TermRequest::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_term_report(&self) -> Option<TermReport<'a>> {
+    if self.body_type() == Body::TermReport {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { TermReport::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
 }
 
 impl ::flatbuffers::Verifiable for Envelope<'_> {
@@ -3760,6 +4056,8 @@ impl ::flatbuffers::Verifiable for Envelope<'_> {
           Body::TransferTaken => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TransferTaken>>("Body::TransferTaken", pos),
           Body::HashQuestion => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashQuestion>>("Body::HashQuestion", pos),
           Body::HashAnswer => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashAnswer>>("Body::HashAnswer", pos),
+          Body::TermRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermRequest>>("Body::TermRequest", pos),
+          Body::TermReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermReport>>("Body::TermReport", pos),
           _ => Ok(()),
         }
      })?
@@ -3999,6 +4297,20 @@ impl ::core::fmt::Debug for Envelope<'_> {
         },
         Body::HashAnswer => {
           if let Some(x) = self.body_as_hash_answer() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::TermRequest => {
+          if let Some(x) = self.body_as_term_request() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::TermReport => {
+          if let Some(x) = self.body_as_term_report() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")

@@ -100,7 +100,13 @@ fn payload() -> impl Strategy<Value = Payload> {
         (outcome, round(), any::<bool>()).prop_map(|(outcome, round, counts_for_quorum)| {
             Payload::AppendReply { outcome, round, counts_for_quorum }
         }),
-        (index(), round()).prop_map(|(commit, round)| Payload::Heartbeat { commit, round }),
+        (index(), index(), term(), round()).prop_map(|(commit, match_index, match_term, round)| {
+            Payload::Heartbeat { commit, match_index, match_term, round }
+        }),
+        any::<u64>().prop_map(|nonce| Payload::TermRequest { nonce }),
+        (any::<u64>(), index(), any::<bool>()).prop_map(|(nonce, last_index, recovering)| {
+            Payload::TermReport { nonce, last_index, recovering }
+        }),
         round().prop_map(|round| Payload::HeartbeatReply { round }),
         snapshot().prop_map(|meta| Payload::Snapshot { meta }),
         Just(Payload::TimeoutNow),
@@ -313,7 +319,7 @@ fn one_of_each() -> Vec<Message> {
             round,
             counts_for_quorum: false,
         },
-        Payload::Heartbeat { commit: LogIndex(999), round },
+        Payload::Heartbeat { commit: LogIndex(999), match_index: LogIndex(0), match_term: Term(0), round },
         Payload::HeartbeatReply { round },
         Payload::Snapshot { meta: meta.clone() },
         Payload::TimeoutNow,

@@ -99,7 +99,15 @@ fn payload() -> impl Strategy<Value = Payload> {
         append(),
         append_reply(),
         append_reply(),
-        (index(), round()).prop_map(|(commit, round)| Payload::Heartbeat { commit, round }),
+        (index(), index(), term(), round()).prop_map(|(commit, match_index, match_term, round)| {
+            Payload::Heartbeat { commit, match_index, match_term, round }
+        }),
+        (0u64..2).prop_map(|nonce| Payload::TermRequest { nonce }),
+        (0u64..2, index(), any::<bool>()).prop_map(|(nonce, last_index, recovering)| Payload::TermReport {
+            nonce,
+            last_index,
+            recovering
+        }),
         round().prop_map(|round| Payload::HeartbeatReply { round }),
         snapshot(),
         Just(Payload::TimeoutNow),

@@ -73,6 +73,11 @@ enum Event {
     /// `(member, count)`: The member restarts after its disk has lost its most recent completed writes. The
     /// number of lost writes is `count` modulo 4.
     Corrupt(u8, u8),
+    /// `(member)`: The member restarts with an empty disk.
+    Wipe(u8),
+    /// `(member, count)`: The member restarts without its last `count` modulo 9 writes, and a peer tells it
+    /// that it has lost data.
+    RollBack(u8, u8),
     /// `(member)`: The member forwards a proposal to the leader.
     Forward(u8),
     /// `(member, peer)`: The transport reports to the member that its messages to `peer` are being lost.
@@ -110,6 +115,8 @@ fn event() -> impl Strategy<Value = Event> {
         1 => any::<u8>().prop_map(Event::Restart),
         1 => any::<u8>().prop_map(Event::Checkpoint),
         1 => (any::<u8>(), any::<u8>()).prop_map(|(id, count)| Event::Corrupt(id, count)),
+        1 => any::<u8>().prop_map(Event::Wipe),
+        1 => (any::<u8>(), any::<u8>()).prop_map(|(id, count)| Event::RollBack(id, count)),
         2 => any::<u8>().prop_map(Event::Forward),
         1 => (any::<u8>(), any::<u8>()).prop_map(|(id, peer)| Event::Unreachable(id, peer)),
         2 => any::<u8>().prop_map(Event::Isolate),
@@ -188,7 +195,11 @@ fn apply_event(cluster: &mut Cluster, saved_messages: &mut Vec<Message>, event: 
         }
         Event::Restart(id) => cluster.restart(pick(id)),
         Event::Checkpoint(id) => cluster.checkpoint(pick(id)),
-        Event::Corrupt(id, count) => corrupt(cluster, pick(id), count as usize % 4),
+        Event::Corrupt(id, _) | Event::Wipe(id) | Event::RollBack(id, _)
+            if !may_lose_data(cluster, pick(id)) => {}
+        Event::Corrupt(id, count) => cluster.corrupt(pick(id), count as usize % 4),
+        Event::Wipe(id) => cluster.wipe(pick(id)),
+        Event::RollBack(id, count) => cluster.roll_back(pick(id), count as usize % 9, true),
         Event::Forward(n) => {
             let id = pick(n);
             let _ = cluster.raft(id).forward(EntryKind::Normal, vec![Bytes::from_static(b"f")]);
@@ -205,14 +216,12 @@ fn apply_event(cluster: &mut Cluster, saved_messages: &mut Vec<Message>, event: 
     }
 }
 
-/// Corrupts the disk of `id`, unless there are too few voters or another member is still recovering. With two
+/// Returns whether there are enough voters, and no member other than `id` is still recovering. With two
 /// corrupt members, the cluster cannot tell which entries were acknowledged and must stop permanently.
-fn corrupt(cluster: &mut Cluster, id: u64, count: usize) {
+fn may_lose_data(cluster: &Cluster, id: u64) -> bool {
     let is_intact = |(other, node): (&u64, &Node)| *other == id || node.disk.recovering.is_none();
     let initial_members = cluster.nodes.keys().filter(|id| **id != JOINER).count();
-    if initial_members > 2 && cluster.nodes.iter().all(is_intact) {
-        cluster.corrupt(id, count);
-    }
+    initial_members > 2 && cluster.nodes.iter().all(is_intact)
 }
 
 fn step(cluster: &mut Cluster, bits: u8) {
@@ -260,6 +269,7 @@ fn assert_recovers(cluster: &mut Cluster) {
         let commit = cluster.nodes[&leader].raft.commit_index();
         let members = cluster.nodes[&leader].raft.conf_state().clone();
         let converged = members.members().all(|id| cluster.nodes[&id.0].raft.applied_index() == commit);
+        let converged = converged && members.members().all(|id| !cluster.nodes[&id.0].raft.is_recovering());
         if converged && commit == cluster.nodes[&leader].raft.last_index() && commit > LogIndex(0) {
             return;
         }

@@ -14,6 +14,7 @@ mod forward;
 mod frontend;
 mod frontend_handles;
 mod handlers;
+mod notices;
 mod peers;
 mod replica;
 mod spawn;

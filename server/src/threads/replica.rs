@@ -18,6 +18,7 @@ use engine::replica::{Fatal, Replica};
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
 use super::frontend_handles::FrontendHandles;
 use super::handlers::ReplicaHandler;
+use super::notices::log_notice;
 use super::peers::PeerSender;
 use super::write_priority::WritePriority;
 use crate::conn::Connections;
@@ -246,6 +247,9 @@ impl ReplicaThread {
             let now = Instant::now();
             if now >= replica_due {
                 replica_due = context.state.borrow_mut().store.handle_timeout(now);
+                while let Some(notice) = context.state.borrow_mut().store.poll_notice() {
+                    log_notice(&context.log, &notice);
+                }
                 context.wake();
             }
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());

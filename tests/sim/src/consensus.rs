@@ -11,6 +11,9 @@ use raft::{AppendOutcome, ConfState, LogIndex, MemberId, Payload, Raft, Role, Te
 
 use crate::call::FIRST_MEMBER_ID;
 
+/// The term of the entries that found a cluster. It has no election.
+const BOOTSTRAP_TERM: Term = Term(1);
+
 /// The last observed state of one node. It is kept across restarts.
 #[derive(Clone, Debug, Default)]
 struct NodeState {
@@ -160,7 +163,7 @@ impl ConsensusChecker {
         }
         if matches!(raft.role(), Role::Candidate | Role::Leader) {
             self.campaign_terms.insert(now.0);
-        } else if now.0 > known.term && !self.campaign_terms.contains(&now.0) {
+        } else if now.0 > known.term.max(BOOTSTRAP_TERM) && !self.campaign_terms.contains(&now.0) {
             return Err(format!(
                 "node {node} moved to term {}, in which no node has been a candidate",
                 now.0

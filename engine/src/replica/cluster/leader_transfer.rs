@@ -40,6 +40,9 @@ impl LeaderTransfers {
         if self.pending.len() >= PENDING_MAX {
             return Err(ApiError::TooManyRequests);
         }
+        if raft.is_follower_recovering(to) {
+            return Err(ApiError::BadLeaderTransferee);
+        }
         raft.transfer(to).map_err(|error| match error {
             TransferError::NotLeader { .. } => ApiError::NotLeader,
             TransferError::NotAVoter => ApiError::BadLeaderTransferee,

@@ -1,6 +1,7 @@
 //! Tracks which peers are active, from the messages and connections that this member receives.
 //!
-//! A peer is down once it has been silent for an election timeout. Membership changes, leader transfers,
+//! A peer is down once it has been silent for an election timeout. On the leader, it is also down while it is
+//! recovering from data loss, because it cannot complete a quorum. Membership changes, leader transfers,
 //! lease renewals, the corruption check and the NOSPACE alarm all use this information.
 
 use std::collections::BTreeMap;
@@ -47,6 +48,11 @@ impl PeerLiveness {
             activity.since = now;
         }
         activity.last = now;
+    }
+
+    /// Makes `peer` count as down until its next message.
+    pub fn mark_down(&mut self, peer: u64) {
+        self.activity.remove(&peer);
     }
 
     pub fn on_connected(&mut self, now: Instant, peer: u64) {

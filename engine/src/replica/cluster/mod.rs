@@ -10,6 +10,7 @@ pub mod leader;
 pub mod leader_transfer;
 pub mod liveness;
 pub mod local_member;
+pub mod recovery;
 
 use super::Config;
 use conf_change::{ActiveConf, ConfChanges};
@@ -18,6 +19,7 @@ use leader::LeaderTracker;
 use leader_transfer::LeaderTransfers;
 use liveness::PeerLiveness;
 use local_member::LocalMember;
+use recovery::RecoveryMonitor;
 
 /// The cluster components of one replica.
 #[derive(Debug)]
@@ -29,6 +31,7 @@ pub struct Cluster {
     pub leader: LeaderTracker,
     pub leader_transfers: LeaderTransfers,
     pub disk_stall: DiskStallMonitor,
+    pub recovery: RecoveryMonitor,
 }
 
 impl Cluster {
@@ -42,6 +45,7 @@ impl Cluster {
             leader: LeaderTracker::new(config),
             leader_transfers: LeaderTransfers::default(),
             disk_stall: DiskStallMonitor::new(config),
+            recovery: RecoveryMonitor::default(),
         }
     }
 }

@@ -5,10 +5,9 @@
 //! only the metadata tables, the one unfinished chunk of the history, and the WAL. The replica's first
 //! iterations apply the WAL entries after the checkpoint.
 //!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. Applied changes
-//! are *published* when they become visible to readers, as a new version of the store. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
+//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
+//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -34,7 +33,7 @@ use super::read_index::Reads;
 use super::snapshot::receive::SnapshotReceiver;
 use super::snapshot::send::SnapshotSender;
 use super::view::ViewPublisher;
-use super::{Config, Replica, WritableStore};
+use super::{Config, NoOtherVoter, Replica, WritableStore};
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
 use crate::disk::{Disk, FileName};
@@ -80,6 +79,9 @@ pub enum Error {
     /// A Raft snapshot received from the leader cannot be installed.
     #[error("{0}")]
     Snapshot(install::Error),
+    /// [`Config::has_lost_data`] is set for the only voter of a cluster.
+    #[error("{0}")]
+    NoOtherVoter(NoOtherVoter),
 }
 
 impl Error {
@@ -92,6 +94,7 @@ impl Error {
             // A gap means that the index has lost the checkpoint from which the WAL continues.
             Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. }) => true,
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
+            Error::NoOtherVoter(_) => false,
         }
     }
 
@@ -134,7 +137,7 @@ pub struct OpenedReplica {
 /// Returns an error if a file cannot be read or written, is corrupt, or does not match the other files. See
 /// [`Error::is_full`] for the case that can be retried.
 pub fn open(
-    config: Config,
+    mut config: Config,
     disk: &mut dyn Disk,
     mapping: Option<&dyn Fn() -> std::io::Result<File>>,
     nonce: u64,
@@ -142,6 +145,7 @@ pub fn open(
 ) -> Result<OpenedReplica, Error> {
     let mut warnings = Vec::new();
     let mut discarded = None;
+    config.raft.nonce = nonce;
     let installed = match install::install(disk, config.index_limits) {
         Err(error @ install::Error::Corrupt(_)) => {
             install::discard(disk).map_err(Error::Snapshot)?;
@@ -171,8 +175,14 @@ pub fn open(
     let OpenedStore { mut store, loader, leases, members } =
         open_store(&config, disk, opened.writer, checkpoint)?;
     let applied = checkpoint.map_or(EntryId::default(), |meta| meta.applied);
-    let recovered = recover(&config, disk, applied, members.as_ref())?;
-    if recovered.fresh && (applied.index > 0 || config.has_served) {
+    let mut recovered = recover(&config, disk, applied, members.as_ref())?;
+    if config.has_lost_data && !recovered.has_unknown_loss() {
+        if newest_voters(&config, &recovered, members.clone())? == Voters::Single {
+            return Err(Error::NoOtherVoter(NoOtherVoter));
+        }
+        recovered.mark_unknown_loss();
+    }
+    if recovered.fresh && !config.has_lost_data && (applied.index > 0 || config.has_served) {
         return Err(Error::Mismatch(format!(
             "the WAL is missing, but this member has been started before (its index includes the entries up \
              to {}). Restore the WAL directory that belongs to this data directory",
@@ -196,7 +206,7 @@ pub fn open(
         raft.campaign();
     }
     let replica = Replica {
-        log: RaftLog::new(wal, &recovered.hard_state, raft.is_recovering()),
+        log: RaftLog::new(wal, &recovered.hard_state),
         raft,
         store,
         loader: CacheLoader::new(loader),
@@ -242,10 +252,13 @@ fn recover(
         recovered => return recovered.map_err(Error::Wal),
     };
     // Voters may have joined since the last checkpoint. If the WAL shows that, they can supply the missing
-    // entries.
+    // entries. A member that is rebuilding its log after an unknown loss passes through old configurations,
+    // in which it may have been the only voter.
     let recovered = wal::recover(disk, identity, applied, Voters::Multiple).ok();
-    let has_other_voters =
-        |recovered: &Recovered| newest_voters(config, recovered, members.cloned()) == Ok(Voters::Multiple);
+    let has_other_voters = |recovered: &Recovered| {
+        recovered.has_unknown_loss()
+            || newest_voters(config, recovered, members.cloned()) == Ok(Voters::Multiple)
+    };
     recovered.filter(has_other_voters).ok_or(Error::Wal(error))
 }
 
@@ -337,12 +350,15 @@ fn open_raft(
         let raft = Raft::bootstrap(config.raft.clone(), initial_members).map_err(Error::Raft)?;
         return Ok((raft, 0));
     }
-    // A joining member has an empty configuration until the leader sends one.
-    let initial_members = ConfState::new(config.initial_members.iter().map(|member| MemberId(member.id)), []);
+    // A joining member has an empty configuration until the leader sends one. So does a member that has lost
+    // everything, because the membership may have changed since the cluster was founded.
+    let initial_members = config.initial_members.iter().filter(|_| !recovered.has_unknown_loss());
+    let initial_members = ConfState::new(initial_members.map(|member| MemberId(member.id)), []);
     let IndexedConfState { conf_state, index } =
         newest.unwrap_or(IndexedConfState { conf_state: initial_members, index: 0 });
     let recovering = match recovered.status {
         RecoveryStatus::Intact => None,
+        _ if recovered.has_unknown_loss() => Some(RecoveryTarget::UNKNOWN),
         RecoveryStatus::Recovering { recovery_target: acknowledged } if conf_state.voters == [local_id] => {
             return Err(Error::Mismatch(format!(
                 "the WAL has lost acknowledged entries up to index {}, and there is no other voter to \
@@ -365,7 +381,6 @@ fn open_raft(
         boundary_index: LogIndex(recovered.boundary.index),
         boundary_term: Term(recovered.boundary.term),
         entries: recovered.entries.iter().map(raft_entry).collect::<Result<_, _>>()?,
-        incarnation: recovered.incarnation,
         recovering,
     };
     Ok((Raft::new(config.raft.clone(), restored).map_err(Error::Raft)?, index))

@@ -127,6 +127,10 @@ impl SnapshotReceiver {
             return ack(Seq(u64::MAX));
         }
         let Some(chunk) = SnapshotChunk::decode(bytes) else { return };
+        if matches!(&chunk, SnapshotChunk::Header(header) if header.applied.term != meta.term.0) {
+            // Raft validates only the term in its own message, but the header's term is the one installed.
+            return;
+        }
         let spool = match &mut self.spool {
             Some(spool) if spool.transfer_id == transfer_id && spool.meta.from.0 == from => spool,
             _ if chunk.start() != Seq(0) => return ack(Seq(0)),

@@ -1,7 +1,5 @@
 //! Fixtures for testing the replica's components without a replica. The local member is member 1 of the
 //! voters 1, 2 and 3.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process.
 
 use std::time::{Duration, Instant};
 
@@ -56,7 +54,6 @@ pub fn follower() -> Raft {
         boundary_index: LogIndex(0),
         boundary_term: Term(0),
         entries: Vec::new(),
-        incarnation: 1,
         recovering: None,
     };
     Raft::new(config().raft, restored).unwrap()

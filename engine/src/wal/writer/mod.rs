@@ -246,6 +246,18 @@ impl Writer {
         self.push_hard_state(position, self.hard_state);
     }
 
+    /// Records that the member has lost an unknown amount of data. Recovery reports
+    /// [`UNKNOWN_TARGET`](super::recover::UNKNOWN_TARGET) until [`Writer::push_recovered`] is durable.
+    pub fn push_unknown_loss(&mut self, position: u64) {
+        self.recovery_target = Some(super::recover::UNKNOWN_TARGET);
+        self.push_hard_state(position, self.hard_state);
+    }
+
+    /// Returns the recovery target as of the latest push, or `None` if the member is not recovering.
+    pub fn recovery_target(&self) -> Option<EntryId> {
+        self.recovery_target
+    }
+
     /// Writes the final block of a graceful shutdown. It tells the next recovery that the WAL ends here.
     pub fn push_shutdown(&mut self, position: u64) {
         self.close_open_block();

@@ -86,11 +86,17 @@ impl Invariants {
         self.corrupted.insert(id);
     }
 
+    /// Stops checking invariant 19 for what `id` has acknowledged so far, because it cannot know of its loss.
+    pub fn forget_acknowledgements(&mut self, id: u64) {
+        self.acknowledged.remove(&id);
+    }
+
     /// Checks the current state of `id`, and records it for comparison with its next state.
     pub fn on_state(&mut self, id: u64, raft: &Raft, disk: &Disk, config: &Config) {
         let status = raft.status();
         self.check_monotonic_state(id, raft, &status);
         self.record_committed(id, raft);
+        assert!(!status.recovering || self.corrupted.contains(&id), "member {id} recovers without a loss");
         if raft.is_leader() {
             // Invariant 1: each term has at most one leader.
             let leader = *self.leaders.entry(raft.term()).or_insert(id);

@@ -40,9 +40,8 @@ pub struct Cluster {
 pub struct Node {
     pub raft: Raft,
     pub disk: Disk,
-    /// The writes in flight, each with a flag that is set if the member was recovering when the write
-    /// started.
-    writes: VecDeque<(Append, bool)>,
+    /// The writes in flight, each with the member's recovery target when the write started.
+    writes: VecDeque<(Append, Option<RecoveryTarget>)>,
     /// Whether [`Cluster::observe`] applies committed entries automatically.
     pub auto_apply: bool,
     /// Whether the disk is stalled. Its writes then start and complete only on explicit request.
@@ -127,10 +126,11 @@ impl Cluster {
             boundary_index: disk.boundary.0,
             boundary_term: disk.boundary.1,
             entries: disk.entries.clone(),
-            incarnation: disk.incarnation,
             recovering: disk.recovering,
         };
-        let raft = Raft::new(self.config(id), restored).unwrap();
+        // The nonce is derived from the incarnation, which the harness keeps even if the disk is lost.
+        let config = Config { nonce: disk.incarnation << 40, ..self.config(id) };
+        let raft = Raft::new(config, restored).unwrap();
         self.insert(id, raft, Disk { incarnation: disk.incarnation + 1, ..disk });
     }
 
@@ -206,7 +206,7 @@ impl Cluster {
         self.log(trace::append(id, &write));
         let node = &self.nodes[&id];
         self.invariants.on_write(id, &node.raft, &node.disk, &write);
-        let recovering = node.raft.status().recovering;
+        let recovering = node.raft.recovery_target();
         self.node(id).writes.push_back((write, recovering));
         true
     }
@@ -218,9 +218,7 @@ impl Cluster {
         let position = write.position;
         let installed = write.snapshot.as_ref().map(|meta| meta.index);
         node.disk.write(write);
-        if !recovering {
-            node.disk.recovering = None;
-        }
+        node.disk.recovering = recovering;
         node.raft.persisted(position);
         if let Some(index) = installed {
             node.raft.applied(index);
@@ -329,6 +327,28 @@ impl Cluster {
         self.invariants.on_corruption(id);
         self.restore(id, disk);
         self.observe(id);
+    }
+
+    /// Crashes `id` and restarts it with an empty disk. It knows that it has run before.
+    pub fn wipe(&mut self, id: u64) {
+        let incarnation = self.kill(id).incarnation;
+        self.invariants.on_corruption(id);
+        self.start(id, Disk { incarnation, recovering: Some(RecoveryTarget::UNKNOWN), ..Disk::default() });
+    }
+
+    /// Crashes `id`, undoes its `count` most recent completed writes, and restarts it. Unlike after
+    /// [`Cluster::corrupt`], the disk shows no sign of the loss.
+    ///
+    /// If `is_reported` is true, the member is told of the loss at once, as by a peer's handshake. Otherwise
+    /// only the leader's heartbeat can reveal it.
+    pub fn roll_back(&mut self, id: u64, count: usize, is_reported: bool) {
+        let disk = self.kill(id);
+        let recovering = if is_reported { Some(RecoveryTarget::UNKNOWN) } else { disk.recovering };
+        self.invariants.on_corruption(id);
+        if !is_reported {
+            self.invariants.forget_acknowledgements(id);
+        }
+        self.start(id, Disk { recovering, ..disk.corrupted(count) });
     }
 
     /// Makes the applied state of `id` durable and deletes the entries that it covers from the disk. This has

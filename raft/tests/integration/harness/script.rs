@@ -32,6 +32,8 @@
 //! | `unreachable 1 2` | reports to member 1 that its messages to member 2 are being lost |
 //! | `restart 1`, `kill 1`, `start 1` | crashes and restarts a member; only crashes it; starts it again |
 //! | `corrupt 1 2` | restarts member 1 without its 2 most recent completed writes |
+//! | `wipe 1` | restarts member 1 with an empty disk, in the recovering state |
+//! | `roll-back 1 2` | works like `corrupt`, but member 1 does not know that it has lost anything |
 //! | `checkpoint 1`, `compact 1 7` | makes the applied state durable; compacts the log up to index 7 |
 //! | `pause-apply 1`, `resume-apply 1` | stops or resumes applying committed entries |
 //! | `status`, `clear-trace` | traces the state of every member; discards this block's trace so far |
@@ -219,6 +221,10 @@ fn execute_on_member(cluster: &mut Cluster, line: &str, words: &[&str]) {
         }
         "restart" => cluster.restart(id),
         "corrupt" => cluster.corrupt(id, number(2).expect("the number of writes is missing") as usize),
+        "wipe" => cluster.wipe(id),
+        "roll-back" => {
+            cluster.roll_back(id, number(2).expect("the number of writes is missing") as usize, false)
+        }
         "checkpoint" => cluster.checkpoint(id),
         "unreachable" => cluster.unreachable(id, number(2).expect("the peer ID is missing")),
         "compact" => cluster.raft(id).compact(LogIndex(number(2).expect("the index is missing"))),

@@ -78,10 +78,14 @@ fn format_payload(payload: &Payload) -> String {
                 }
             }
         }
-        Payload::Heartbeat { commit, round } => format!("Heartbeat commit {commit} round {round}"),
+        Payload::Heartbeat { commit, round, .. } => format!("Heartbeat commit {commit} round {round}"),
         Payload::HeartbeatReply { round } => format!("HeartbeatReply round {round}"),
         Payload::Snapshot { meta } => {
             format!("Snapshot {}/{} members {}", meta.index, meta.term, members(&meta.conf_state))
+        }
+        Payload::TermRequest { .. } => "TermRequest".into(),
+        Payload::TermReport { last_index, recovering, .. } => {
+            format!("TermReport last {last_index}{}", if *recovering { " recovering" } else { "" })
         }
         Payload::TimeoutNow => "TimeoutNow".into(),
         Payload::Propose { data, .. } => format!("Propose {} entries", data.len()),

@@ -121,7 +121,7 @@ cases! {
         if_addressed_to_another_member: (|m| m.to = MemberId(3), StepError::Misdelivered);
         if_sent_by_the_receiver: (|m| m.from = MemberId(1), StepError::Misdelivered);
         if_the_sender_id_is_zero: (|m| m.from = MemberId(0), StepError::Misdelivered);
-        if_the_term_is_out_of_range: (|m| m.term = Term(u64::MAX), StepError::Malformed);
+        if_the_term_is_out_of_range: (|m| m.term = Term(u64::MAX), StepError::TermTooHigh { term: Term(u64::MAX) });
         if_the_index_is_out_of_range:
             (|m| m.payload = append((u64::MAX, 1), vec![], 0), StepError::Malformed);
         if_entries_leave_a_gap:

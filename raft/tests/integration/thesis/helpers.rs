@@ -123,7 +123,8 @@ pub fn append(prev: (u64, u64), entries: Vec<Entry>, commit: u64) -> Payload {
 }
 
 pub fn heartbeat(commit: u64) -> Payload {
-    Payload::Heartbeat { commit: LogIndex(commit), round: ReadRound(0) }
+    let (match_index, match_term) = (LogIndex(0), Term(0));
+    Payload::Heartbeat { commit: LogIndex(commit), match_index, match_term, round: ReadRound(0) }
 }
 
 pub fn snapshot(index: u64, term: u64) -> Payload {

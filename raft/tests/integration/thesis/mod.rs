@@ -11,3 +11,4 @@ mod reads;
 mod recovering;
 mod replication;
 mod safety;
+mod unknown_loss;

@@ -1,8 +1,7 @@
 //! Safety (§3.6): the election restriction and the commit rule. This module also checks that forwarded
 //! proposals are appended at most once.
 //!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A member's
-//! *incarnation* is the number of times that it has been started before.
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use super::helpers::*;
 
@@ -96,12 +95,12 @@ fn duplicated_forward_is_proposed_once() {
 }
 
 #[test]
-fn forward_sequence_numbers_increase_across_restarts() {
-    let forwarded = |incarnation: u64| {
+fn forwards_are_accepted_from_a_process_run_with_lower_numbers() {
+    let forwarded = |nonce: u64| {
         let conf_state = ConfState::new((1..=3).map(MemberId), []);
         let hard_state = HardState { term: Term(2), ..HardState::default() };
-        let restored = Restored { hard_state, conf_state, incarnation, ..Restored::default() };
-        let mut raft = Raft::new(Config::new(MemberId(1), 3), restored).unwrap();
+        let restored = Restored { hard_state, conf_state, ..Restored::default() };
+        let mut raft = Raft::new(Config { nonce, ..Config::new(MemberId(1), 3) }, restored).unwrap();
         step(&mut raft, 2, 2, heartbeat(0));
         raft.forward(EntryKind::Normal, vec![Bytes::from_static(b"put")]).unwrap();
         let number = |message: &Message| match message.payload {
@@ -110,5 +109,10 @@ fn forward_sequence_numbers_increase_across_restarts() {
         };
         run(&mut raft).iter().find_map(number).unwrap()
     };
-    assert!(forwarded(0) < forwarded(1) && forwarded(1) < forwarded(2));
+    let mut raft = leader(3, 2, &[1]);
+    for (nonce, last_index) in [(9 << 40, 3), (5 << 40, 4), (9 << 40, 4), (5 << 40, 4)] {
+        let data = vec![Bytes::from_static(b"put")];
+        step(&mut raft, 2, 2, Payload::Propose { number: forwarded(nonce), kind: EntryKind::Normal, data });
+        assert_eq!(raft.last_index(), LogIndex(last_index));
+    }
 }

@@ -182,6 +182,12 @@ metrics! {
         heartbeat_send_failures: IntCounter, "etcd_server_heartbeat_send_failures_total",
             "Number of heartbeats that this member sent late as leader, after two heartbeat intervals had \
              passed. Each follower counts separately.";
+        recovering: OptionalGauge, "kontiki_raft_recovering",
+            "1 while this member has lost acknowledged data and does not count toward a quorum, otherwise 0.";
+        recovering_followers: OptionalGauge, "kontiki_raft_recovering_followers",
+            "On the leader, the number of followers that are recovering from data loss. Otherwise 0.";
+        terms_rejected: IntCounter, "kontiki_raft_terms_rejected_total",
+            "Number of peer messages that were rejected because their term was more than 2^32 ahead.";
     }
     "Peers" {
         peer_round_trip: HistogramVec(labels: &["To"], buckets: ROUND_TRIP),
@@ -383,6 +389,9 @@ impl Metrics {
         self.compact_revision.set(status.compact_revision.0 as f64);
         set_total(&self.compacted_keys, status.compacted_keys);
         set_total(&self.heartbeat_send_failures, status.heartbeats_late);
+        self.recovering.set_flag(status.is_recovering);
+        self.recovering_followers.set(status.recovering_followers as f64);
+        set_total(&self.terms_rejected, status.terms_rejected);
         set_total(&self.proposals_failed, status.proposals_failed);
         set_total(&self.slow_read_indexes, status.read_indexes_slow);
         set_total(&self.read_indexes_failed, status.read_indexes_failed);

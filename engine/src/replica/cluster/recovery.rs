@@ -1,0 +1,150 @@
+//! Tells the operator about lost data and rejected terms.
+//!
+//! Raft decides when a member is recovering from data loss. This component observes those decisions, on the
+//! member itself and on its leader, and turns them into a limited number of [`Notice`]s for the driver to log.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use raft::Raft;
+
+/// Minimum time between two notices about a condition that persists.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Maximum number of notices that wait for the driver. Further ones are dropped.
+const NOTICES_MAX: usize = 64;
+
+/// An event that the driver should log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// This member has lost an unknown amount of data, and has started to recover.
+    DataLost,
+    /// This member is still recovering. The notice is repeated every ten seconds.
+    StillRecovering {
+        /// The voters that have to report their term. If there are none, the member is waiting for a leader
+        /// or is catching up with it.
+        awaited_voters: Vec<u64>,
+    },
+    /// This member has finished recovering.
+    Recovered,
+    /// The follower with this ID has reported to this leader that it lost data.
+    FollowerLostData(u64),
+    /// The follower with this ID counts toward the quorum again.
+    FollowerRecovered(u64),
+    /// A message was rejected because its term is too far ahead. At most one notice is produced in ten
+    /// seconds.
+    TermRejected {
+        /// The member ID of the sender.
+        from: u64,
+        /// The term of the message.
+        term: u64,
+    },
+}
+
+/// The error returned when the only voter of a cluster has lost data, which no other member can replace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this member has lost data that it had acknowledged, and its data directory names no other voter to \
+     recover it from. If the cluster has other members, run `etcdctl member remove` for this one and add it \
+     again with an empty data directory. Otherwise run `kontiki utl snapshot restore` with a backup"
+)]
+pub struct NoOtherVoter;
+
+/// The recoveries in progress, and the notices that the driver has not taken yet.
+#[derive(Debug, Default)]
+pub struct RecoveryMonitor {
+    /// While this member recovers from an unknown loss, the time of the last notice about it.
+    reported_at: Option<Instant>,
+    recovering_followers: BTreeSet<u64>,
+    term_rejected_at: Option<Instant>,
+    rejected_term_count: u64,
+    notices: VecDeque<Notice>,
+}
+
+impl RecoveryMonitor {
+    /// Observes this member's own state. The replica calls this on every tick.
+    pub fn on_tick(&mut self, now: Instant, raft: &Raft) {
+        self.recovering_followers.retain(|follower| raft.matched(raft::MemberId(*follower)).is_some());
+        let notice = match (self.reported_at, raft.has_unknown_loss()) {
+            (None, true) => Notice::DataLost,
+            (Some(at), true) if now >= at + REPEAT_INTERVAL => {
+                let awaited_voters = raft.awaited_voters().iter().map(|voter| voter.0).collect();
+                Notice::StillRecovering { awaited_voters }
+            }
+            (Some(_), false) => Notice::Recovered,
+            _ => return,
+        };
+        self.reported_at = raft.has_unknown_loss().then_some(now);
+        self.push(notice);
+    }
+
+    /// Records on the leader whether `follower` is recovering, after a message from it.
+    pub fn on_follower(&mut self, follower: u64, is_recovering: bool) {
+        if is_recovering && self.recovering_followers.insert(follower) {
+            self.push(Notice::FollowerLostData(follower));
+        } else if !is_recovering && self.recovering_followers.remove(&follower) {
+            self.push(Notice::FollowerRecovered(follower));
+        }
+    }
+
+    pub fn on_term_rejected(&mut self, now: Instant, from: u64, term: u64) {
+        self.rejected_term_count += 1;
+        if self.term_rejected_at.is_none_or(|at| now >= at + REPEAT_INTERVAL) {
+            self.term_rejected_at = Some(now);
+            self.push(Notice::TermRejected { from, term });
+        }
+    }
+
+    pub fn recovering_follower_count(&self) -> usize {
+        self.recovering_followers.len()
+    }
+
+    pub fn rejected_term_count(&self) -> u64 {
+        self.rejected_term_count
+    }
+
+    pub fn poll_notice(&mut self) -> Option<Notice> {
+        self.notices.pop_front()
+    }
+
+    fn push(&mut self, notice: Notice) {
+        if self.notices.len() < NOTICES_MAX {
+            self.notices.push_back(notice);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, follower};
+
+    fn take_notices(monitor: &mut RecoveryMonitor) -> Vec<Notice> {
+        std::iter::from_fn(|| monitor.poll_notice()).collect()
+    }
+
+    #[test]
+    fn awaited_voters_are_reported_every_ten_seconds() {
+        let (clock, mut raft, mut monitor) = (Clock::new(), follower(), RecoveryMonitor::default());
+        raft.report_data_loss();
+        for millis in [0, 9_999, 10_000, 19_999] {
+            monitor.on_tick(clock.at(millis), &raft);
+        }
+        monitor.on_tick(clock.at(20_000), &follower());
+        let waiting = Notice::StillRecovering { awaited_voters: vec![2, 3] };
+        assert_eq!(take_notices(&mut monitor), [Notice::DataLost, waiting, Notice::Recovered]);
+    }
+
+    #[test]
+    fn repeated_observations_produce_one_notice() {
+        let (clock, mut monitor) = (Clock::new(), RecoveryMonitor::default());
+        for is_recovering in [false, true, true, false, false] {
+            monitor.on_follower(2, is_recovering);
+            monitor.on_term_rejected(clock.at(0), 3, 9);
+        }
+        let rejected = Notice::TermRejected { from: 3, term: 9 };
+        let expected = [rejected, Notice::FollowerLostData(2), Notice::FollowerRecovered(2)];
+        assert_eq!(take_notices(&mut monitor), expected);
+        assert_eq!(monitor.rejected_term_count(), 5);
+    }
+}

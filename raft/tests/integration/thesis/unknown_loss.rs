@@ -1,0 +1,165 @@
+//! Recovery of a member that does not know how much it has lost, the detection of such a loss, and the limit
+//! on term increases. The Raft thesis does not cover these cases.
+
+use raft::StepError;
+
+use super::helpers::*;
+
+const NONCE: u64 = 77;
+
+/// Returns member 1 of `voters` with an empty log, after an unknown loss.
+fn wiped(voters: u64) -> Raft {
+    let mut raft = member_with(Config { nonce: NONCE, ..Config::new(MemberId(1), 3) }, voters, 0, &[]);
+    raft.report_data_loss();
+    run(&mut raft);
+    raft
+}
+
+fn report(last_index: u64) -> Payload {
+    Payload::TermReport { nonce: NONCE, last_index: LogIndex(last_index), recovering: false }
+}
+
+fn awaited(raft: &Raft) -> Vec<u64> {
+    raft.awaited_voters().iter().map(|voter| voter.0).collect()
+}
+
+#[test]
+fn only_a_response_to_this_process_run_counts_as_a_report() {
+    let mut raft = wiped(3);
+    let stale = Payload::TermReport { nonce: NONCE + 1, last_index: LogIndex(1), recovering: false };
+    step(&mut raft, 3, 2, stale);
+    step(&mut raft, 3, 2, pre_vote(1, 2));
+    step(&mut raft, 2, 2, report(1));
+    step(&mut raft, 2, 2, append((0, 0), entries(&[2]), 1));
+    assert!(raft.is_recovering());
+    let sent = tick(&mut raft, 1);
+    assert_eq!(sent.iter().map(|message| message.to.0).collect::<Vec<_>>(), [3]);
+
+    step(&mut raft, 3, 1, report(0));
+    step(&mut raft, 2, 2, append((1, 2), vec![], 1));
+    assert!(!raft.is_recovering());
+    assert_eq!(raft.hard_state().vote, Some(MemberId(2)), "the member must not vote again in this term");
+}
+
+#[test]
+fn leader_of_a_term_below_a_reported_one_does_not_end_recovery() {
+    let mut raft = wiped(3);
+    step(&mut raft, 2, 2, report(1));
+    step(&mut raft, 3, 3, report(1));
+    step(&mut raft, 2, 2, append((0, 0), entries(&[2]), 1));
+    assert!(raft.is_recovering());
+    step(&mut raft, 3, 3, append((0, 0), entries(&[2]), 1));
+    assert!(raft.is_recovering(), "the log has no entry of the leader's term yet");
+    step(&mut raft, 3, 3, append((1, 2), entries_from(2, &[3]), 1));
+    assert!(!raft.is_recovering());
+}
+
+#[test]
+fn recovery_needs_the_uncommitted_entries_that_the_leader_reported() {
+    let mut raft = wiped(3);
+    step(&mut raft, 2, 2, report(3));
+    step(&mut raft, 3, 2, report(1));
+    step(&mut raft, 2, 2, append((0, 0), entries(&[2, 2]), 1));
+    assert!(raft.is_recovering(), "an acknowledgement of entry 3 may still be in the network");
+    step(&mut raft, 2, 2, append((2, 2), entries_from(3, &[2]), 1));
+    assert!(!raft.is_recovering());
+}
+
+#[test]
+fn report_of_a_recovering_voter_counts_only_if_every_majority_has_an_intact_voter() {
+    for (voters, expected) in [(3, vec![2]), (4, vec![]), (5, vec![])] {
+        let mut raft = wiped(voters);
+        step(
+            &mut raft,
+            2,
+            0,
+            Payload::TermReport { nonce: NONCE, last_index: LogIndex(0), recovering: true },
+        );
+        (3..=voters).for_each(|voter| drop(step(&mut raft, voter, 2, report(1))));
+        assert_eq!(awaited(&raft), expected, "{voters} voters");
+    }
+}
+
+#[test]
+fn term_request_is_answered_in_any_term_and_changes_no_term() {
+    for term in [0, 5, 9] {
+        let sent = step(&mut member(3, 5, &[1, 5]), 2, term, Payload::TermRequest { nonce: NONCE });
+        assert_eq!(sent, [Message { from: MemberId(1), to: MemberId(2), term: Term(5), payload: report(2) }]);
+    }
+}
+
+fn heartbeat_that_names(match_index: u64, match_term: u64, (is_lost, commit): (bool, u64)) {
+    let mut raft = member(3, 3, &[1, 2]);
+    let (match_index, match_term) = (LogIndex(match_index), Term(match_term));
+    step(
+        &mut raft,
+        2,
+        3,
+        Payload::Heartbeat { commit: match_index, match_index, match_term, round: ReadRound(1) },
+    );
+    assert_eq!((raft.has_unknown_loss(), raft.commit_index().0), (is_lost, commit));
+}
+
+cases! {
+    heartbeat_that_names {
+        a_stored_entry_commits_it: (2, 2, (false, 2));
+        an_entry_beyond_the_log_proves_a_loss: (3, 3, (true, 0));
+        an_entry_of_another_term_proves_a_loss: (2, 3, (true, 0));
+        a_compacted_entry_beyond_the_log_proves_a_loss: (3, 0, (true, 0));
+        a_compacted_entry_within_the_log_commits_nothing: (2, 0, (false, 0));
+    }
+}
+
+#[test]
+fn leader_steps_down_when_it_learns_of_its_own_loss() {
+    let mut raft = leader(3, 2, &[1]);
+    raft.report_data_loss();
+    assert_eq!((raft.is_leader(), raft.leader(), awaited(&raft)), (false, None, vec![2, 3]));
+}
+
+#[test]
+fn delayed_reply_from_before_a_loss_does_not_make_later_replies_count() {
+    let mut raft = leader(3, 2, &[1]);
+    let outcome = AppendOutcome::Matched { index: LogIndex(2) };
+    step(&mut raft, 2, 2, Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: false });
+    step(&mut raft, 2, 2, matched(1));
+    assert_eq!(raft.commit_index(), LogIndex(0));
+}
+
+#[test]
+fn read_confirmation_for_another_process_run_is_ignored() {
+    let mut raft = member_with(Config { nonce: NONCE, ..Config::new(MemberId(1), 3) }, 3, 2, &[1]);
+    step(&mut raft, 2, 2, Payload::ReadIndexReply { round: ReadRound(NONCE), index: LogIndex(1) });
+    assert_eq!(raft.poll_read(), None);
+}
+
+#[test]
+fn no_message_raises_the_term_by_more_than_2_to_the_32() {
+    let rejection = Payload::PreVoteReply { granted: false, commit: LogIndex(0), commit_term: Term(0) };
+    for payload in [heartbeat(0), snapshot(9, 2), matched(1), vote(9, 2), rejection, report(1)] {
+        let mut raft = member(3, 2, &[1]);
+        let (from, to, term) = (MemberId(2), MemberId(1), Term(3 + (1 << 32)));
+        let message = Message { from, to, term, payload };
+        assert_eq!(raft.step(message.clone()), Err(StepError::TermTooHigh { term }));
+        assert_eq!(raft.term(), Term(2));
+        assert_eq!(raft.step(Message { term: Term(term.0 - 1), ..message }), Ok(()));
+        assert_eq!(raft.term(), Term(term.0 - 1));
+    }
+}
+
+#[test]
+fn member_without_a_term_of_its_own_joins_a_cluster_in_any_term() {
+    let mut after_stale_message = wiped(3);
+    step(&mut after_stale_message, 3, 2, heartbeat(0));
+    for mut raft in [member(3, 0, &[]), wiped(3), after_stale_message] {
+        step(&mut raft, 2, 1 << 40, heartbeat(0));
+        assert_eq!(raft.term(), Term(1 << 40));
+    }
+}
+
+#[test]
+fn member_in_the_last_valid_term_does_not_campaign() {
+    let mut raft = member(1, 1 << 62, &[1]);
+    tick(&mut raft, 50);
+    assert_eq!(raft.term(), Term(1 << 62));
+}

@@ -1,0 +1,43 @@
+//! Logs the replica's notices about lost data and rejected terms.
+
+use engine::replica::Notice;
+
+use crate::telemetry::logging::Logger;
+
+/// Writes `notice` to `log`. Member IDs are hexadecimal, as `etcdctl` shows and accepts them.
+pub(super) fn log_notice(log: &Logger, notice: &Notice) {
+    let hex = |member: &u64| format!("{member:x}");
+    match notice {
+        Notice::DataLost => log.warn(
+            "this member has lost data that it had acknowledged; it does not vote or count toward a quorum \
+             until every other voter has reported its term and it has caught up with the leader",
+            &[],
+        ),
+        Notice::StillRecovering { awaited_voters } if awaited_voters.is_empty() => log.warn(
+            "still recovering from data loss; waiting to catch up with a leader. If `etcdctl endpoint status \
+             --cluster` shows no leader, start the other voters",
+            &[],
+        ),
+        Notice::StillRecovering { awaited_voters } => log.warn(
+            "still recovering from data loss; waiting for voters to report their term. Start them, or run \
+             `etcdctl member remove` for any that is gone for good",
+            &[("awaited-member-ids", &awaited_voters.iter().map(hex).collect::<Vec<_>>().join(","))],
+        ),
+        Notice::Recovered => {
+            log.info("recovered from data loss; this member counts toward a quorum again", &[])
+        }
+        Notice::FollowerLostData(follower) => log.warn(
+            "follower has lost data that it had acknowledged; repairing it, and not counting it toward a \
+             quorum until then",
+            &[("remote-peer-id", &hex(follower))],
+        ),
+        Notice::FollowerRecovered(follower) => {
+            log.info("follower has recovered from data loss", &[("remote-peer-id", &hex(follower))]);
+        }
+        Notice::TermRejected { from, term } => log.warn(
+            "rejected a peer message whose term is more than 2^32 ahead; check that only cluster members can \
+             reach the peer port",
+            &[("remote-peer-id", &hex(from)), ("message-term", term)],
+        ),
+    }
+}
