@@ -4,6 +4,7 @@
 //! test programs in `tests/` and `benches/`. Run `cargo xtask --help` for the list.
 
 mod ci;
+mod power_cut;
 mod step;
 mod tidy;
 
@@ -44,6 +45,8 @@ enum Command {
     /// Test the server as a real process, under kills, power cuts and other faults
     #[command(disable_help_flag = true)]
     Process(Forwarded),
+    /// Cut the power of a virtual machine while the server writes to ext4, XFS and btrfs. Needs Debian
+    PowerCut(power_cut::Options),
     /// Run another project's test suite against Kontiki. Needs Go
     Borrowed {
         /// The suite to run
@@ -87,6 +90,13 @@ fn main() -> ExitCode {
         Command::Process(Forwarded { args }) => {
             build_server(&args, &[]) && program("kontiki-tests", "process", &[], &args).run()
         }
+        Command::PowerCut(options) => match &options.server {
+            Some(server) => power_cut::run(&options, server),
+            None => {
+                Step::cargo(["build", "--package", "kontiki", "--release"]).run()
+                    && power_cut::run(&options, &root().join("target/release/kontiki"))
+            }
+        },
         Command::Borrowed { suite, server } => run_suite(suite, server.as_deref()),
         Command::Bench(Forwarded { args }) => {
             let release = ["--release"];
