@@ -115,6 +115,22 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// Returns the largest limits that suit a process with `bytes` of address space, or with no limit on it.
+    ///
+    /// The file gets three eighths, because it holds up to three versions of the tree, and the frames get
+    /// two. That is enough for a tree of one eighth; see [`Limits::tree_bytes_max`].
+    fn for_address_space(bytes: Option<u64>) -> Limits {
+        let chunk_pages = u64::from(range::CHUNK_UNITS);
+        let eighth_chunks = (bytes.unwrap_or(u64::MAX) / 8 / page::PAGE_SIZE as u64 / chunk_pages).max(1);
+        let pages = |eighths: u64| (eighths * eighth_chunks * chunk_pages).min(layout::SLOT_COUNT_MAX.into());
+        Limits { page_count_max: pages(3) as u32, frame_count_max: pages(2) as u32, readers_max: 64 }
+    }
+
+    /// Returns the size in bytes of the largest tree that fits even if every page changes in each checkpoint.
+    pub fn tree_bytes_max(&self) -> u64 {
+        u64::from((self.page_count_max / 3).min(self.frame_count_max / 2)) * page::PAGE_SIZE as u64
+    }
+
     fn check(&self) {
         let slots = layout::FIRST_PAGE + 1..=layout::SLOT_COUNT_MAX;
         assert!(
@@ -129,10 +145,10 @@ impl Limits {
 }
 
 impl Default for Limits {
-    /// Allows a 64 GiB file, 64 GiB of frames, and 64 readers.
+    /// Allows a 64 GiB file, 64 GiB of frames, and 64 readers. Both sizes are smaller if the process's address
+    /// space is limited (`ulimit -v`).
     fn default() -> Limits {
-        let pages = layout::SLOT_COUNT_MAX;
-        Limits { page_count_max: pages, frame_count_max: pages, readers_max: 64 }
+        Limits::for_address_space(range::address_space_limit())
     }
 }
 
@@ -161,7 +177,10 @@ pub enum PagerError {
         found: u32,
     },
     /// The file has more pages than [`Limits::page_count_max`] allows.
-    #[error("index.db has {page_count} pages, which exceeds the limit of {page_count_max}")]
+    #[error(
+        "index.db has {page_count} pages, which exceeds the limit of {page_count_max}; if the address space \
+         is limited, raise that limit (ulimit -v, LimitAS=)"
+    )]
     TooLarge {
         /// The number of pages in the file.
         page_count: u32,

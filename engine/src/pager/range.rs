@@ -2,6 +2,8 @@
 //!
 //! The range is divided into *units* of one page. It is reserved without access permissions, which uses no
 //! memory, and is made accessible one chunk at a time. The index file can be mapped over its first part.
+//! A unit has 4 KiB, whereas the kernel's pages may have 16 or 64 KiB, so calls on parts of the mapping are
+//! aligned to the kernel's page size.
 //! Under Miri the range is an ordinary allocation, so everything except mapping a file can be tested there.
 
 use std::ptr::NonNull;
@@ -40,6 +42,11 @@ pub fn free_to_os(buffer: Bytes) {
     }
 }
 
+/// Returns the limit on this process's address space in bytes, or `None` if there is no limit.
+pub(super) fn address_space_limit() -> Option<u64> {
+    if cfg!(miri) { None } else { rustix::process::getrlimit(rustix::process::Resource::As).current }
+}
+
 /// A reserved range of virtual addresses, which is unmapped on drop.
 #[derive(Debug)]
 pub(super) struct ReservedRange {
@@ -49,6 +56,9 @@ pub(super) struct ReservedRange {
     reservation: NonNull<u8>,
     #[cfg(not(miri))]
     reserved: usize,
+    /// The number of units in one of the kernel's pages.
+    #[cfg(not(miri))]
+    units_per_os_page: u32,
 }
 
 // SAFETY: The range is plain memory. Access to its contents is governed by the safety requirements of the
@@ -83,6 +93,16 @@ impl ReservedRange {
 impl ReservedRange {
     /// Reserves address space for `units` pages. None of them is accessible yet.
     pub fn reserve(units: usize) -> std::io::Result<ReservedRange> {
+        ReservedRange::reserve_with_page_size(units, rustix::param::page_size())
+    }
+
+    /// Reserves address space on a kernel whose pages have `os_page_bytes` bytes.
+    fn reserve_with_page_size(units: usize, os_page_bytes: usize) -> std::io::Result<ReservedRange> {
+        assert!(
+            os_page_bytes.is_multiple_of(PAGE_SIZE) && CHUNK_BYTES.is_multiple_of(os_page_bytes),
+            "a page size of {os_page_bytes} bytes is not supported"
+        );
+        let units_per_os_page = (os_page_bytes / PAGE_SIZE) as u32;
         let reserved = units * PAGE_SIZE + CHUNK_BYTES;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         // SAFETY: A new anonymous mapping at an address chosen by the kernel does not affect existing memory.
@@ -95,7 +115,7 @@ impl ReservedRange {
         assert!(skip < CHUNK_BYTES, "invalid alignment offset {skip}");
         // SAFETY: The reservation is `CHUNK_BYTES` longer than the range, and `skip` is less than that.
         let base = unsafe { reservation.add(skip) };
-        Ok(ReservedRange { base, units, reservation, reserved })
+        Ok(ReservedRange { base, units, reservation, reserved, units_per_os_page })
     }
 
     /// Makes units readable and writable, and faults in their memory.
@@ -146,7 +166,9 @@ impl ReservedRange {
 
     /// Faults in units of the file mapping and locks them in memory.
     pub fn populate(&self, first: u32, count: u32) -> Result<(), PopulateError> {
-        let (start, len) = self.address_and_len(first, count);
+        // The start must be aligned. The kernel extends the end to a page boundary by itself.
+        let before = first % self.units_per_os_page;
+        let (start, len) = self.address_and_len(first - before, before + count);
         // Readahead is disabled, so populating alone would read one page at a time. Request the whole range
         // first.
         // SAFETY: The units are inside the mapping, and neither call changes their contents.
@@ -169,7 +191,7 @@ impl ReservedRange {
 
     /// Unlocks units of the file mapping and releases their memory.
     pub fn depopulate(&self, first: u32, count: u32) {
-        let (start, len) = self.address_and_len(first, count);
+        let Some((start, len)) = self.whole_os_pages(first, count) else { return };
         // SAFETY: The units are inside the read-only file mapping. Unlocking and dropping them does not
         // change their contents, because the next access reads them from the file again.
         unsafe {
@@ -181,14 +203,24 @@ impl ReservedRange {
     /// Releases the memory of units of the file mapping without unlocking their addresses, which would split
     /// the kernel's record of the mapping. This has no effect before Linux 5.18.
     pub fn release_locked(&self, first: u32, count: u32) {
-        let (start, len) = self.address_and_len(first, count);
+        let Some((start, len)) = self.whole_os_pages(first, count) else { return };
         // SAFETY: The units are inside the read-only file mapping, so the next access reads them from the
         // file again.
         unsafe { libc::madvise(start, len, libc::MADV_DONTNEED_LOCKED) };
     }
 
-    /// Returns the address and the length in bytes of `count` units starting at `first`.
+    /// Returns the address and the length in bytes of the kernel's pages that lie entirely within the given
+    /// units, if there are any. A page that extends beyond them may hold units that must stay resident.
+    fn whole_os_pages(&self, first: u32, count: u32) -> Option<(*mut libc::c_void, usize)> {
+        let start = first.next_multiple_of(self.units_per_os_page);
+        let end = (first + count) / self.units_per_os_page * self.units_per_os_page;
+        (start < end).then(|| self.address_and_len(start, end - start))
+    }
+
+    /// Returns the address and the length in bytes of `count` units starting at `first`, which must be the
+    /// start of one of the kernel's pages.
     fn address_and_len(&self, first: u32, count: u32) -> (*mut libc::c_void, usize) {
+        assert!(first.is_multiple_of(self.units_per_os_page), "unit {first} does not start a kernel page");
         assert!(
             first as usize + count as usize <= self.units,
             "{count} units starting at {first} exceed the range"
@@ -249,5 +281,58 @@ impl Drop for ReservedRange {
     fn drop(&mut self) {
         // SAFETY: The pointer was returned by `alloc_zeroed` for the same layout.
         unsafe { std::alloc::dealloc(self.base.as_ptr(), ReservedRange::layout(self.units)) }
+    }
+}
+
+#[cfg(all(test, not(miri)))]
+mod tests {
+    use super::*;
+
+    const UNITS: u32 = 40;
+
+    /// Returns a range for each page size that this kernel can imitate.
+    fn ranges() -> impl Iterator<Item = ReservedRange> {
+        let sizes =
+            [4 << 10, 16 << 10, 64 << 10].into_iter().filter(|size| *size >= rustix::param::page_size());
+        sizes.map(|size| ReservedRange::reserve_with_page_size(2 * CHUNK_UNITS as usize, size).unwrap())
+    }
+
+    fn all_spans() -> impl Iterator<Item = (u32, u32)> {
+        (0..UNITS).flat_map(|first| (1..=UNITS - first).map(move |count| (first, count)))
+    }
+
+    /// `address_and_len` panics on an address that a kernel with the range's page size would reject.
+    #[test]
+    fn every_system_call_is_aligned_for_every_page_size() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(u64::from(UNITS) * PAGE_SIZE as u64).unwrap();
+        for range in ranges() {
+            range.map_file(&file, CHUNK_UNITS as usize).unwrap();
+            range.prefault(CHUNK_UNITS, CHUNK_UNITS).unwrap();
+            for (first, count) in all_spans() {
+                let outcome = range.populate(first, count);
+                assert!(!matches!(outcome, Err(PopulateError::Read(_))), "{first}, {count}: {outcome:?}");
+                range.release_locked(first, count);
+                range.depopulate(first, count);
+            }
+        }
+    }
+
+    #[test]
+    fn releasing_units_spares_the_kernel_pages_that_they_share_with_others() {
+        for range in ranges() {
+            let per_page = range.units_per_os_page;
+            for (first, count) in all_spans() {
+                let (start, len) = range
+                    .whole_os_pages(first, count)
+                    .map_or((0, 0), |(start, len)| (start as usize - range.start(), len));
+                for unit in 0..UNITS {
+                    let page = unit / per_page * per_page;
+                    let is_covered = first <= page && page + per_page <= first + count;
+                    let is_released = (start..start + len).contains(&(unit as usize * PAGE_SIZE));
+                    assert_eq!(is_released, is_covered, "unit {unit} of {first}, {count}, {per_page}");
+                }
+            }
+        }
     }
 }
