@@ -13,6 +13,7 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     match args.get(1) {
         Some(first) if !first.as_encoded_bytes().starts_with(b"-") => cli::run(args),
+        Some(first) if first == lifecycle::TRIAL_ARGUMENT => lifecycle::run_trial(),
         _ => run_server(args),
     }
 }

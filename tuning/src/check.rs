@@ -6,11 +6,10 @@
 
 use std::fmt;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::probe::{direct, limits, ring};
+use crate::probe::{cgroup, direct, file_system, limits, ring};
 
 /// A property of the host that increases latency. Its `Display` output is three lines of text for an
 /// operator.
@@ -42,8 +41,9 @@ fn finding(
 type ReadFile<'r> = &'r dyn Fn(&str) -> Option<String>;
 
 /// Runs all checks for a server whose data directory is `dir`, and returns the problems found. It blocks for
-/// about 100 ms.
+/// about 100 ms, and raises the soft limits of this process as the server would.
 pub fn findings(dir: &Path) -> Vec<Finding> {
+    limits::prepare();
     let read = |path: &str| fs::read_to_string(path).ok();
     let queue = queue_of(dir);
     let read_queue = |name: &str| fs::read_to_string(queue.as_ref()?.join(name)).ok();
@@ -80,16 +80,26 @@ fn io_uring() -> Option<Finding> {
     )
 }
 
-/// Checks for a cgroup CPU limit. The kernel pauses a process once it has used its quota for the current
-/// period.
+/// Checks for a CPU limit on the process's cgroup or one of its ancestors, and reports the lowest. The kernel
+/// pauses a process once it has used its quota for the current period.
 fn cpu_quota(read: ReadFile<'_>) -> Option<Finding> {
-    let max = read("/sys/fs/cgroup/cpu.max")?;
-    let mut words = max.split_whitespace().map(|word| word.parse::<u64>().ok());
-    let (Some(Some(quota)), Some(Some(period))) = (words.next(), words.next()) else { return None };
+    let limit_of = |dir: &String| {
+        let file = |name| read(&format!("{dir}/{name}"));
+        let v1 = || Some(format!("{} {}", file("cpu.cfs_quota_us")?, file("cpu.cfs_period_us")?));
+        // "No limit" is the word `max` in cgroup v2, and -1 in v1.
+        let text = file("cpu.max").or_else(v1)?;
+        let mut numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok());
+        Some((numbers.next()??, numbers.next()??))
+    };
+    let cpus = |(quota, period): &(u64, u64)| *quota as f64 / *period as f64;
+    let membership = read("/proc/self/cgroup").unwrap_or_else(|| "0::/".to_owned());
+    let directories = cgroup::directories(&membership, "cpu");
+    let (quota, period) =
+        directories.iter().filter_map(limit_of).min_by(|a, b| cpus(a).total_cmp(&cpus(b)))?;
     finding(
         format!(
             "this process may use {:.1} CPUs, and is throttled when it reaches that limit",
-            quota as f64 / period as f64
+            cpus(&(quota, period))
         ),
         format!("pauses of up to {} ms under load, which can cause leader elections", period / 1000),
         "remove the CPU limit (resources.limits.cpu in Kubernetes, CPUQuota= in systemd) and keep the CPU \
@@ -186,9 +196,7 @@ fn swap(read: ReadFile<'_>) -> Option<Finding> {
 
 /// Returns the sysfs `queue` directory of the block device that holds `dir`.
 fn queue_of(dir: &Path) -> Option<PathBuf> {
-    let device = fs::metadata(dir).ok()?.dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let disk = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+    let disk = file_system::block_device(dir)?;
     // A partition has no `queue` directory, so also look at its parent, the whole disk.
     disk.ancestors().take(2).map(|path| path.join("queue")).find(|queue| queue.is_dir())
 }
@@ -272,6 +280,25 @@ mod tests {
         let hpet = [("current_clocksource", "hpet\n")];
         check(run_check(|read| clock(read, Duration::from_micros(1)), &hpet), "1000 ns");
         assert!(late_timers(Duration::from_millis(3)).is_some());
+    }
+
+    #[test]
+    fn lowest_cpu_quota_of_the_cgroup_and_its_ancestors_is_reported() {
+        let (v2, v1) =
+            (("self/cgroup", "0::/pod/app\n"), ("self/cgroup", "4:cpu,cpuacct:/pod/app\n3:pids:/\n"));
+        let period = ("cpu.cfs_period_us", "100000\n");
+        for (files, expected) in [
+            (&[v2, ("/pod/app/cpu.max", "50000 100000\n")][..], Some("0.5")),
+            (&[v2, ("/app/cpu.max", "max 100000\n"), ("/pod/cpu.max", "200000 100000\n")], Some("2.0")),
+            (&[v2, ("/app/cpu.max", "30000 10000\n"), ("/pod/cpu.max", "100000 100000\n")], Some("1.0")),
+            (&[v2, ("/other/cpu.max", "50000 100000\n")], None),
+            (&[v1, period, ("/cpu,cpuacct/pod/cpu.cfs_quota_us", "150000\n")], Some("1.5")),
+            (&[v1, period, ("/cpu/cpu.cfs_quota_us", "250000\n")], Some("2.5")),
+            (&[v1, period, ("cpu.cfs_quota_us", "-1\n")], None),
+        ] {
+            let found = run_check(cpu_quota, files);
+            assert_eq!(found.as_ref().and_then(|text| text.split(' ').nth(4)), expected, "{files:?}");
+        }
     }
 
     #[test]

@@ -1,17 +1,17 @@
 //! The disk benchmark behind `kontiki tune disk`, which rates whether a disk is fast enough for a cluster
 //! member.
 //!
-//! It writes in the same way as the WAL: 4 KiB at a time, with direct I/O and `O_DSYNC`, so each write is
-//! durable when it returns.
+//! It writes in the same way as the WAL: 4 KiB at a time, with direct I/O. It makes each write durable with
+//! `O_DSYNC` on the file systems where the WAL may do so, and with `fdatasync` on all others.
 
 use std::fmt;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::probe::direct::AlignedBuf;
+use crate::probe::file_system::FileSystem;
 use crate::probe::flush::{BLOCK_BYTES, BLOCKS, open_both};
 
 /// The number of writer threads in the second half of the benchmark.
@@ -134,17 +134,24 @@ fn format_duration(time: Duration) -> String {
 ///
 /// # Errors
 ///
-/// Returns an error if `dir` is not writable or does not support direct I/O, or if a write fails.
+/// Returns an error if `dir` is not writable or does not support direct I/O, if a write fails, or if a
+/// writer thread cannot be started.
 pub fn measure(dir: &Path, budget: Duration) -> io::Result<Report> {
-    let (dsync, _) = open_both(dir)?;
-    let sequential = write_for(&dsync, budget / 2, 0, 1)?;
+    let (dsync, plain) = open_both(dir)?;
+    let uses_dsync = FileSystem::of(dir).has_durable_dsync;
+    let write = |data: &[u8], offset| match uses_dsync {
+        true => dsync.write_all_at(data, offset),
+        false => plain.write_all_at(data, offset).and_then(|()| plain.sync_data()),
+    };
+    let sequential = write_for(write, budget / 2, 0, 1)?;
     let start = Instant::now();
     let outcomes: Vec<io::Result<Vec<Duration>>> = std::thread::scope(|scope| {
-        let dsync = &dsync;
-        let writer =
-            |first| scope.spawn(move || write_for(dsync, budget / 2, first, CONCURRENT_WRITERS as u64));
+        let writer = |first| {
+            let run = move || write_for(write, budget / 2, first, CONCURRENT_WRITERS as u64);
+            std::thread::Builder::new().spawn_scoped(scope, run)
+        };
         let writers: Vec<_> = (0..CONCURRENT_WRITERS as u64).map(writer).collect();
-        writers.into_iter().map(|writer| writer.join().expect("a writer thread panicked")).collect()
+        writers.into_iter().map(|writer| writer?.join().expect("a writer thread panicked")).collect()
     });
     let elapsed = start.elapsed();
     let concurrent = outcomes.into_iter().collect::<io::Result<Vec<_>>>()?.concat();
@@ -154,15 +161,20 @@ pub fn measure(dir: &Path, budget: Duration) -> io::Result<Report> {
     })
 }
 
-/// Writes every `step`th block of `file`, starting at block `first` and wrapping around, until `budget` has
+/// Writes every `step`th block with `write`, starting at block `first` and wrapping around, until `budget` has
 /// passed. Returns the latency of each write, and always performs at least one.
-fn write_for(file: &File, budget: Duration, first: u64, step: u64) -> io::Result<Vec<Duration>> {
+fn write_for(
+    write: impl Fn(&[u8], u64) -> io::Result<()>,
+    budget: Duration,
+    first: u64,
+    step: u64,
+) -> io::Result<Vec<Duration>> {
     let buf = AlignedBuf::new(BLOCK_BYTES, BLOCK_BYTES);
     let (start, mut times, mut block) = (Instant::now(), Vec::new(), first);
     while times.is_empty() || start.elapsed() < budget {
-        let write = Instant::now();
-        file.write_all_at(buf.as_slice(), block * BLOCK_BYTES as u64)?;
-        times.push(write.elapsed());
+        let write_start = Instant::now();
+        write(buf.as_slice(), block * BLOCK_BYTES as u64)?;
+        times.push(write_start.elapsed());
         block = (block + step) % BLOCKS;
     }
     Ok(times)

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use crate::ProbeError;
 use crate::probe::cpus::{self, DiskInterrupt};
+use crate::probe::file_system::FileSystem;
 use crate::probe::flush::{self, FlushTimes};
 use crate::probe::{direct, limits, ring};
 use crate::wal_sizes::{WalSizes, wal_sizes};
@@ -55,6 +56,8 @@ pub struct Host {
     /// The alignment in bytes that direct I/O needs in the WAL directory, or the reason why direct I/O is
     /// unavailable there.
     pub direct_unit: Result<usize, ProbeError>,
+    /// The file system of the WAL directory.
+    pub file_system: FileSystem,
     /// The CPUs on which this process may run.
     pub cpus: Vec<usize>,
     /// The number of CPUs that the process can use at once. A container's CPU quota can make this smaller
@@ -77,6 +80,7 @@ impl Host {
             io_uring: ring::allowed(),
             memlock_bytes: limits::memlock_bytes(),
             open_files: limits::open_files(),
+            file_system: FileSystem::of(log_dir),
             cpus: cpus::allowed(),
             parallelism: std::thread::available_parallelism().map_or(1, Into::into),
             disk_interrupt: cpus::disk_interrupt(log_dir),
@@ -190,7 +194,7 @@ pub fn decide(host: &Host, requested: Option<IoBackendKind>) -> Result<Profile, 
     let executors = executors(host.cpus.len().min(host.parallelism));
     Ok(Profile {
         replica_cpu: replica_cpu(&host.cpus, host.disk_interrupt),
-        log_mode: log_mode(backend.value, host.flush),
+        log_mode: log_mode(host, backend.value, None),
         wal_sizes: wal_sizes(host.flush, host.disk_bytes),
         direct_io: match &host.direct_unit {
             Ok(unit) => Setting::new(true, format!("direct I/O works with an alignment of {unit} bytes")),
@@ -250,12 +254,20 @@ fn replica_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Setting<Opti
     }
 }
 
-/// Chooses `O_DSYNC` unless it was measured to be slower than `fdatasync`.
+/// Chooses the method that makes WAL writes durable. `requested` is the operator's choice, if there is one.
 ///
-/// With io_uring it must be more than 1.5 times slower, because several writes can be in flight. The epoll
-/// backend performs one write at a time, so it uses whichever method is faster.
-pub fn log_mode(backend: IoBackendKind, times: Option<FlushTimes>) -> Setting<LogMode> {
-    let Some(FlushTimes { dsync, fdatasync, samples }) = times else {
+/// On a file system that is not known to make `O_DSYNC` writes durable, the result is `fdatasync`, whatever
+/// was requested. Otherwise `O_DSYNC` is the default unless it was measured to be slower. With io_uring it
+/// must be more than 1.5 times slower, because several writes can be in flight. The epoll backend performs
+/// one write at a time, so it uses whichever method is faster.
+pub fn log_mode(host: &Host, backend: IoBackendKind, requested: Option<LogMode>) -> Setting<LogMode> {
+    if !host.file_system.has_durable_dsync {
+        return Setting::new(LogMode::Fdatasync, "O_DSYNC is known to be durable only on ext4 and XFS");
+    }
+    if let Some(mode) = requested {
+        return Setting::new(mode, "selected in the configuration");
+    }
+    let Some(FlushTimes { dsync, fdatasync, samples }) = host.flush else {
         return Setting::new(LogMode::Dsync, "the disk was not measured");
     };
     let slower_max = if backend == IoBackendKind::IoUring { DSYNC_SLOWER_MAX } else { 1.0 };
@@ -292,6 +304,7 @@ mod tests {
             memlock_bytes: Some(8 << 20),
             open_files: Some(1024),
             direct_unit: Ok(512),
+            file_system: FileSystem { name: "ext4".to_owned(), has_durable_dsync: true },
             cpus: vec![0, 1],
             parallelism: 2,
             disk_interrupt: Some(DiskInterrupt { cpu: 1, queues: 1 }),
@@ -349,9 +362,26 @@ mod tests {
             (IoBackendKind::Epoll, 101, 100, LogMode::Fdatasync),
         ] {
             let [dsync, fdatasync] = [dsync, fdatasync].map(Duration::from_micros);
-            let choice = log_mode(backend, Some(FlushTimes { dsync, fdatasync, samples: 9 }));
+            let host = Host { flush: Some(FlushTimes { dsync, fdatasync, samples: 9 }), ..host() };
+            let choice = log_mode(&host, backend, None);
             assert_eq!(choice.value, mode);
             assert!(choice.reason.contains("best of 9"), "{}", choice.reason);
+        }
+    }
+
+    /// Regression test: acknowledged puts were lost in a power cut on btrfs.
+    #[test]
+    fn nothing_selects_dsync_on_other_file_systems() {
+        let file_system = FileSystem { name: "btrfs".to_owned(), has_durable_dsync: false };
+        let dsync_is_faster = FlushTimes { dsync: Duration::ZERO, fdatasync: Duration::MAX, samples: 9 };
+        for backend in [IoBackendKind::IoUring, IoBackendKind::Epoll] {
+            for requested in [None, Some(LogMode::Dsync), Some(LogMode::Fdatasync)] {
+                for flush in [None, Some(dsync_is_faster)] {
+                    let other = Host { file_system: file_system.clone(), flush, ..host() };
+                    assert_eq!(log_mode(&other, backend, requested).value, LogMode::Fdatasync);
+                }
+                assert_eq!(log_mode(&host(), backend, requested).value, requested.unwrap_or(LogMode::Dsync));
+            }
         }
     }
 

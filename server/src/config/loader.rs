@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use engine::replica::maintenance::corruption_check::CheckSchedule;
-use tuning::profile::IoBackendKind;
+use tuning::profile::{IoBackendKind, LogMode};
 
 use super::error::ConfigError;
 use super::flags::{self, DeferredLog, EarlyExit, FlagValues, Invocation, Outcome, StartupError};
 use super::settings::{
-    AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions, WalSyncMode,
+    AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions,
 };
 use super::{check, security, support};
 use crate::telemetry::logging::{self, Level};
@@ -27,6 +27,23 @@ const WARNING_UNARY_DEFAULT: Duration = Duration::from_millis(300);
 
 /// The lifetime of an unused authentication token when the flag is 0, as in etcd.
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
+
+/// The longest lifetime of an unused authentication token. Like every other duration, it is at most Go's longest,
+/// about 292 years, so that it can be added to the current time.
+const TOKEN_TTL_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
+
+/// The number of entries kept for lagging followers when the flag is 0, as in etcd.
+const CATCHUP_ENTRIES_DEFAULT: u64 = 5000;
+
+/// gRPC's own keepalive settings, which etcd leaves in effect if a flag is not positive.
+const KEEPALIVE_DEFAULT: Keepalive = Keepalive {
+    min_time: Duration::from_secs(5 * 60),
+    interval: Duration::from_secs(2 * 60 * 60),
+    timeout: Duration::from_secs(20),
+};
+
+/// The shortest interval between the server's keepalive pings, as in gRPC.
+const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The number of revisions per compaction batch when the flag is 0, as in etcd.
 const COMPACTION_BATCH_DEFAULT: u64 = 1000;
@@ -149,6 +166,9 @@ fn build(
     };
     let (advertise_peer, advertise_client_urls) = check::advertised(values, host, deferred_logs);
     let gates = support::gates(values);
+    let (ping_interval, ping_timeout) = optional(duration("grpc-keepalive-interval"))
+        .zip(optional(duration("grpc-keepalive-timeout")))
+        .unwrap_or((KEEPALIVE_DEFAULT.interval, KEEPALIVE_DEFAULT.timeout));
     let (tls, peer_tls, client_tls) = security::tls_settings(values, &data_dir, deferred_logs)?;
     Ok(Config {
         tls,
@@ -177,21 +197,23 @@ fn build(
         heartbeat_interval: Duration::from_millis(values.uint("heartbeat-interval")),
         election_timeout: Duration::from_millis(values.uint("election-timeout")),
         snapshot_count: values.uint("snapshot-count"),
-        snapshot_catchup_entries: values.uint(effective_name("snapshot-catchup-entries")),
+        snapshot_catchup_entries: match values.uint(effective_name("snapshot-catchup-entries")) {
+            0 => CATCHUP_ENTRIES_DEFAULT,
+            entries => entries,
+        },
         quota_backend_bytes: match values.int("quota-backend-bytes") {
             0 => Some(QUOTA_BYTES_DEFAULT),
             bytes => u64::try_from(bytes).ok(),
         },
         max_txn_ops: values.uint("max-txn-ops"),
         max_request_bytes: values.uint("max-request-bytes"),
-        max_concurrent_streams: values.is_set("max-concurrent-streams").then(|| {
-            u32::try_from(values.uint("max-concurrent-streams"))
-                .expect("the value was validated when it was set")
-        }),
+        max_concurrent_streams: u32::try_from(values.uint("max-concurrent-streams"))
+            .ok()
+            .filter(|count| *count > 0 && values.is_set("max-concurrent-streams")),
         keepalive: Keepalive {
-            min_time: duration("grpc-keepalive-min-time"),
-            interval: optional(duration("grpc-keepalive-interval")),
-            timeout: optional(duration("grpc-keepalive-timeout")),
+            min_time: optional(duration("grpc-keepalive-min-time")).unwrap_or(KEEPALIVE_DEFAULT.min_time),
+            interval: ping_interval.max(KEEPALIVE_INTERVAL_MIN),
+            timeout: ping_timeout,
         },
         socket: SocketOptions {
             reuse_port: values.bool("socket-reuse-port"),
@@ -225,7 +247,7 @@ fn build(
         auth_token: values.text("auth-token").to_owned(),
         bcrypt_cost: check::bcrypt_cost(values, deferred_logs),
         auth_token_ttl: optional(Duration::from_secs(values.uint("auth-token-ttl")))
-            .unwrap_or(TOKEN_TTL_DEFAULT),
+            .map_or(TOKEN_TTL_DEFAULT, |ttl| ttl.min(TOKEN_TTL_MAX)),
         feature_gates: flags::GATES
             .iter()
             .map(|gate| (*gate, flags::gate_enabled(&gates, gate.name)))
@@ -237,11 +259,12 @@ fn build(
             _ => None,
         },
         executors: Some(values.uint("kontiki-executors") as usize).filter(|count| *count > 0),
-        wal_sync_mode: match values.text("kontiki-log-mode") {
-            "dsync" => WalSyncMode::Dsync,
-            "fdatasync" => WalSyncMode::Fdatasync,
-            _ => WalSyncMode::Auto,
+        log_mode: match values.text("kontiki-log-mode") {
+            "dsync" => Some(LogMode::Dsync),
+            "fdatasync" => Some(LogMode::Fdatasync),
+            _ => None,
         },
+        fail_io_uring: values.bool("kontiki-fail-io-uring"),
         checkpoint_entries: values.uint("kontiki-checkpoint-entries"),
         record_disk: Some(values.text("kontiki-record-disk"))
             .filter(|file| !file.is_empty())

@@ -24,7 +24,7 @@ pub use loader::{Loaded, load};
 pub use security::{SelfSignedCert, TlsInfo};
 pub use settings::{
     AllowList, AutoCompaction, ClusterState, Config, Discovery, HostInfo, Keepalive, MetricsDetail,
-    SocketOptions, SrvDiscovery, V3Discovery, WalSyncMode,
+    SocketOptions, SrvDiscovery, V3Discovery,
 };
 
 #[cfg(test)]

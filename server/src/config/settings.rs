@@ -8,7 +8,7 @@ use client::{Credentials, Endpoint};
 use engine::replica::maintenance::corruption_check::CheckSchedule;
 use net::gocompat::url::Url;
 use net::tls::protocol::Protocol;
-use tuning::profile::IoBackendKind;
+use tuning::profile::{IoBackendKind, LogMode};
 
 use super::flags::{DeferredLog, Gate, StartupError};
 use super::security::TlsInfo;
@@ -135,8 +135,10 @@ pub struct Config {
     /// The number of threads that serve clients, including the replica thread, or `None` to choose according
     /// to the host.
     pub executors: Option<usize>,
-    /// How WAL writes are made durable.
-    pub wal_sync_mode: WalSyncMode,
+    /// The requested method for making WAL writes durable, or `None` to choose it for the host.
+    pub log_mode: Option<LogMode>,
+    /// Whether the trial of the io_uring runtime panics on purpose, for tests of the fallback.
+    pub fail_io_uring: bool,
     /// The number of applied entries after which a checkpoint is due.
     pub checkpoint_entries: u64,
     /// For tests: the file in which all disk operations are recorded.
@@ -196,10 +198,10 @@ pub struct V3Discovery {
 pub struct Keepalive {
     /// The minimum time that a client must wait between its pings.
     pub min_time: Duration,
-    /// The interval between the server's pings to a client. `None` disables them.
-    pub interval: Option<Duration>,
-    /// The time that a client has to acknowledge a ping. `None` means no limit.
-    pub timeout: Option<Duration>,
+    /// The interval between the server's pings to a client.
+    pub interval: Duration,
+    /// The time that a client has to acknowledge a ping.
+    pub timeout: Duration,
 }
 
 /// The options of listening sockets.
@@ -255,17 +257,6 @@ pub enum AutoCompaction {
     Periodic(Duration),
     /// This many of the latest revisions are kept, and older ones are compacted.
     Revision(u64),
-}
-
-/// The way in which WAL writes are made durable (`--kontiki-log-mode`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WalSyncMode {
-    /// The mode is chosen by measuring the disk at startup.
-    Auto,
-    /// The WAL is written with `O_DSYNC`, and several writes may be in flight.
-    Dsync,
-    /// Each write is followed by `fdatasync`.
-    Fdatasync,
 }
 
 impl Config {

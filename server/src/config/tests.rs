@@ -364,13 +364,13 @@ fn defaults_match_etcd() {
     assert_eq!((config.heartbeat_interval.as_millis(), config.election_timeout.as_millis()), (100, 1000));
     assert_eq!(config.quota_backend_bytes, Some(2 << 30));
     assert_eq!(config.max_concurrent_streams, None);
-    assert_eq!(config.keepalive.interval, Some(Duration::from_secs(7200)));
+    assert_eq!(config.keepalive.interval, Duration::from_secs(7200));
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
     assert_eq!(config.compaction_batch_limit, 1000);
     assert_eq!(config.auto_compaction, AutoCompaction::Off);
     assert_eq!((config.cors, config.host_whitelist), (AllowList::Any, AllowList::Any));
     assert_eq!(config.log, logging::Options::default());
-    assert_eq!(config.wal_sync_mode, WalSyncMode::Auto);
+    assert_eq!(config.log_mode, None);
     assert_eq!(config.io_backend, None);
 }
 
@@ -379,7 +379,17 @@ fn flag_values_are_converted_to_settings() {
     let check = |line: &str, holds: fn(&Config) -> bool| assert!(holds(&config(line)), "{line}");
     check("--quota-backend-bytes=-1", |c| c.quota_backend_bytes.is_none());
     check("--quota-backend-bytes=16777216", |c| c.quota_backend_bytes == Some(16 << 20));
-    check("--grpc-keepalive-interval=0s", |c| c.keepalive.interval.is_none());
+    check("--grpc-keepalive-interval=0s --grpc-keepalive-timeout=1s", |c| {
+        (c.keepalive.interval.as_secs(), c.keepalive.timeout.as_secs()) == (7200, 20)
+    });
+    check("--grpc-keepalive-interval=5s --grpc-keepalive-timeout=0s", |c| {
+        (c.keepalive.interval.as_secs(), c.keepalive.timeout.as_secs()) == (7200, 20)
+    });
+    check("--grpc-keepalive-interval=1ms", |c| c.keepalive.interval.as_secs() == 1);
+    check("--grpc-keepalive-min-time=0s", |c| c.keepalive.min_time.as_secs() == 300);
+    check("--max-concurrent-streams=0", |c| c.max_concurrent_streams.is_none());
+    check("--snapshot-catchup-entries=0", |c| c.snapshot_catchup_entries == 5000);
+    check("--auth-token-ttl=0", |c| c.auth_token_ttl.as_secs() == 300);
     check("--max-concurrent-streams=8", |c| c.max_concurrent_streams == Some(8));
     check("--watch-progress-notify-interval=1ms", |c| c.watch_progress_notify_interval.as_millis() == 100);
     check("--auto-compaction-retention=2", |c| {
@@ -400,7 +410,7 @@ fn flag_values_are_converted_to_settings() {
     });
     check("--warning-unary-request-duration=0s", |c| c.warning_unary_request_duration.as_millis() == 300);
     check("--wal-dir=/w", |c| c.wal_dir.as_deref() == Some("/w".as_ref()));
-    check("--kontiki-log-mode=dsync", |c| c.wal_sync_mode == WalSyncMode::Dsync);
+    check("--kontiki-log-mode=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
     check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
     check("--kontiki-driver=portable", |c| c.io_backend == Some(IoBackendKind::Epoll));
     check("--kontiki-driver=io_uring", |c| c.io_backend == Some(IoBackendKind::IoUring));

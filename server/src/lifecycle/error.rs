@@ -6,9 +6,10 @@ use std::path::PathBuf;
 
 use engine::disk::DiskError;
 use engine::replica::open;
+use tuning::ProbeError;
 
 use crate::config::flags::StartupError;
-use crate::telemetry::logging::Logger;
+use crate::telemetry::logging::{Level, Logger};
 
 /// An error from another module whose message already names the object and the cause.
 type Cause = Box<dyn Error>;
@@ -19,7 +20,7 @@ pub(super) enum RunError {
     #[error("cannot install signal handlers: {0}")]
     SignalHandlers(io::Error),
     #[error("{0}")]
-    OpenFileLimit(Cause),
+    HostLimit(ProbeError),
     #[error("{0}")]
     DataDir(Cause),
     #[error("{0}")]
@@ -66,11 +67,13 @@ impl RunError {
         RunError::DataDir(error.into())
     }
 
-    /// Logs the error in the form in which etcd logs a failed start.
+    /// Logs the error. An error that etcd reports with the same text also has etcd's message, which is
+    /// `discovery failed`. Every other error has the message `failed to start`.
     pub fn log(self, log: &Logger) {
         match self {
             RunError::Bootstrap(failure) => failure.log(log),
-            error => StartupError::start(Vec::new(), error.to_string()).log(log),
+            RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()).log(log),
+            error => log.log(Level::Fatal, "failed to start", &[("error", &error.to_string())]),
         }
     }
 }

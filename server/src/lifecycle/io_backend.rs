@@ -9,11 +9,13 @@ use engine::disk::dma::DmaWal;
 use engine::disk::record::Recorder;
 use engine::disk::thread::{self, WalThread};
 use engine::wal;
-use tuning::profile::{self, IoBackendKind, Profile};
+use tuning::profile::{self, IoBackendKind, LogMode, Profile};
 use tuning::wal_sizes::WalSizes;
 
 use super::error::RunError;
-use crate::config::{Config, WalSyncMode};
+use super::host_limits::ThreadBudget;
+use super::uring_trial;
+use crate::config::Config;
 use crate::datadir::DataDir;
 use crate::disk_io::WalIo;
 use crate::runtime::Runtime;
@@ -36,18 +38,31 @@ const FALLBACK_REMEDY: &str = "remove the cause given in the reason field (see d
 pub(super) struct IoBackend {
     pub(super) runtime: Runtime,
     pub(super) profile: Profile,
-    /// How WAL writes are made durable. `Auto` has been resolved to one of the other values.
-    log_mode: WalSyncMode,
 }
 
 impl IoBackend {
     /// Probes the host, selects the backend, and warns if io_uring or direct I/O is not available.
     pub(super) fn select(config: &Config, dir: &DataDir, log: &Logger) -> Result<IoBackend, RunError> {
-        let host = profile::Host::probe(dir.wal_dir());
-        let mut profile = profile::decide(&host, config.io_backend)
-            .map_err(|error| RunError::UringUnavailable(error.to_string()))?;
-        if let Some(count) = config.executors {
-            profile.executors = profile::Setting::new(count.min(THREADS_MAX), "set by --kontiki-executors");
+        let mut host = profile::Host::probe(dir.wal_dir());
+        let decide = |host: &profile::Host| {
+            profile::decide(host, config.io_backend).map_err(|error| RunError::UringUnavailable(error.0))
+        };
+        let preferred = decide(&host)?;
+        let executors = config.executors.map_or(preferred.executors.value, |count| count.min(THREADS_MAX));
+        let threads = ThreadBudget::measure(executors);
+        if preferred.io_backend.value == IoBackendKind::IoUring {
+            host.io_uring = threads
+                .check_uring()
+                .and_then(|()| uring_trial::check(dir.wal_dir(), config.fail_io_uring, log));
+        }
+        let mut profile = decide(&host)?;
+        profile.executors.value = threads.limit_executors(executors, host.open_files, log);
+        profile.log_mode = profile::log_mode(&host, profile.io_backend.value, config.log_mode);
+        if config.log_mode.is_some_and(|requested| requested != profile.log_mode.value) {
+            log.warn(
+                "ignoring --kontiki-log-mode=dsync, which could lose acknowledged writes on this file system",
+                &[("file-system", &host.file_system.name), ("reason", &profile.log_mode.reason)],
+            );
         }
         let reason = &profile.io_backend.reason;
         if profile.io_backend.value == IoBackendKind::Epoll && config.io_backend.is_none() {
@@ -62,11 +77,6 @@ impl IoBackend {
                 &[("reason", &profile.direct_io.reason)],
             );
         }
-        let log_mode = match (config.wal_sync_mode, profile.log_mode.value) {
-            (WalSyncMode::Auto, profile::LogMode::Dsync) => WalSyncMode::Dsync,
-            (WalSyncMode::Auto, profile::LogMode::Fdatasync) => WalSyncMode::Fdatasync,
-            (chosen, _) => chosen,
-        };
         let runtime = match profile.io_backend.value {
             IoBackendKind::IoUring => Runtime::Uring,
             IoBackendKind::Epoll => Runtime::Epoll,
@@ -77,10 +87,12 @@ impl IoBackend {
                 ("driver", &profile.io_backend.value.to_string()),
                 ("executors", &(profile.executors.value as u64)),
                 ("profile", &profile.wal_sizes.reason),
-                ("disk", &profile.log_mode.reason),
+                ("file-system", &host.file_system.name),
+                ("log-mode", &profile.log_mode.value.to_string()),
+                ("log-mode-reason", &profile.log_mode.reason),
             ],
         );
-        Ok(IoBackend { runtime, profile, log_mode })
+        Ok(IoBackend { runtime, profile })
     }
 
     /// Returns the WAL's sizes and sync mode for this host. The caller still has to adjust the sizes to the
@@ -93,13 +105,13 @@ impl IoBackend {
 
     /// Returns the mode that tells the WAL which completions make a block durable.
     fn wal_mode(&self, config: &Config, depth: usize) -> wal::Mode {
-        match (self.runtime, self.log_mode) {
+        match (self.runtime, self.profile.log_mode.value) {
             _ if config.unsafe_no_fsync => wal::Mode::NoFsync { depth },
             // The WAL thread reports a write only when it is durable, whether it uses `O_DSYNC` or
             // `fdatasync`.
             (Runtime::Epoll, _) => wal::Mode::Dsync { depth },
-            (Runtime::Uring, WalSyncMode::Fdatasync) => wal::Mode::Fdatasync,
-            (Runtime::Uring, WalSyncMode::Auto | WalSyncMode::Dsync) => wal::Mode::Dsync { depth },
+            (Runtime::Uring, LogMode::Fdatasync) => wal::Mode::Fdatasync,
+            (Runtime::Uring, LogMode::Dsync) => wal::Mode::Dsync { depth },
         }
     }
 
@@ -112,7 +124,7 @@ impl IoBackend {
         recorder: Option<Recorder>,
     ) -> Result<WalIo, RunError> {
         let directory = dir.wal_dir().to_owned();
-        let dsync = !config.unsafe_no_fsync && self.log_mode != WalSyncMode::Fdatasync;
+        let dsync = !config.unsafe_no_fsync && self.profile.log_mode.value == LogMode::Dsync;
         Ok(match self.runtime {
             Runtime::Uring => WalIo::Uring(Rc::new(DmaWal::new(directory, dsync, recorder))),
             Runtime::Epoll => {

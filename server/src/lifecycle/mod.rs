@@ -12,6 +12,7 @@
 //! received a Raft snapshot, which only startup can install, the process re-executes itself.
 
 mod error;
+mod host_limits;
 mod io_backend;
 mod listeners;
 mod open_replica;
@@ -23,6 +24,7 @@ mod shutdown;
 pub mod signals;
 mod startup;
 mod systemd;
+mod uring_trial;
 
 use std::process::ExitCode;
 
@@ -32,6 +34,7 @@ use crate::telemetry::logging::Logger;
 use error::RunError;
 use shutdown::ExitReason;
 use signals::Signals;
+pub use uring_trial::{TRIAL_ARGUMENT, run_trial};
 
 /// Runs a member with `config` on the current thread, which must be the main thread.
 ///
@@ -47,6 +50,7 @@ pub fn run(config: Config) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    log.report_panics();
     config.deferred_logs.iter().for_each(|message| message.log(&log));
     let error = match run_member(&config, &log) {
         Ok(reason) => {

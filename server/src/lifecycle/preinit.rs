@@ -7,15 +7,15 @@ use std::io::stderr;
 
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::thread::{MembarrierCommand, membarrier};
-use tuning::probe::limits::{open_files, raise_open_files};
+use tuning::probe::limits::{self, open_files};
 
 /// Number of slots to preallocate in the kernel's file descriptor table. Each takes 8 bytes.
 const FD_TABLE_SLOTS: u64 = 1 << 16;
 
-/// Raises the open file limit and does the setup. Must be called before any thread is started. Failures are
+/// Raises the soft limits and does the setup. Must be called before any thread is started. Failures are
 /// ignored, because the same work then happens later, on demand.
 pub(super) fn prepare_process() {
-    raise_open_files();
+    limits::prepare();
     // Opening a high descriptor grows the table now, and it never shrinks. Otherwise it would double at the
     // 64th descriptor, at the 128th and so on, while clients are waiting.
     let highest = open_files().unwrap_or(FD_TABLE_SLOTS).clamp(1, FD_TABLE_SLOTS) - 1;

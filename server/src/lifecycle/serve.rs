@@ -21,6 +21,7 @@ use super::systemd;
 use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer};
 use crate::runtime::Runtime;
+use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::tasks::maintenance;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::Metrics;
@@ -39,10 +40,10 @@ pub(super) async fn serve(
     prepared: Prepared,
 ) -> Result<ExitReason, RunError> {
     // `dir` keeps the data directory locked until this function returns.
-    let Prepared { credentials, listeners, existing_members, dir, backend, storage, watchdog } = prepared;
+    let Prepared { credentials, listeners, existing_members, dir, backend, storage } = prepared;
     let (runtime, identity) = (backend.runtime, dir.identity());
     let thread_count = backend.profile.executors.value;
-    let descriptors = DescriptorBudget::from_limit(open_files());
+    let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
     let template = ThreadTemplate {
@@ -68,7 +69,7 @@ pub(super) async fn serve(
         peer_tls: peer_connector,
         bcrypt_cost: config.bcrypt_cost,
     };
-    let replica = ReplicaThread::start(deps, watchdog);
+    let replica = ReplicaThread::start(deps, start_watchdog(runtime)?);
     let (context, calls) = (Rc::clone(replica.context()), Rc::clone(&replica.internal_calls));
     runtime.spawn_local(maintenance::run(context, calls, config.auto_compaction));
     log.info(
@@ -113,6 +114,14 @@ pub(super) async fn serve(
     let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
     shutdown::shut_down(&replica, reason, config).await;
     Ok(reason)
+}
+
+/// Starts the watchdog thread, which only the io_uring backend needs.
+fn start_watchdog(runtime: Runtime) -> Result<WatchdogTick, RunError> {
+    match runtime {
+        Runtime::Uring => watchdog::start().map_err(RunError::Watchdog),
+        Runtime::Epoll => Ok(WatchdogTick::default()),
+    }
 }
 
 /// The values from which the settings of each event-loop thread are built.

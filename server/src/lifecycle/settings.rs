@@ -1,7 +1,6 @@
 //! Derives the settings of the replica, the dispatcher and the transport from the server's [`Config`].
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
 use engine::types::Member;
@@ -57,14 +56,13 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
 }
 
 pub(super) fn dispatcher_config(config: &Config, jwt: Option<Arc<Jwt>>) -> service::Config {
-    let never = Duration::from_secs(u64::from(u32::MAX));
     service::Config {
         grpc: grpc::Config {
             http: net::h2::Config {
                 max_concurrent_streams: config.max_concurrent_streams,
                 ping_interval_min: config.keepalive.min_time,
-                keepalive_interval: config.keepalive.interval.unwrap_or(never),
-                keepalive_timeout: config.keepalive.timeout.unwrap_or(never),
+                keepalive_interval: config.keepalive.interval,
+                keepalive_timeout: config.keepalive.timeout,
                 serves_http: false,
                 is_internal: false,
             },

@@ -10,9 +10,9 @@ use engine::replica::open::OpenedReplica;
 use engine::types::Member;
 use net::gocompat::duration::GoDuration;
 use net::jwt::Jwt;
-use tuning::probe::limits::{check_open_files, open_files};
 
 use super::error::RunError;
+use super::host_limits;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind};
 use super::open_replica::{ReplicaOpener, supports_mmap};
@@ -22,8 +22,6 @@ use crate::bootstrap::bootstrap;
 use crate::config::{Config, TlsInfo};
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
-use crate::runtime::Runtime;
-use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::telemetry::logging::Logger;
 use crate::tls::{TlsConfigs, TlsFiles};
 
@@ -37,7 +35,6 @@ pub(super) struct Prepared {
     pub dir: DataDir,
     pub backend: IoBackend,
     pub storage: Storage,
-    pub watchdog: WatchdogTick,
 }
 
 /// The TLS files and the JWT key, each of which is `None` if it is not configured.
@@ -65,7 +62,7 @@ pub(super) struct Storage {
 
 /// Runs all phases of startup that precede the event loop.
 pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, RunError> {
-    check_open_files(open_files()).map_err(|error| RunError::OpenFileLimit(error.0.into()))?;
+    host_limits::check().map_err(RunError::HostLimit)?;
     let is_initialized = inspect_data_dir(config, log)?;
     config.log_start(log, is_initialized);
     let credentials = load_credentials(config, log)?;
@@ -91,8 +88,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let use_mmap = supports_mmap(&dir, log)?;
     let backend = IoBackend::select(config, &dir, log)?;
     let storage = open_storage(config, &mut dir, &backend, is_initialized, use_mmap, log, signals)?;
-    let watchdog = start_watchdog(backend.runtime)?;
-    Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage, watchdog })
+    Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage })
 }
 
 /// Returns whether the data directory already belongs to a member, and warns about unknown files in it.
@@ -163,6 +159,7 @@ fn open_storage(
     let (data_dir, wal_dir) = (dir.path().to_owned(), dir.wal_dir().to_owned());
     let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.stall_reads)?;
     let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
+    host_limits::limit_quota(&mut settings, log);
     settings.has_served = is_initialized;
     let opener = ReplicaOpener { settings, dir, blocking_io: &blocking_io, use_mmap, log };
     let opened = opener.run(config.force_new_cluster && is_initialized, signals)?;
@@ -181,12 +178,4 @@ fn start_disk_recorder(config: &Config) -> Result<Option<Recorder>, RunError> {
     let Some(path) = &config.record_disk else { return Ok(None) };
     let recorder = Recorder::create(path);
     recorder.map(Some).map_err(|error| RunError::RecordDisk { path: path.clone(), cause: error.into() })
-}
-
-/// Starts the watchdog thread, which only the io_uring backend needs.
-fn start_watchdog(runtime: Runtime) -> Result<WatchdogTick, RunError> {
-    match runtime {
-        Runtime::Uring => watchdog::start().map_err(RunError::Watchdog),
-        Runtime::Epoll => Ok(WatchdogTick::default()),
-    }
 }

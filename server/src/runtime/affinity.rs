@@ -25,6 +25,16 @@ pub(super) fn record(replica_cpu: Option<usize>) {
     }
 }
 
+/// Pins the current thread to the CPU that was passed to [`record`], if there is one.
+pub(super) fn pin_replica_thread() {
+    if let Some(&cpu) = REPLICA_CPU.get() {
+        let mut cpus = CpuSet::new();
+        cpus.set(cpu);
+        // A failure affects only performance.
+        let _ = sched_setaffinity(None, &cpus);
+    }
+}
+
 fn parallelism() -> usize {
     available_parallelism().map_or(1, Into::into)
 }

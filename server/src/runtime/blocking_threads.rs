@@ -4,11 +4,11 @@
 //! cannot starve another.
 
 /// Size of the replica thread's pool. Four threads are left for disk writes and other work without a limit.
-pub(super) const REPLICA_POOL_SIZE: usize =
+pub const REPLICA_POOL_SIZE: usize =
     COLD_READS_MAX + HANDSHAKES_MAX + PASSWORDS_MAX + 2 * LOOKUPS_MAX + CONVERSIONS_MAX + 4;
 
 /// Size of each frontend thread's pool, which runs TLS handshakes, certificate reloads and JSON conversions.
-pub(super) const FRONTEND_POOL_SIZE: usize = HANDSHAKES_MAX + CONVERSIONS_MAX;
+pub const FRONTEND_POOL_SIZE: usize = HANDSHAKES_MAX + CONVERSIONS_MAX;
 
 /// Maximum number of concurrent disk reads for cache misses.
 pub const COLD_READS_MAX: usize = 8;

@@ -8,11 +8,9 @@ use std::time::Duration;
 
 use net::dial::StdStream;
 use net::listen::StdListener;
-use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::runtime::{Builder, LocalOptions};
-use tuning::profile::Profile;
 
-use super::affinity::reset_affinity;
+use super::affinity::{pin_replica_thread, reset_affinity};
 use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 use super::stream::{Listener, Stream};
 
@@ -22,12 +20,13 @@ use super::stream::{Listener, Stream};
 /// default of 61, a new request could go unnoticed for 100 ms.
 const POLLS_BETWEEN_EVENTS: u32 = 8;
 
-pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
-    if let Some(cpu) = profile.replica_cpu.value {
-        let mut cpus = CpuSet::new();
-        cpus.set(cpu);
-        sched_setaffinity(None, &cpus)?;
-    }
+/// The time for which an idle blocking thread is kept, which is for the life of the process.
+///
+/// The pool then always has a thread for queued work, whatever the host allows later.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
+
+pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
+    pin_replica_thread();
     block_on(REPLICA_POOL_SIZE, main)
 }
 
@@ -42,9 +41,12 @@ fn block_on<T>(background_threads: usize, main: impl Future<Output = T>) -> io::
         .enable_io()
         .enable_time()
         .max_blocking_threads(background_threads)
+        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
         .thread_name("background")
         .on_thread_start(reset_affinity)
         .build_local(LocalOptions::default())?;
+    // Start the first blocking thread now, while the room that startup has found for it is still there.
+    runtime.spawn_blocking(|| ());
     let outcome = runtime.block_on(main);
     // Do not wait for the pool: a DNS lookup can block for 30 s, and its result is no longer needed.
     runtime.shutdown_background();

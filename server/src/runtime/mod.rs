@@ -29,13 +29,15 @@ use tuning::profile::Profile;
 pub(crate) use affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
 pub(crate) use blocking::BlockingLimit;
 pub(crate) use blocking_threads::{
-    COLD_READS_MAX, CONVERSIONS_MAX, HANDSHAKES_MAX, LOOKUPS_MAX, PASSWORDS_MAX,
+    COLD_READS_MAX, CONVERSIONS_MAX, FRONTEND_POOL_SIZE, HANDSHAKES_MAX, LOOKUPS_MAX, PASSWORDS_MAX,
+    REPLICA_POOL_SIZE,
 };
 pub(crate) use notify::LocalNotify;
 pub use stream::{Listener, Stream};
 pub use system::random;
 pub(crate) use system::wall_clock;
 pub use tls_stream::TlsStream;
+pub(crate) use uring::try_uring;
 
 /// A handle to the executor of the current thread. It can be copied freely.
 ///
@@ -60,7 +62,7 @@ impl Runtime {
         affinity::record(profile.replica_cpu.value);
         match self {
             Runtime::Uring => uring::run(profile, main),
-            Runtime::Epoll => epoll::run(profile, main),
+            Runtime::Epoll => epoll::run(main),
         }
     }
 

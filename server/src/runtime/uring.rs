@@ -2,13 +2,17 @@
 
 use std::future::{Future, poll_fn};
 use std::io;
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
-use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
-use tuning::profile::Profile;
+use glommio::io::OpenOptions;
+use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
+use tuning::probe::limits::{check_memlock, memlock_bytes};
+use tuning::profile::{IO_MEMORY_BYTES_MIN, Profile};
 
+use super::affinity;
 use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 
 /// Time after which glommio interrupts a round of ready tasks to poll for I/O.
@@ -23,26 +27,50 @@ const PREEMPT_INTERVAL: Duration = Duration::from_secs(1);
 const YIELD_DELAY: Duration = Duration::from_micros(2);
 
 pub(super) fn run<T>(profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
-    let placement = profile.replica_cpu.value.map_or(Placement::Unbound, Placement::Fixed);
-    let executor = LocalExecutorBuilder::new(placement)
-        .name("replica")
-        .io_memory(profile.io_memory_bytes.value)
-        .ring_depth(profile.ring_depth.value)
-        .preempt_timer(PREEMPT_INTERVAL)
-        .blocking_thread_pool_placement(PoolPlacement::Unbound(REPLICA_POOL_SIZE))
-        .make()?;
+    let builder = builder("replica", REPLICA_POOL_SIZE, profile.io_memory_bytes.value);
+    let executor = make(builder.ring_depth(profile.ring_depth.value))?;
+    // The blocking threads exist by now, so they do not inherit the affinity. glommio's own pinning is not
+    // used, because it depends on the CPU topology in sysfs.
+    affinity::pin_replica_thread();
     Ok(executor.run(main))
 }
 
 /// Runs a frontend thread's executor, which is not pinned to a CPU.
 pub(super) fn run_frontend<T>(main: impl Future<Output = T>) -> io::Result<T> {
-    let executor = LocalExecutorBuilder::new(Placement::Unbound)
-        .name("frontend")
-        .io_memory(tuning::profile::IO_MEMORY_BYTES_MIN as usize)
-        .preempt_timer(PREEMPT_INTERVAL)
-        .blocking_thread_pool_placement(PoolPlacement::Unbound(FRONTEND_POOL_SIZE))
-        .make()?;
+    let executor = make(builder("frontend", FRONTEND_POOL_SIZE, IO_MEMORY_BYTES_MIN as usize))?;
     Ok(executor.run(main))
+}
+
+/// Builds a small executor and opens `scratch` for direct I/O, to find out whether glommio works on this host.
+///
+/// # Errors
+///
+/// Fails if the executor cannot be built. An error from opening the file is ignored, because direct I/O has a
+/// probe of its own.
+pub(crate) fn try_uring(scratch: &Path) -> io::Result<()> {
+    make(builder("trial", 1, 0))?.run(async {
+        if let Ok(file) = OpenOptions::new().read(true).write(true).dma_open(scratch).await {
+            let _ = file.close().await;
+        }
+    });
+    Ok(())
+}
+
+fn builder(name: &str, blocking_threads: usize, io_memory_bytes: usize) -> LocalExecutorBuilder {
+    LocalExecutorBuilder::new(Placement::Unbound)
+        .name(name)
+        .io_memory(io_memory_bytes)
+        .preempt_timer(PREEMPT_INTERVAL)
+        .blocking_thread_pool_placement(PoolPlacement::Unbound(blocking_threads))
+}
+
+/// Builds an executor. glommio's own conversion to `io::Error` would produce debug text.
+fn make(builder: LocalExecutorBuilder) -> io::Result<LocalExecutor> {
+    check_memlock(memlock_bytes()).map_err(io::Error::other)?;
+    builder.make().map_err(|error| match error {
+        GlommioError::IoError(error) => error,
+        error => io::Error::other(error.to_string()),
+    })
 }
 
 pub(super) fn spawn_local(task: impl Future<Output = ()> + 'static) {

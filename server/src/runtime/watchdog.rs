@@ -16,6 +16,8 @@ use std::time::Duration;
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::consts::SIGURG;
 
+use super::affinity::reset_affinity;
+
 /// Time between two checks of the counter. It bounds how long a stalled executor stays asleep.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(150);
 
@@ -30,8 +32,10 @@ impl WatchdogTick {
     }
 }
 
-/// Starts the watchdog thread for an executor that is about to run on the main thread. The thread exits when
-/// the last clone of the returned counter is dropped.
+/// Starts the watchdog thread for an executor that is running on the main thread. The thread exits when the
+/// last clone of the returned counter is dropped.
+///
+/// The executor must have been built already, because the signal would interrupt its setup.
 ///
 /// # Errors
 ///
@@ -47,6 +51,7 @@ fn start_with(woken: Arc<AtomicBool>) -> io::Result<WatchdogTick> {
     let ticks = Arc::new(AtomicU64::new(0));
     let watched = Arc::downgrade(&ticks);
     std::thread::Builder::new().name("watchdog".into()).spawn(move || {
+        reset_affinity();
         let mut detector = StallDetector::default();
         loop {
             std::thread::sleep(WATCHDOG_INTERVAL);

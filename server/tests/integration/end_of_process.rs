@@ -8,7 +8,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, setrlimit};
 use server::lifecycle::signals::Signals;
 use server::telemetry::logging::{Logger, Options};
 
@@ -19,6 +19,7 @@ const ROLE: &str = "KONTIKI_TEST_ROLE";
 /// | role | behaviour |
 /// |---|---|
 /// | `fatal` | logs 100 messages and then a fatal one |
+/// | `panics` | panics on a second thread |
 /// | `starting` | waits for a signal without enabling graceful shutdown |
 /// | `exits` | waits for a signal and then terminates with it |
 /// | `hangs` | waits for a signal and then sleeps forever |
@@ -29,6 +30,11 @@ fn child() {
         let log = Logger::open(&Options::default()).unwrap();
         (0..100).for_each(|n| log.info("before", &[("n", &n)]));
         log.fatal("discovery failed", &[("error", &"no")]);
+    }
+    if role == "panics" {
+        setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).unwrap();
+        Logger::open(&Options::default()).unwrap().report_panics();
+        std::thread::spawn(|| panic!("on purpose")).join().unwrap_err();
     }
     let signals = Signals::install().unwrap();
     if role != "starting" {
@@ -124,4 +130,12 @@ fn fatal_message_is_written_before_the_process_exits() {
         "{}",
         lines[100]
     );
+}
+
+#[test]
+fn panic_is_logged_as_a_fatal_message_and_aborts_the_process() {
+    let output = child_as("panics").output().unwrap();
+    assert_eq!(output.status.signal(), Some(6));
+    let message: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
+    assert_eq!((&message["level"], &message["error"]), (&"fatal".into(), &"on purpose".into()));
 }

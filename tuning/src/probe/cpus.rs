@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rustix::thread::{CpuSet, sched_getaffinity};
+
+use super::file_system::block_device;
 
 /// Returns the CPUs on which this process may run, in ascending order.
 pub fn allowed() -> Vec<usize> {
@@ -30,22 +31,19 @@ pub struct DiskInterrupt {
 
 /// Returns the interrupt distribution of the disk that holds `dir`, or `None` if it cannot be determined.
 pub fn disk_interrupt(dir: &Path) -> Option<DiskInterrupt> {
-    let device = fs::metadata(dir).ok()?.dev();
-    let names = device_names(Path::new("/sys/dev/block"), device)?;
+    let names = device_names(&block_device(dir)?);
     busiest_cpu(&fs::read_to_string("/proc/interrupts").ok()?, &names)
 }
 
 /// Returns the components of a block device's path in `/sys`, which name its controller, disk and partition.
 /// For a stacked device such as a RAID array, it includes those of the underlying devices.
-fn device_names(sys: &Path, device: u64) -> Option<BTreeSet<String>> {
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let path = sys.join(format!("{major}:{minor}")).canonicalize().ok()?;
-    let mut names = components(&path);
+fn device_names(path: &Path) -> BTreeSet<String> {
+    let mut names = components(path);
     let slaves = fs::read_dir(path.join("slaves")).into_iter().flatten().flatten();
     names.extend(
         slaves.filter_map(|slave| slave.path().canonicalize().ok()).flat_map(|path| components(&path)),
     );
-    Some(names)
+    names
 }
 
 fn components(path: &Path) -> BTreeSet<String> {
@@ -135,10 +133,8 @@ mod tests {
         fs::create_dir_all(&disk).unwrap();
         fs::create_dir_all(raid.join("slaves")).unwrap();
         std::os::unix::fs::symlink(&disk, raid.join("slaves/nvme0n1")).unwrap();
-        std::os::unix::fs::symlink(&raid, sys.join("9:0")).unwrap();
-        let names = device_names(&sys, rustix::fs::makedev(9, 0)).unwrap();
+        let names = device_names(&raid);
         assert!(["md0", "nvme0", "nvme0n1"].iter().all(|name| names.contains(*name)), "{names:?}");
-        assert_eq!(device_names(&sys, rustix::fs::makedev(9, 1)), None);
     }
 
     #[test]

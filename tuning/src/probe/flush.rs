@@ -17,8 +17,6 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rustix::fs::OFlags;
-
 use super::direct::{AlignedBuf, scratch_path};
 
 /// The size of each write, which is that of the smallest WAL block.
@@ -76,18 +74,17 @@ pub(crate) fn open_both(dir: &Path) -> io::Result<(File, File)> {
 }
 
 fn open_named(path: &Path) -> io::Result<(File, File)> {
-    let open = |flags: OFlags, create: bool| {
-        let flags = (flags | OFlags::DIRECT).bits() as i32;
+    let open = |flags: i32, create: bool| {
         OpenOptions::new()
             .read(true)
             .write(true)
             .create_new(create)
             .mode(0o600)
-            .custom_flags(flags)
+            .custom_flags(flags | libc::O_DIRECT)
             .open(path)
     };
-    let plain = open(OFlags::empty(), true)?;
-    Ok((open(OFlags::DSYNC, false)?, plain))
+    let plain = open(0, true)?;
+    Ok((open(libc::O_DSYNC, false)?, plain))
 }
 
 fn best_of_samples(
@@ -123,6 +120,16 @@ mod tests {
             best_of_samples(Duration::ZERO, |sample| Ok(samples[sample as usize].map(Duration::from_micros)))
                 .unwrap();
         assert_eq!([best.dsync, best.fdatasync], [91, 95].map(Duration::from_micros));
+    }
+
+    /// Regression test: the file was opened with `O_SYNC`, which also makes the modification time durable.
+    #[test]
+    fn file_is_opened_with_dsync_and_not_with_sync() {
+        let dir = tempfile::tempdir().unwrap();
+        // Opening fails if the temporary directory does not support direct I/O.
+        if let Ok((dsync, _)) = open_both(dir.path()) {
+            assert_eq!(rustix::fs::fcntl_getfl(dsync).unwrap().bits() as i32 & libc::O_SYNC, libc::O_DSYNC);
+        }
     }
 
     #[test]

@@ -1,10 +1,9 @@
-//! Reads and checks the process's limits on locked memory and open files, and divides the file descriptors
-//! between clients and storage.
-
-use std::fs;
+//! Reads and checks the process's limits on locked memory, open files and address space, and divides the file
+//! descriptors between threads, clients and storage.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::allocator;
 use crate::ProbeError;
 
 /// The minimum limit on locked memory, in bytes. The io_uring runtime does not start with less.
@@ -18,8 +17,18 @@ const FDS_RESERVED: u64 = 150;
 /// of the unreserved descriptors, up to this number.
 const STORE_FDS_MAX: u64 = 512;
 
-/// The number of the capability that exempts a process from the limit on locked memory.
-const CAP_IPC_LOCK: u32 = 14;
+/// The file descriptors that a frontend thread needs for its executor and its copies of the listening sockets.
+const FRONTEND_FDS: u64 = 8;
+
+/// Each frontend thread requires this many unreserved descriptors, so that most are left for its clients.
+const FDS_PER_FRONTEND_MIN: u64 = 4 * FRONTEND_FDS;
+
+/// The minimum limit on address space, in bytes. The index reserves five eighths of the limit, and the rest
+/// must hold the program, the threads' stacks and the heap.
+const ADDRESS_SPACE_BYTES_MIN: u64 = 2 << 30;
+
+/// The allocator's per-thread arenas may reserve the address space limit divided by this.
+const ARENAS_DIVISOR: u64 = 16;
 
 /// The division of the process's file descriptors between client connections and storage.
 ///
@@ -38,21 +47,31 @@ pub struct DescriptorBudget {
 }
 
 impl DescriptorBudget {
-    /// Divides `limit`, as returned by [`open_files`]. `None` means that there is no limit.
-    pub fn from_limit(limit: Option<u64>) -> DescriptorBudget {
-        let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED);
+    /// Divides `limit`, as returned by [`open_files`], for a server with `frontends` frontend threads. `None`
+    /// means that there is no limit.
+    pub fn from_limit(limit: Option<u64>, frontends: usize) -> DescriptorBudget {
+        let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED + FRONTEND_FDS * frontends as u64);
         let for_store = (rest / 4).min(STORE_FDS_MAX);
         DescriptorBudget { clients: rest - for_store, history_files: (for_store as usize / 2).max(1) }
     }
 }
 
-/// Returns the number of bytes that this process may lock in memory, or `None` if there is no limit.
+/// Returns the number of frontend threads for which a limit of `limit` open files is enough.
+pub fn frontends_max(limit: Option<u64>) -> usize {
+    let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED);
+    usize::try_from(rest / FDS_PER_FRONTEND_MIN).unwrap_or(usize::MAX)
+}
+
+/// Returns the soft limit on locked memory in bytes, or `None` if there is no limit.
+///
+/// The kernel exempts a process with `CAP_IPC_LOCK` from the limit, but the io_uring runtime does not.
 pub fn memlock_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    match has_capability(&status, CAP_IPC_LOCK) {
-        true => None,
-        false => getrlimit(Resource::Memlock).current,
-    }
+    getrlimit(Resource::Memlock).current
+}
+
+/// Returns the limit on this process's address space in bytes, or `None` if there is no limit.
+pub fn address_space_bytes() -> Option<u64> {
+    getrlimit(Resource::As).current
 }
 
 /// Returns the number of files that this process may have open, or `None` if there is no limit.
@@ -60,12 +79,38 @@ pub fn open_files() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Raises the soft limit on open files to the hard limit, as the Go runtime does for etcd. The soft limit is
-/// low only to protect programs that use `select`.
-pub fn raise_open_files() {
-    let limits = getrlimit(Resource::Nofile);
-    // This fails only if the hard limit was lowered in the meantime. The old soft limit then stays in effect.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limits.maximum, ..limits });
+/// Raises the soft limits on open files and on locked memory to their hard limits, and adapts the memory
+/// allocator to the limit on address space. Call this before any thread is started.
+///
+/// The Go runtime also raises the limit on open files for etcd. It is low only to protect programs that use
+/// `select`.
+pub fn prepare() {
+    for resource in [Resource::Nofile, Resource::Memlock] {
+        let limits = getrlimit(resource);
+        // If this fails, the old soft limit stays in effect, and the checks below apply to it.
+        let _ = setrlimit(resource, Rlimit { current: limits.maximum, ..limits });
+    }
+    if let Some(bytes) = address_space_bytes() {
+        allocator::limit_arenas(bytes / ARENAS_DIVISOR);
+    }
+}
+
+/// Checks that an address space limit of `bytes` is enough for the server. `None` means that there is no
+/// limit.
+///
+/// # Errors
+///
+/// Returns a [`ProbeError`] if the limit is below 2 GiB.
+pub fn check_address_space(bytes: Option<u64>) -> Result<(), ProbeError> {
+    match bytes {
+        Some(bytes) if bytes < ADDRESS_SPACE_BYTES_MIN => Err(ProbeError(format!(
+            "the address space limit is {} MiB, but the server needs {} MiB: raise the limit \
+             (ulimit -v, LimitAS=)",
+            bytes >> 20,
+            ADDRESS_SPACE_BYTES_MIN >> 20
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that a locked memory limit of `bytes` is enough for one io_uring instance. `None` means that there
@@ -102,15 +147,6 @@ pub fn check_open_files(limit: Option<u64>) -> Result<(), ProbeError> {
     }
 }
 
-/// Returns whether capability number `bit` is in the effective set, given the contents of
-/// `/proc/self/status`.
-fn has_capability(status: &str, bit: u32) -> bool {
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    effective
-        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
-        .is_some_and(|set| set & (1 << bit) != 0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -137,7 +173,7 @@ mod tests {
             [(151, 1, 1), (256, 80, 13), (1024, 656, 109), (65_536, 64_874, 256)]
         {
             assert_eq!(
-                DescriptorBudget::from_limit(Some(limit)),
+                DescriptorBudget::from_limit(Some(limit), 0),
                 DescriptorBudget { clients, history_files },
                 "{limit}"
             );
@@ -145,15 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn capability_is_read_from_the_effective_set() {
-        for (status, has) in [
-            ("Name:\tx\nCapEff:\t0000000000004000\n", true),
-            ("CapEff:\t0000000000000000\n", false),
-            ("CapEff:\t000001ffffffffff\n", true),
-            ("CapEff:\tnonsense\n", false),
-            ("", false),
-        ] {
-            assert_eq!(has_capability(status, CAP_IPC_LOCK), has, "{status}");
+    fn every_thread_is_left_descriptors_for_clients() {
+        for limit in FDS_RESERVED + 1..2048 {
+            let frontends = frontends_max(Some(limit));
+            let clients = DescriptorBudget::from_limit(Some(limit), frontends).clients;
+            assert!(clients > frontends as u64, "{limit}");
+            assert!(FDS_RESERVED + FRONTEND_FDS * frontends as u64 + clients <= limit, "{limit}");
         }
     }
 }

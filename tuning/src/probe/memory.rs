@@ -2,43 +2,26 @@
 
 use std::fs;
 
-/// Returns the memory available to this process in bytes: the host's total, or the cgroup limit if that is
-/// lower. Returns `None` if it cannot be determined.
+use super::{cgroup, limits};
+
+/// Returns the memory available to this process in bytes: the lowest of the host's total, the cgroup limit
+/// and the limit on address space. Returns `None` if it cannot be determined.
 pub fn memory_bytes() -> Option<u64> {
     let read = |path: &str| fs::read_to_string(path).ok();
-    lowest_limit(&read("/proc/meminfo")?, &read("/proc/self/cgroup").unwrap_or_default(), read)
+    let [meminfo, groups] = ["/proc/meminfo", "/proc/self/cgroup"].map(|path| read(path).unwrap_or_default());
+    lowest_limit(&meminfo, &groups, read).into_iter().chain(limits::address_space_bytes()).min()
 }
 
 /// Returns the minimum of the total in `/proc/meminfo` and the memory limits of the cgroups in
-/// `/proc/self/cgroup`.
-///
-/// The limits of a cgroup's ancestors apply too. Inside a container the cgroup's own path may not exist, and
-/// the limit is then found at the root.
+/// `/proc/self/cgroup` and their ancestors.
 fn lowest_limit(meminfo: &str, groups: &str, read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let total = total.and_then(|text| text.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     let mut all: Vec<u64> = total.map(|kib| kib << 10).into_iter().collect();
-    for line in groups.lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            names if names.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => continue,
-        };
-        let mut path = path.trim_end_matches('/');
-        loop {
-            // "No limit" is the word `max` in cgroup v2, and a very large number in v1.
-            all.extend(
-                read(&format!("{root}{path}/{file}")).and_then(|text| text.trim().parse::<u64>().ok()),
-            );
-            match path.rsplit_once('/') {
-                Some((parent, _)) => path = parent,
-                None => break,
-            }
-        }
+    for dir in cgroup::directories(groups, "memory") {
+        // "No limit" is the word `max` in cgroup v2, and a very large number in v1.
+        let limit = |file| read(&format!("{dir}/{file}"))?.trim().parse::<u64>().ok();
+        all.extend(["memory.max", "memory.limit_in_bytes"].into_iter().filter_map(limit));
     }
     all.into_iter().min()
 }

@@ -1,5 +1,5 @@
-//! Rules that apply to one file at a time: its length, its module comment, unfinished code, machine-specific
-//! paths, and the location of unsafe code.
+//! Rules that apply to one file at a time: its length, its module comment, unfinished code, unreliable
+//! constants, machine-specific paths, and the location of unsafe code.
 
 use super::{File, Finding};
 
@@ -9,13 +9,14 @@ const LINES_MAX: usize = 900;
 const GENERATED: &str = "_generated.rs";
 
 /// The directories and files that may contain unsafe code.
-const UNSAFE_ALLOWED: [&str; 6] = [
+const UNSAFE_ALLOWED: [&str; 7] = [
     "engine/src/pager/",
     "engine/src/disk/writeback.rs",
     // The loom model shares cells between threads on purpose.
     "engine/tests/loom_publish.rs",
     "net/src/listen.rs",
     "net/src/dial.rs",
+    "tuning/src/probe/allocator.rs",
     "tuning/src/probe/ring_driver.rs",
 ];
 
@@ -29,6 +30,8 @@ const UNSAFE_FORMS: [&str; 5] = [
 ];
 const UNFINISHED: [&str; 4] =
     [concat!("to", "do!("), concat!("unimple", "mented!("), concat!("#[ig", "nore"), concat!("db", "g!(")];
+/// rustix 1.1 gives this constant the value of `O_SYNC`.
+const RUSTIX_DSYNC: &str = concat!("::DS", "YNC");
 const MACHINE_PATHS: [&str; 3] = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
 const REGISTRIES: [&str; 4] = [
     concat!("proxy.go", "lang.org"),
@@ -73,6 +76,9 @@ fn check_line(file: &File, line: &str) -> Vec<String> {
     if file.is_rust() {
         if let Some(word) = UNFINISHED.iter().find(|word| code.contains(**word)) {
             messages.push(format!("`{word}` marks unfinished code; finish it or remove it"));
+        }
+        if code.contains(RUSTIX_DSYNC) {
+            messages.push(format!("`OFlags{RUSTIX_DSYNC}` has the value of O_SYNC; use `libc::O_DSYNC`"));
         }
         let allowed = UNSAFE_ALLOWED.iter().any(|allowed| file.path.starts_with(allowed))
             || file.path.ends_with(GENERATED);
@@ -121,6 +127,7 @@ mod tests {
         check("raft/src/a.rs", &format!("//! A.\n{}", "\n".repeat(LINES_MAX)), "split it");
         check("raft/src/a.rs", &format!("//! A.\n{}\")", UNFINISHED[0]), "finish it");
         check("net/src/h2.rs", "//! A.\nlet a = unsafe { b() };", "unsafe code");
+        check("tuning/src/a.rs", &format!("//! A.\nopen(OFlags{RUSTIX_DSYNC})"), "libc::O_DSYNC");
         check("docs/a.md", &format!("see {}x", MACHINE_PATHS[0]), "specific to one machine");
         check("docs/a.md", &format!("from https://{}", REGISTRIES[0]), "package registry");
     }

@@ -156,14 +156,14 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("max-request-bytes", Uint, "1572864", Supported,
             "Maximum size of a client request, in bytes. The highest accepted value is 50331648 (48 MiB)."),
         define("max-concurrent-streams", Uint32, "4294967295", Supported,
-            "Maximum number of concurrent streams on one client connection."),
+            "Maximum number of concurrent streams on one client connection. 0 means no limit."),
         define("grpc-keepalive-min-time", Duration, "5s", Supported,
-            "Minimum time that a client must wait between its keepalive pings."),
+            "Minimum time that a client must wait between its keepalive pings. 0 means 5m."),
         define("grpc-keepalive-interval", Duration, "2h0m0s", Supported,
-            "Interval between the keepalive pings that the server sends to a client. 0 disables them."),
+            "Interval between the keepalive pings that the server sends to a client, at least 1s. If this \
+             flag or --grpc-keepalive-timeout is 0, both have their default values."),
         define("grpc-keepalive-timeout", Duration, "20s", Supported,
-            "Time that a client has to acknowledge a keepalive ping before its connection is closed. 0 \
-             means no limit."),
+            "Time that a client has to acknowledge a keepalive ping before its connection is closed."),
         define("socket-reuse-port", Bool, "false", Supported,
             "Set SO_REUSEPORT on listening sockets, so that another socket can bind the same port."),
         define("socket-reuse-address", Bool, "false", Supported,
@@ -384,7 +384,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Interval between checks of the status of a downgrade."),
         define("snapshot-catchup-entries", Uint, "5000", Supported,
             "Maximum number of Raft entries that are kept so that a lagging follower can catch up without \
-             a snapshot."),
+             a snapshot. 0 means 5000."),
     ]),
     ("Unsafe", &[
         define("force-new-cluster", Bool, "false", Supported,
@@ -403,12 +403,15 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              0 chooses a number that suits the host."),
         define("kontiki-log-mode", OneOf(&["auto", "dsync", "fdatasync"]), "auto", Supported,
             "Method that makes WAL writes durable: dsync writes with O_DSYNC, fdatasync calls fdatasync \
-             after each write, and auto chooses by measuring the disk at startup."),
+             after each write, and auto chooses by measuring the disk at startup. On file systems other \
+             than ext4 and XFS, the server always uses fdatasync."),
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),
         define("kontiki-checkpoint-entries", Uint, "300000", TestOnly,
             "Maximum number of applied entries between two checkpoints of the index."),
+        define("kontiki-fail-io-uring", Bool, "false", TestOnly,
+            "Make the trial run of the io_uring runtime panic at startup."),
         define("kontiki-record-disk", Text, "", TestOnly,
             "Path of a new file, outside the data directory, in which all disk operations are recorded."),
         define("kontiki-stall-reads", Duration, "0s", TestOnly,

@@ -17,6 +17,7 @@
 mod event;
 mod outputs;
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::panic::Location;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -135,6 +136,37 @@ impl Logger {
         std::process::exit(1)
     }
 
+    /// Makes a panic on any thread log a fatal message and abort the process. If the log does not accept the
+    /// message in time, the panic is printed to standard error instead.
+    pub fn report_panics(&self) {
+        let (log, print) = (self.clone(), std::panic::take_hook());
+        std::panic::set_hook(Box::new(move |panic| {
+            let error = panic.payload_as_str().unwrap_or_default();
+            let location = panic.location().map(ToString::to_string).unwrap_or_default();
+            let thread = std::thread::current().name().unwrap_or_default().to_owned();
+            let mut fields: Vec<(&str, &dyn Value)> =
+                vec![("error", &error), ("location", &location), ("thread", &thread)];
+            let backtrace = Backtrace::capture();
+            let stacktrace = backtrace.to_string();
+            if backtrace.status() == BacktraceStatus::Captured {
+                fields.push(("stacktrace", &stacktrace));
+            }
+            // The first flush makes room in the queue.
+            let is_logged = log.flush_within(FLUSH_WAIT) && {
+                log.log(
+                    Level::Fatal,
+                    "the server panicked; start it again, and report this as a bug",
+                    &fields,
+                );
+                log.flush_within(FLUSH_WAIT)
+            };
+            if !is_logged {
+                print(panic);
+            }
+            std::process::abort();
+        }));
+    }
+
     /// Logs at `level`. The file and line of the call become the `caller` key.
     #[track_caller]
     pub fn log(&self, level: Level, msg: &str, fields: &[(&str, &dyn Value)]) {
@@ -157,19 +189,20 @@ impl Logger {
         self.flush_within(FLUSH_WAIT);
     }
 
-    fn flush_within(&self, timeout: Duration) {
+    /// Returns whether all earlier messages were written within `timeout`.
+    fn flush_within(&self, timeout: Duration) -> bool {
         // Both steps have a deadline, so that a blocked output cannot prevent the process from exiting.
         let deadline = Instant::now() + timeout;
         let (done, wait) = sync_channel(1);
         let mut message = Message::Flush(done);
         while let Err(TrySendError::Full(rejected)) = self.queue.try_send(message) {
             if Instant::now() > deadline {
-                return;
+                return false;
             }
             message = rejected;
             std::thread::sleep(FLUSH_RETRY);
         }
-        let _ = wait.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        wait.recv_timeout(deadline.saturating_duration_since(Instant::now())).is_ok()
     }
 }
 

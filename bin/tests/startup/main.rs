@@ -1,0 +1,7 @@
+//! Starts real server processes with extreme flag values and under the limits of unusual hosts.
+//!
+//! In every case the server must either serve or refuse with a message. It must never panic or hang.
+
+mod flags;
+mod hosts;
+mod process;

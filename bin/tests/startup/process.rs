@@ -1,0 +1,95 @@
+//! Runs a server process until it is ready or has exited, and sends requests to it.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use client::{Client, Endpoint, block_on};
+use net::pb::etcdserverpb::PutRequest;
+
+pub const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
+
+/// The time after which a server counts as hung. It only keeps a failing test from hanging.
+const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A server that is ready for clients.
+pub struct Server {
+    process: Child,
+    address: String,
+    lines: Receiver<String>,
+    /// The log up to the moment at which the server became ready.
+    pub log: String,
+    _dir: tempfile::TempDir,
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        if std::thread::panicking() {
+            self.lines.iter().for_each(|line| eprintln!("{line}"));
+        }
+    }
+}
+
+impl Server {
+    /// Runs `command` with `flags` and a new data directory. Returns the server once it is ready, or its
+    /// output if it refuses to start.
+    pub fn start(mut command: Command, flags: &[&str]) -> Result<Server, String> {
+        let dir = tempfile::tempdir().unwrap();
+        let mut process = command
+            .arg("--data-dir")
+            .arg(dir.path().join("data"))
+            .args(["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"])
+            .args(["--listen-peer-urls=http://127.0.0.1:0", "--bcrypt-cost=4"])
+            .args(flags)
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (stderr, (sender, lines)) = (BufReader::new(process.stderr.take().unwrap()), channel());
+        std::thread::spawn(move || {
+            stderr.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        let mut server = Server { process, address: String::new(), lines, log: String::new(), _dir: dir };
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        loop {
+            let line = match server.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                Ok(line) => line,
+                Err(RecvTimeoutError::Timeout) => panic!("{flags:?}: the server hangs:\n{}", server.log),
+                Err(RecvTimeoutError::Disconnected) => break,
+            };
+            server.log += &format!("{line}\n");
+            if line.contains("serving client traffic")
+                && let Some((_, address)) = line.split_once(r#""address":""#)
+            {
+                server.address = address.trim_end_matches(['"', '}']).to_owned();
+                return Ok(server);
+            }
+        }
+        let status = server.process.wait().unwrap();
+        let is_refusal = matches!(status.code(), Some(1 | 2)) && !server.log.contains("panicked");
+        assert!(is_refusal, "{flags:?}: the server ended with {status}:\n{}", server.log);
+        Err(std::mem::take(&mut server.log))
+    }
+
+    /// Writes a key over gRPC.
+    pub fn put(&self) -> Result<(), String> {
+        let client = Client::new(vec![Endpoint::parse(&self.address, false)]);
+        let request = PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() };
+        block_on(client.put(&request)).map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Sends a request to the JSON gateway, and returns the whole HTTP response.
+    pub fn post(&self, path: &str, body: &str) -> String {
+        let mut connection = TcpStream::connect(&self.address).unwrap();
+        connection.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+        let head = format!("POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}", body.len());
+        connection.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+        let mut response = String::new();
+        connection.read_to_string(&mut response).unwrap();
+        response
+    }
+}
