@@ -161,8 +161,8 @@ pub fn measure(dir: &Path, budget: Duration) -> io::Result<Report> {
     })
 }
 
-/// Writes every `step`th block with `write`, starting at block `first` and wrapping around, until `budget` has
-/// passed. Returns the latency of each write, and always performs at least one.
+/// Writes every `step`th block with `write`, starting at block `first` and wrapping around, until `budget`
+/// has passed. Returns the latency of each write, and always performs at least one.
 fn write_for(
     write: impl Fn(&[u8], u64) -> io::Result<()>,
     budget: Duration,

@@ -1,4 +1,5 @@
-//! Tries every numeric and duration flag of the flag table at zero, beside zero and at both ends of its range.
+//! Tries every numeric and duration flag of the flag table at zero, beside zero and at both ends of its
+//! range.
 
 use std::process::Command;
 

@@ -145,8 +145,8 @@ impl Limits {
 }
 
 impl Default for Limits {
-    /// Allows a 64 GiB file, 64 GiB of frames, and 64 readers. Both sizes are smaller if the process's address
-    /// space is limited (`ulimit -v`).
+    /// Allows a 64 GiB file, 64 GiB of frames, and 64 readers. Both sizes are smaller if the process's
+    /// address space is limited (`ulimit -v`).
     fn default() -> Limits {
         Limits::for_address_space(range::address_space_limit())
     }

@@ -28,8 +28,8 @@ const WARNING_UNARY_DEFAULT: Duration = Duration::from_millis(300);
 /// The lifetime of an unused authentication token when the flag is 0, as in etcd.
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
 
-/// The longest lifetime of an unused authentication token. Like every other duration, it is at most Go's longest,
-/// about 292 years, so that it can be added to the current time.
+/// The longest lifetime of an unused authentication token. Like every other duration, it is at most Go's
+/// longest, about 292 years, so that it can be added to the current time.
 const TOKEN_TTL_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 
 /// The number of entries kept for lagging followers when the flag is 0, as in etcd.

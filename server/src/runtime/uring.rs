@@ -41,7 +41,8 @@ pub(super) fn run_frontend<T>(main: impl Future<Output = T>) -> io::Result<T> {
     Ok(executor.run(main))
 }
 
-/// Builds a small executor and opens `scratch` for direct I/O, to find out whether glommio works on this host.
+/// Builds a small executor and opens `scratch` for direct I/O, to find out whether glommio works on this
+/// host.
 ///
 /// # Errors
 ///

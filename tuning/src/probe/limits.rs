@@ -17,7 +17,8 @@ const FDS_RESERVED: u64 = 150;
 /// of the unreserved descriptors, up to this number.
 const STORE_FDS_MAX: u64 = 512;
 
-/// The file descriptors that a frontend thread needs for its executor and its copies of the listening sockets.
+/// The file descriptors that a frontend thread needs for its executor and its copies of the listening
+/// sockets.
 const FRONTEND_FDS: u64 = 8;
 
 /// Each frontend thread requires this many unreserved descriptors, so that most are left for its clients.

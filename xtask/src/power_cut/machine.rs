@@ -1,7 +1,7 @@
 //! Builds and controls the virtual machine of the power-cut test.
 //!
 //! QEMU emulates the processors in software, so the test needs no access to KVM. Killing QEMU loses the
-//! guest's memory and the writes that its disks have not completed. Completed writes survive, whether or not
+//! machine's memory and the writes that its disks have not completed. Completed writes survive, whether or not
 //! they were flushed.
 
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use super::{Case, Error};
 use crate::root;
 
-/// The number of CPUs of the guest, which is the smallest with which the server uses frontend threads.
+/// The number of CPUs of the machine, which is the smallest with which the server uses frontend threads.
 pub const CPUS: usize = 4;
 
 /// The size of each disk. Its file is sparse.
@@ -20,8 +20,8 @@ const DISK_BYTES: u64 = 1 << 30;
 
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=3 panic=-1 mitigations=off tsc=reliable";
 
-/// Replaces the contents of `dir` with the guest's image and a formatted disk for each case. Returns the
-/// release of the guest's kernel.
+/// Replaces the contents of `dir` with the machine's image and a formatted disk for each case. Returns the
+/// release of the machine's kernel.
 pub fn build(dir: &Path, server: &Path, kernel: &str, cases: &[Case]) -> Result<String, Error> {
     if dir.exists() {
         fs::remove_dir_all(dir)?;

@@ -5,7 +5,7 @@
 //! boots the machine, checks the writes of the earlier rounds, writes more, and kills the machine while puts
 //! are in flight. The clients run in this process, so the record of acknowledgements survives the cut.
 //!
-//! `machine` controls QEMU, `workload` is the client, and `tests/power-cut/` builds the guest.
+//! `machine` controls QEMU, `workload` is the client, and `tests/power-cut/` builds its image.
 
 mod machine;
 mod workload;
@@ -153,7 +153,7 @@ fn cases(options: &Options) -> Vec<Case> {
 fn check_writes(machine: &mut Machine, cases: &[Case], cuts: u16) -> Result<bool, Error> {
     let mut lost = vec![None; cases.len()];
     wait_for(machine, cases, "the start", |index, console| {
-        // A connection to a guest that is still booting would stall until the request times out.
+        // A connection to a machine that is still booting would stall until the request times out.
         let is_ready =
             |line: &str| line.starts_with(&cases[index].name) && line.contains("serving client traffic");
         if lost[index].is_none() && console.lines().any(is_ready) {
@@ -192,8 +192,8 @@ fn write_and_cut(mut machine: Machine, cases: &[Case], puts: usize) -> Result<()
     })
 }
 
-/// Polls until `is_done` holds for every case, given its index and the console log. Fails early if a server or
-/// QEMU exits.
+/// Polls until `is_done` holds for every case, given its index and the console log. Fails early if a server
+/// or QEMU exits.
 fn wait_for(
     machine: &mut Machine,
     cases: &[Case],
