@@ -47,9 +47,9 @@ fn check(name: &str, value: &str, context: &str) {
         Err(output) => {
             // The arguments are logged in any case, so that line does not count as naming the flag.
             let mut messages = output.lines().filter(|line| !line.contains(r#""args":"#));
-            let name = name.trim_start_matches("experimental-");
-            // etcd's error for `--auto-compaction-retention` calls it CompactionRetention.
-            let is_named = messages.any(|line| line.contains(name) || line.contains("CompactionRetention"));
+            // Some of etcd's errors use the name of the Go field, such as `CompactionRetention`.
+            let words = name.trim_start_matches("experimental-").trim_start_matches("auto-").replace('-', "");
+            let is_named = messages.any(|line| line.to_lowercase().replace('-', "").contains(&words));
             return assert!(is_named, "{argument}: the refusal does not name the flag:\n{output}");
         }
     };

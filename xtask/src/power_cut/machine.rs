@@ -1,8 +1,8 @@
 //! Builds and controls the virtual machine of the power-cut test.
 //!
 //! QEMU emulates the processors in software, so the test needs no access to KVM. Killing QEMU loses the
-//! machine's memory and the writes that its disks have not completed. Completed writes survive, whether or not
-//! they were flushed.
+//! machine's memory and the writes that its disks have not completed. Completed writes survive, whether or
+//! not they were flushed.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
