@@ -132,6 +132,8 @@ api_errors! {
         "etcdserver: re-configuration failed due to not enough started members";
     /// A membership change was requested while too few members are connected.
     UnhealthyCluster, Unavailable, "etcdserver: unhealthy cluster";
+    /// The request needs a higher cluster version, because not all members have been upgraded.
+    NotCapable, FailedPrecondition, "etcdserver: not capable";
     /// `MemberPromote` names a member that is already a voter.
     MemberNotLearner, FailedPrecondition, "etcdserver: can only promote a learner member";
     /// `MemberPromote` names a learner that is missing more than a tenth of the Raft log.

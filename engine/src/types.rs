@@ -71,3 +71,11 @@ pub struct Member {
     /// Whether the member is a learner, which does not vote.
     pub is_learner: bool,
 }
+
+impl Member {
+    /// Returns whether the member has recorded its client URLs in the membership, which it does when it first
+    /// runs.
+    pub fn has_published(&self) -> bool {
+        !self.client_urls.is_empty()
+    }
+}

@@ -113,6 +113,9 @@ impl<S> ThreadContext<S> {
 
     /// Logs an unrecoverable storage error and exits the process, so that nothing more is acknowledged.
     pub fn exit_fatal(&self, fatal: &Fatal) -> ! {
+        if let Fatal::TooOld(error) = fatal {
+            self.log.fatal("cannot apply the log of the cluster", &[("error", &error.to_string())]);
+        }
         self.log.fatal(
             "exiting after an unrecoverable error in the data directory; no request was acknowledged \
              after the error. Check the disk, then restart the member",

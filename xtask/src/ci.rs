@@ -1,9 +1,9 @@
 //! The lists of checks behind `cargo xtask ci` and `cargo xtask nightly`.
 //!
-//! CI must finish within 30 minutes on two cores, starting from an empty cache, and its result must not depend
-//! on the speed of the machine. It therefore builds the workspace once, with one profile and one set of
-//! features, and uses fixed seeds. Checks that are slow, need a second build, or wait for real timeouts run
-//! nightly. Speed targets are not checked here at all; they belong to the benchmarks.
+//! CI must finish within 30 minutes on two cores, starting from an empty cache, and its result must not
+//! depend on the speed of the machine. It therefore builds the workspace once, with one profile and one set
+//! of features, and uses fixed seeds. Checks that are slow, need a second build, or wait for real timeouts
+//! run nightly. Speed targets are not checked here at all; they belong to the benchmarks.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 5] = ["flags", "snapshot", "no-io-uring", "bootstrap", "tls"];
+const CI_DEFAULT_BACKEND: [&str; 6] = ["flags", "snapshot", "no-io-uring", "bootstrap", "lost-member", "tls"];
 
 /// Process checks that CI also runs with a frontend thread.
 const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9", "race"];

@@ -3,10 +3,10 @@
 //! ```text
 //!  offset  size
 //!       0     1  format, 1
-//!       1     1  kind: 0 add or remove, 1 promote, 2 update peer URLs, 3 publish
+//!       1     1  kind: 0 add or remove, 1 promote, 2 update peer URLs, 3 publish, 4 set cluster
 //!       2     2  maximum number of learners
 //!       4     8  request ID of the waiting call, or 0
-//!      12     -  name, peer URLs, client URLs, encoded as in `record`
+//!      12     -  name, peer URLs, client URLs, encoded as in `record`; for kind 4, the cluster attributes
 //! ```
 //! Integers are little endian. An initial member with no known name or URLs has an empty context. Early
 //! versions wrote an empty context for all initial members.
@@ -16,11 +16,12 @@
 use bytes::{BufMut, Bytes};
 use raft::{ConfChange, ConfChangeOp, MemberId};
 
+use super::attributes::ClusterAttributes;
 use super::record;
 use crate::command::RequestId;
 use crate::types::Member;
 
-/// A change to one member of the cluster.
+/// A change to one member of the cluster, or to the attributes of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a voter or a learner. It has no name until it has started.
@@ -45,6 +46,13 @@ pub enum MemberChange {
         /// The member's client URLs.
         client_urls: Vec<String>,
     },
+    /// Replaces the attributes of the cluster. Only the leader makes this change, and never on request.
+    SetCluster {
+        /// The ID of the leader. Raft requires every configuration change to name a member.
+        proposer: u64,
+        /// The new attributes.
+        attributes: ClusterAttributes,
+    },
 }
 
 /// A membership change together with the other data in its log entry.
@@ -64,6 +72,7 @@ const ADD_OR_REMOVE: u8 = 0;
 const PROMOTION: u8 = 1;
 const UPDATE: u8 = 2;
 const PUBLICATION: u8 = 3;
+const SET_CLUSTER: u8 = 4;
 
 impl MemberChange {
     /// Returns the ID of the affected member.
@@ -72,6 +81,7 @@ impl MemberChange {
             MemberChange::Add(member) => member.id,
             MemberChange::Remove(id) | MemberChange::Promote(id) => *id,
             MemberChange::Update { id, .. } | MemberChange::Publish { id, .. } => *id,
+            MemberChange::SetCluster { proposer, .. } => *proposer,
         }
     }
 }
@@ -97,11 +107,15 @@ impl MemberProposal {
                 attributes.client_urls.clone_from(client_urls);
                 (ConfChangeOp::Update, PUBLICATION)
             }
+            MemberChange::SetCluster { .. } => (ConfChangeOp::Update, SET_CLUSTER),
         };
         let mut context = vec![FORMAT, kind];
         context.put_u16_le(self.learners_max);
         context.put_u64_le(self.request.map_or(0, |request| request.0));
-        record::put_attributes(&mut context, &attributes);
+        match &self.change {
+            MemberChange::SetCluster { attributes, .. } => attributes.encode(&mut context),
+            _ => record::put_attributes(&mut context, &attributes),
+        }
         ConfChange { op, member: MemberId(self.change.id()), context: context.into() }
     }
 
@@ -116,6 +130,11 @@ impl MemberProposal {
         let (&[FORMAT, kind, low, high], rest) = change.context.split_first_chunk()? else { return None };
         let (request, rest) = rest.split_first_chunk()?;
         let request = Some(RequestId(u64::from_le_bytes(*request))).filter(|request| request.0 != 0);
+        if (op, kind) == (ConfChangeOp::Update, SET_CLUSTER) {
+            let change =
+                MemberChange::SetCluster { proposer: id, attributes: ClusterAttributes::parse(rest)? };
+            return Some(MemberProposal { change, request, learners_max: u16::from_le_bytes([low, high]) });
+        }
         let attributes = record::parse_attributes(rest)?;
         let change = match (op, kind) {
             (ConfChangeOp::AddVoter | ConfChangeOp::AddLearner, ADD_OR_REMOVE) => {
@@ -157,6 +176,7 @@ mod tests {
             MemberChange::Promote(3),
             MemberChange::Update { id: 3, peer_urls: urls() },
             MemberChange::Publish { id: 3, name: "a".into(), client_urls: urls() },
+            MemberChange::SetCluster { proposer: 3, attributes: ClusterAttributes::default() },
         ];
         for change in changes {
             let proposal = MemberProposal { change, request: Some(RequestId(9)), learners_max: 300 };

@@ -9,15 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::ConfState;
 
 use super::MemberChange;
+use super::attributes::ClusterAttributes;
 use super::record::Row;
 use crate::error::ApiError;
 use crate::types::Member;
 
-/// The current members and the IDs of all removed members.
+/// The current members, the IDs of all removed members, and the attributes of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMembers {
     members: BTreeMap<u64, Member>,
     removed: BTreeSet<u64>,
+    attributes: ClusterAttributes,
     /// Whether the members have no rows in the index yet. Early versions stored only the IDs.
     unstored: bool,
 }
@@ -30,6 +32,7 @@ impl ClusterMembers {
             match row {
                 Row::Member(member) => drop(membership.members.insert(member.id, member)),
                 Row::Removed(id) => drop(membership.removed.insert(id)),
+                Row::Cluster(attributes) => membership.attributes = attributes,
             }
         }
         membership
@@ -48,7 +51,7 @@ impl ClusterMembers {
             (id.0, Member { id: id.0, is_learner: conf_state.is_learner(id), ..initial_member })
         };
         let members = conf_state.members().map(member).collect();
-        ClusterMembers { members, removed: BTreeSet::new(), unstored: true }
+        ClusterMembers { members, unstored: true, ..ClusterMembers::default() }
     }
 
     /// Returns all members in ascending order of ID.
@@ -71,6 +74,16 @@ impl ClusterMembers {
         self.removed.contains(&id)
     }
 
+    /// Returns the version and the founding of the cluster.
+    pub fn attributes(&self) -> ClusterAttributes {
+        self.attributes
+    }
+
+    /// Returns whether the cluster has one member and has never had another.
+    pub fn has_only_had_one_member(&self) -> bool {
+        self.members.len() == 1 && self.removed.is_empty()
+    }
+
     /// Returns whether there are neither members nor removed IDs.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty() && self.removed.is_empty()
@@ -83,7 +96,8 @@ impl ClusterMembers {
     /// # Errors
     ///
     /// Returns the error for the client if the member does not exist or already exists, a peer URL is in use,
-    /// there would be too many learners or no voter, or the member to promote is not a learner.
+    /// there would be too many learners or no voter, or the member to promote is not a learner. The cluster
+    /// version cannot be lowered.
     pub fn check(&self, change: &MemberChange, learners_max: u16) -> Result<(), ApiError> {
         let id = change.id();
         let Some(known) = self.get(id) else {
@@ -100,7 +114,13 @@ impl ClusterMembers {
                 Err(ApiError::NotEnoughStartedMembers)
             }
             MemberChange::Update { peer_urls, .. } => self.check_urls(id, peer_urls),
-            MemberChange::Promote(_) | MemberChange::Remove(_) | MemberChange::Publish { .. } => Ok(()),
+            MemberChange::SetCluster { attributes, .. } if attributes.version < self.attributes.version => {
+                Err(ApiError::NotCapable)
+            }
+            MemberChange::Promote(_)
+            | MemberChange::Remove(_)
+            | MemberChange::Publish { .. }
+            | MemberChange::SetCluster { .. } => Ok(()),
         }
     }
 
@@ -143,6 +163,7 @@ impl ClusterMembers {
                 after.member_mut(id).name.clone_from(name);
                 after.member_mut(id).client_urls.clone_from(client_urls);
             }
+            MemberChange::SetCluster { attributes, .. } => after.attributes = *attributes,
         }
         after
     }
@@ -153,12 +174,14 @@ impl ClusterMembers {
 
     /// Returns the rows to write after `change` has turned `before` into `self`.
     ///
-    /// This is the row of the affected member, or all rows if `before` had never been stored.
+    /// This is the affected row, and the rows of all members if `before` had never been stored.
     pub fn changed_rows(&self, before: &ClusterMembers, change: &MemberChange) -> impl Iterator<Item = Row> {
         let members = self.members().cloned().map(Row::Member);
         let rows = members.chain(self.removed.iter().copied().map(Row::Removed));
         let (all, key) = (before.unstored, change.id().to_be_bytes());
-        rows.filter(move |row| all || row.key() == key)
+        let cluster =
+            matches!(change, MemberChange::SetCluster { .. }).then_some(Row::Cluster(self.attributes));
+        rows.filter(move |row| all || row.key() == key).chain(cluster)
     }
 }
 

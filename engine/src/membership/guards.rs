@@ -75,7 +75,9 @@ pub fn check(
             }
             Ok(())
         }
-        MemberChange::Update { .. } | MemberChange::Publish { .. } => Ok(()),
+        MemberChange::Update { .. } | MemberChange::Publish { .. } | MemberChange::SetCluster { .. } => {
+            Ok(())
+        }
     }
 }
 

@@ -6,15 +6,22 @@
 //! The state is 0 for a voter, 1 for a learner and 2 for a removed member. A string is a 4-byte length
 //! followed by its bytes, and a list is a 4-byte count followed by its strings; both numbers are little
 //! endian. A removed member keeps a row with empty attributes forever, so that its ID cannot be reused.
+//!
+//! No member has the ID zero. That row has the state 3, followed by the [`ClusterAttributes`].
 
 use bytes::BufMut;
 
+use super::attributes::ClusterAttributes;
 use crate::types::Member;
 
 const FORMAT: u8 = 1;
 const VOTER: u8 = 0;
 const LEARNER: u8 = 1;
 const REMOVED: u8 = 2;
+const CLUSTER: u8 = 3;
+
+/// The key of the row that holds the attributes of the cluster.
+pub const CLUSTER_KEY: [u8; 8] = [0; 8];
 
 /// A decoded row of the member table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +30,8 @@ pub enum Row {
     Member(Member),
     /// The ID of a removed member.
     Removed(u64),
+    /// The attributes of the cluster.
+    Cluster(ClusterAttributes),
 }
 
 impl Row {
@@ -31,6 +40,7 @@ impl Row {
         match self {
             Row::Member(member) => member.id.to_be_bytes(),
             Row::Removed(id) => id.to_be_bytes(),
+            Row::Cluster(_) => CLUSTER_KEY,
         }
     }
 
@@ -39,6 +49,11 @@ impl Row {
         let (state, member) = match self {
             Row::Member(member) => (if member.is_learner { LEARNER } else { VOTER }, member),
             Row::Removed(_) => (REMOVED, &Member::default()),
+            Row::Cluster(attributes) => {
+                let mut out = vec![FORMAT, CLUSTER, 0, 0];
+                attributes.encode(&mut out);
+                return out;
+            }
         };
         let mut out = vec![FORMAT, state, 0, 0];
         put_attributes(&mut out, member);
@@ -49,6 +64,9 @@ impl Row {
     pub fn parse(key: &[u8], value: &[u8]) -> Option<Row> {
         let id = u64::from_be_bytes(key.try_into().ok()?);
         let (&[FORMAT, state, 0, 0], rest) = value.split_first_chunk()? else { return None };
+        if state == CLUSTER && key == CLUSTER_KEY {
+            return ClusterAttributes::parse(rest).map(Row::Cluster);
+        }
         let member = parse_attributes(rest)?;
         match state {
             VOTER | LEARNER => Some(Row::Member(Member { id, is_learner: state == LEARNER, ..member })),

@@ -20,7 +20,9 @@ use super::{Fatal, Replica, WritableStore, tokens};
 use crate::apply::{ApplyResult, ApplyTask};
 use crate::auth::AuthResponse;
 use crate::command::RequestId;
+use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
+use crate::membership::version::VersionSupport;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
@@ -101,6 +103,11 @@ impl ApplyQueue {
         self.current.is_none() && self.applied == self.published
     }
 
+    /// Returns whether every entry that is known to be committed has been applied.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Returns whether an entry is ready to be applied.
     pub fn has_work(&self) -> bool {
         !self.entries.is_empty() && !self.blocked
@@ -125,6 +132,7 @@ impl ApplyQueue {
         store: &mut WritableStore,
         active_conf: &mut ActiveConf,
         raft: &mut Raft,
+        versions: &VersionSupport,
     ) -> Result<EntryProgress, Fatal> {
         let entry = self.entries.front().expect("the apply queue is not empty");
         let id = EntryId { index: entry.index.0, term: entry.term.0 };
@@ -134,6 +142,9 @@ impl ApplyQueue {
             EntryKind::ConfChange => {
                 let change = ConfChange::decode(&entry.data).map_err(|_| undecodable(id.index))?;
                 let proposed = MemberProposal::decode(&change).ok_or_else(|| undecodable(id.index))?;
+                if let MemberChange::SetCluster { attributes, .. } = &proposed.change {
+                    versions.check(attributes.version).map_err(Fatal::TooOld)?;
+                }
                 match active_conf.apply(id.index, &change, &proposed, store, raft) {
                     Ok(result) => self.results.extend(proposed.request.map(|request| (request, result))),
                     Err(miss) => return Ok(EntryProgress::Missed(miss)),
@@ -194,8 +205,8 @@ impl Replica {
         let mut budget = self.config.apply_budget;
         while self.can_apply() && budget.0 > 0 {
             let was_partly_applied = self.applies.current.is_some();
-            let Replica { applies, store, cluster, raft, loader, .. } = self;
-            match applies.apply_first(&mut budget, store, &mut cluster.active_conf, raft)? {
+            let Replica { applies, store, cluster, raft, loader, config, .. } = self;
+            match applies.apply_first(&mut budget, store, &mut cluster.active_conf, raft, &config.versions)? {
                 EntryProgress::Applied => {}
                 EntryProgress::AppliedCommand if seeded::is(Bug::RespondBeforePublish) => {
                     let (id, result) = applies.results.pop().expect("an applied command has a result");

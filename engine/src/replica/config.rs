@@ -4,10 +4,12 @@
 
 use std::time::Duration;
 
-use raft::MemberId;
+use raft::{LogIndex, MemberId};
 
 use super::maintenance::corruption_check::CheckSchedule;
 use super::maintenance::reclaim::ReclaimRate;
+use crate::membership::attributes::Founding;
+use crate::membership::version::VersionSupport;
 use crate::mvcc::history;
 use crate::mvcc::scan::Budget;
 use crate::types::Member;
@@ -35,6 +37,11 @@ pub struct Config {
     /// Opening records this state in the WAL, so later starts need not set the option. Opening fails if the
     /// member is the only voter.
     pub has_lost_data: bool,
+    /// The founding, with a random identifier, that this member records if it leads a cluster that has none.
+    /// It is `None` if the driver has no peer handshake in which foundings could be compared.
+    pub founding: Option<Founding>,
+    /// The cluster versions that this member supports.
+    pub versions: VersionSupport,
     /// The name of this member, which it publishes to the cluster after it has started.
     pub name: String,
     /// The URLs at which clients reach this member, published together with the name.
@@ -98,6 +105,8 @@ impl Config {
             initial_members: vec![Member { id: member, ..Member::default() }],
             has_served: false,
             has_lost_data: false,
+            founding: None,
+            versions: VersionSupport::CURRENT,
             name: String::new(),
             client_urls: Vec::new(),
             strict_reconfig: true,
@@ -127,6 +136,16 @@ impl Config {
     /// Returns the election timeout before randomization. A peer that is silent for longer counts as down.
     pub(super) fn election_timeout(&self) -> Duration {
         self.raft.election_ticks * self.heartbeat
+    }
+
+    /// Returns whether this member is the only initial member of its cluster.
+    pub(super) fn is_sole_initial_member(&self) -> bool {
+        self.initial_members.len() == 1
+    }
+
+    /// Returns whether a log that ends at `last` has more than the entries that add the initial members.
+    pub(super) fn is_log_in_use(&self, last: LogIndex) -> bool {
+        last.0 > self.initial_members.len() as u64
     }
 
     pub(super) fn raft_id(&self) -> MemberId {

@@ -10,6 +10,7 @@ use super::write_timings::WriteTimings;
 use crate::apply::ApplyResult;
 use crate::disk::{Op, Token};
 use crate::error::ApiError;
+use crate::membership::version::TooOld;
 use crate::mvcc::history::HistoryError;
 use crate::pager;
 use crate::wal::WalFailure;
@@ -136,6 +137,9 @@ pub enum Fatal {
     /// The index or the history is corrupt. The text describes which data.
     #[error("{0}")]
     Corrupt(String),
+    /// A committed entry raises the cluster version above what this release supports.
+    #[error("{0}")]
+    TooOld(TooOld),
     /// The committed entry with this index cannot be decoded. Every member has the same entry.
     #[error("cannot decode committed Raft entry {0}: it is corrupt, or a newer version of kontiki wrote it")]
     UndecodableEntry(u64),
@@ -149,7 +153,7 @@ impl Fatal {
             Fatal::History(error) => error.is_damage(),
             Fatal::Index(error) => error.is_damage(),
             Fatal::Corrupt(_) => true,
-            Fatal::Wal(_) | Fatal::UndecodableEntry(_) => false,
+            Fatal::Wal(_) | Fatal::UndecodableEntry(_) | Fatal::TooOld(_) => false,
         }
     }
 }

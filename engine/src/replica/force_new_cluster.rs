@@ -5,8 +5,8 @@
 //! entries that the old cluster never committed. The member then removes its peers one by one, with ordinary
 //! configuration changes. The resulting data directory is that of a normal single member.
 //!
-//! The other members must never be started with their old data again. They and this member would form two
-//! clusters with the same ID.
+//! The member first records a new founding identifier. If members of the old cluster return, even ones that
+//! it never knew of, the handshake therefore keeps their log and its own apart.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
@@ -20,6 +20,7 @@ use super::{CallId, Config, Event, Fatal, Replica, Work};
 use crate::disk::Disk;
 use crate::error::ApiError;
 use crate::membership::MemberChange;
+use crate::membership::attributes::{Founding, Origin};
 use crate::pager;
 
 /// The limit on simulated time. The replica's clock is advanced artificially, so this time is never waited
@@ -61,12 +62,17 @@ pub fn force_new_cluster(
     nonce: u64,
     now: Instant,
 ) -> Result<Vec<u64>, Error> {
-    let config = Config { strict_reconfig: false, ..config };
+    let origin = Origin::Forced { replaced: None };
+    let founding = config.founding.map(|founding| Founding { origin, ..founding });
+    let config = Config { strict_reconfig: false, founding, ..config };
     let local_id = config.member;
     let OpenedReplica { replica, .. } = open(config, disk, None, nonce, now).map_err(Error::Open)?;
     let mut driver = OfflineDriver { replica, disk, now, outcome: None };
     let deadline = now + SIMULATED_TIMEOUT;
     driver.run_until(deadline, |replica| replica.raft().is_leader())?;
+    if let Some(Founding { id, .. }) = founding {
+        driver.run_until(deadline, |replica| replica.members().attributes().founding_id() == Some(id))?;
+    }
     let mut removed = Vec::new();
     loop {
         let other = driver.replica.raft().conf_state().members().find(|member| member.0 != local_id);

@@ -310,6 +310,7 @@ impl Replica {
     /// starts without waiting for the election timeout.
     pub fn on_disconnected(&mut self, member: u64) {
         self.cluster.liveness.on_disconnected(member);
+        self.cluster.attributes.on_disconnected(member);
         self.raft.report_disconnected(MemberId(member));
     }
 }

@@ -44,6 +44,7 @@
 //! | `log` | translation of Raft's appends into WAL records |
 //! | `cache_miss` | loading of data that is not in memory, and the calls that wait for it |
 //! | `cluster` | membership changes, peer liveness and leadership |
+//! | [`handshake`] | the checks of a peer's founding and version |
 //! | `lease` | lease expiry, and forwarding of lease requests to the leader |
 //! | `snapshot` | sending and receiving of Raft snapshots |
 //! | [`maintenance`] | checkpoints, reclaim, hashes, disk space and memory trimming |
@@ -62,6 +63,7 @@ mod cluster;
 mod config;
 mod event;
 pub mod force_new_cluster;
+pub mod handshake;
 mod io;
 mod lease;
 mod log;
@@ -271,6 +273,10 @@ impl Replica {
         while let Some(state) = self.raft.poll_read() {
             self.reads.confirm(state);
         }
+        self.queue_committed();
+    }
+
+    fn queue_committed(&mut self) {
         while let Some(entries) = self.raft.poll_committed(APPLY_BYTES_MAX) {
             self.applies.extend(entries);
         }

@@ -31,6 +31,7 @@ use crate::auth::Principal;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
+use crate::membership::version::EntryType;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 
 /// Bytes that etcd's internal request adds to the client's message before etcd checks the size limit: the
@@ -277,9 +278,9 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`ApiError::Stopped`] if the member is stopping or removed, [`ApiError::RequestTooLarge`], or
-    /// [`ApiError::TooManyRequests`] if too many bytes are waiting to be proposed. The write has no effect in
-    /// these cases, and no event follows.
+    /// Returns [`ApiError::Stopped`] if the member is stopping or removed, [`ApiError::RequestTooLarge`],
+    /// [`ApiError::NotCapable`] if the cluster version is too low, or [`ApiError::TooManyRequests`] if too
+    /// many bytes are waiting to be proposed. The write has no effect in these cases, and no event follows.
     pub fn propose_as(
         &mut self,
         now: Instant,
@@ -305,6 +306,7 @@ impl Replica {
         if message_len + PROPOSAL_OVERHEAD_BYTES > self.config.request_bytes_max {
             return Err(ApiError::RequestTooLarge);
         }
+        self.check_cluster_version(EntryType::of_write(write))?;
         // The batch grows this large only while it cannot be proposed.
         if self.proposals.batch.len() as u64 > self.config.raft.uncommitted_bytes_max {
             return Err(ApiError::TooManyRequests);
@@ -314,6 +316,12 @@ impl Replica {
         let len_max = self.config.wal.entry_bytes_max;
         self.proposals
             .admit(caller, deadline, len_max, |batch, id| command::encode(batch, id, principal, write))
+    }
+
+    /// Checks that every member can apply an entry of type `entry`. Every proposal passes this check.
+    fn check_cluster_version(&self, entry: EntryType) -> Result<(), ApiError> {
+        let is_allowed = self.config.versions.allows(entry, self.store.members().attributes().version);
+        if is_allowed { Ok(()) } else { Err(ApiError::NotCapable) }
     }
 
     /// Admits a write that the replica makes itself, and returns whether it was admitted.
@@ -326,8 +334,9 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`ApiError::Stopped`] if the member is stopping or removed, or [`ApiError::TooManyRequests`]
-    /// if 64 changes are already pending. The change has no effect in these cases.
+    /// Returns [`ApiError::Stopped`] if the member is stopping or removed, [`ApiError::NotCapable`] if the
+    /// cluster version is too low, or [`ApiError::TooManyRequests`] if 64 changes are already pending. The
+    /// change has no effect in these cases.
     pub fn change_member(
         &mut self,
         now: Instant,
@@ -337,6 +346,7 @@ impl Replica {
         if self.stopping || self.is_removed() {
             return Err(ApiError::Stopped);
         }
+        self.check_cluster_version(EntryType::of_change(&change))?;
         if self.cluster.conf_changes.is_full() {
             return Err(ApiError::TooManyRequests);
         }
@@ -435,8 +445,15 @@ impl Replica {
     /// Proposes the queued membership changes on the leader, or forwards them on a follower. On a removed
     /// member, fails all pending proposals, reads and forwarded lease requests with [`ApiError::Stopped`].
     pub(super) fn propose_conf_changes(&mut self, now: Instant) {
+        if !self.stopping && self.cluster.attributes.poll(&mut self.raft, self.store.members()) {
+            self.proposals.set_recently_proposed(true);
+        }
+        // A handshake tells a published member with an unused log that it has lost its data. A member that
+        // takes part in handshakes therefore publishes only when its log is durably in use.
+        let may_publish =
+            self.config.is_log_in_use(self.raft.durable_index()) || self.config.founding.is_none();
         let (local_member, conf_changes) = (&mut self.cluster.local_member, &self.cluster.conf_changes);
-        let can_publish = self.raft.leader().is_some() && !conf_changes.is_publishing();
+        let can_publish = may_publish && self.raft.leader().is_some() && !conf_changes.is_publishing();
         if can_publish && let Some(change) = local_member.poll_publish(now, self.store.members()) {
             // The member tries again later if the change is not admitted.
             let _ = self.change_member(now, CallId::DETACHED, change);

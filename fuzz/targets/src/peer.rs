@@ -91,10 +91,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
         to: 3,
         lane: Lane::Bulk,
         version: version.clone(),
-        features: 4,
+        state: Default::default(),
         peer_urls: vec!["http://b:2380".to_owned()],
     };
-    let welcome = peer::HelloResponse::Accepted { version, features: 4 };
+    let welcome = peer::HelloResponse::Accepted { version, supported_version: Default::default() };
     let rejected = peer::HelloResponse::Rejected { reason: peer::HandshakeError::Cluster { theirs: 5 } };
     let mut seeds = vec![[&[0], &hello.encode()[..]].concat()];
     seeds.extend([welcome, rejected].map(|reply| [&[1], &reply.encode()[..]].concat()));

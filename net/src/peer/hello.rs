@@ -7,12 +7,14 @@
 //! ```text
 //!  offset  size
 //!       0     8  magic "\0kontiki", which cannot be the start of HTTP or TLS
-//!       8     2  format number of the handshake and of all later frames, currently 1
+//!       8     2  format number of the handshake and of all later frames, currently 2
 //!      10     2  length of the body
 //!      12     -  body (field sizes in parentheses)
-//!                  hello:    cluster ID (8), from (8), to (8), features (4),
+//!                  hello:    cluster ID (8), from (8), to (8), supported cluster version (4),
 //!                            lane (1; 0 is urgent, 1 is bulk), version (string),
-//!                            number of peer URLs (1), each peer URL (string)
+//!                            number of peer URLs (1), each peer URL (string),
+//!                            cluster version (4), founding identifier (8; 0 if unknown),
+//!                            flags (1; 1: the listener has run, 2: the dialer speaks for its cluster)
 //!                  response: kind (1), number (8), text (string)
 //!       -     4  CRC-32C of all preceding bytes
 //! ```
@@ -21,20 +23,24 @@
 //!
 //! | Kind | Response | Number | Text |
 //! |---|---|---|---|
-//! | 0 | accepted | listener's features | listener's version |
+//! | 0 | accepted | listener's supported cluster version | listener's etcd version |
 //! | 1 | rejected: wrong cluster | listener's cluster ID | |
 //! | 2 | rejected: wrong member | listener's member ID | |
 //! | 3 | rejected: dialer was removed | | |
-//! | 4 | rejected: dialer is too old | | minimum version |
+//! | 4 | rejected: dialer is too old | cluster version | |
 //! | 5 | rejected: different format | listener's format number | |
+//! | 6 | rejected: different founding | listener's founding identifier | |
 //! | other | rejected | | the reason, for a dialer that does not know the kind |
 
 use bytes::BufMut;
+use engine::membership::attributes::FoundingId;
+use engine::membership::version::ClusterVersion;
+use engine::replica::handshake::PeerState;
 
 use super::{Lane, Malformed};
 
 /// The format number of the peer protocol that this version uses.
-pub const FORMAT: u16 = 1;
+pub const FORMAT: u16 = 2;
 
 pub(crate) const MAGIC: [u8; 8] = *b"\0kontiki";
 
@@ -50,6 +56,10 @@ const TEXT_LEN_MAX: usize = 1024;
 /// Maximum number of peer URLs in a hello.
 const URLS_MAX: usize = 16;
 
+// The flags of a hello.
+const RECEIVER_HAS_RUN: u8 = 1;
+const SPEAKS_FOR_CLUSTER: u8 = 2;
+
 /// The first message on a peer connection, sent by the dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
@@ -63,8 +73,8 @@ pub struct Hello {
     pub lane: Lane,
     /// The etcd version that the dialer reports, such as `3.6.16`.
     pub version: String,
-    /// A bit set of optional protocol features that the dialer supports. None are defined yet.
-    pub features: u32,
+    /// The dialer's versions and founding, and what it knows about the listener.
+    pub state: PeerState,
     /// The dialer's peer URLs, of which the first 16 are sent. A joining member needs them to reply to
     /// members that it does not know yet.
     pub peer_urls: Vec<String>,
@@ -77,8 +87,8 @@ pub enum HelloResponse {
     Accepted {
         /// The etcd version that the listener reports.
         version: String,
-        /// The optional features that the listener supports. See [`Hello::features`].
-        features: u32,
+        /// The highest cluster version that the listener supports.
+        supported_version: ClusterVersion,
     },
     /// The listener rejects the connection and closes it.
     Rejected {
@@ -115,10 +125,21 @@ pub enum HandshakeError {
     )]
     Removed,
     /// The dialer's version is too old for the cluster.
-    #[error("this member is too old for the cluster; upgrade it to version {min_version} or later")]
+    #[error("this member is too old for the cluster; upgrade it to support cluster version {cluster}")]
     TooOld {
-        /// The oldest version that the cluster accepts.
-        min_version: String,
+        /// The version of the cluster.
+        cluster: ClusterVersion,
+    },
+    /// The listener has the same cluster ID, but belongs to another founding of the cluster.
+    #[error(
+        "the peer has the same cluster ID but belongs to another founding of the cluster ({theirs}), so the \
+         two logs are unrelated: one side was bootstrapped again, restored from another snapshot, or started \
+         with --force-new-cluster. Compare the sides with `etcdctl endpoint status`, then stop the members \
+         whose data you do not need and move their data directories away"
+    )]
+    Founding {
+        /// The identifier of the listener's founding.
+        theirs: FoundingId,
     },
     /// The listener uses a different protocol format.
     #[error(
@@ -140,7 +161,7 @@ impl Hello {
             body.put_u64_le(self.cluster);
             body.put_u64_le(self.from);
             body.put_u64_le(self.to);
-            body.put_u32_le(self.features);
+            body.put_u32_le(self.state.supported_version.0);
             body.put_u8(match self.lane {
                 Lane::Urgent => 0,
                 Lane::Bulk => 1,
@@ -149,6 +170,13 @@ impl Hello {
             let urls = &self.peer_urls[..self.peer_urls.len().min(URLS_MAX)];
             body.put_u8(urls.len() as u8);
             urls.iter().for_each(|url| put_text(body, url));
+            body.put_u32_le(self.state.cluster_version.0);
+            body.put_u64_le(FoundingId::encode(self.state.founding));
+            let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+            body.put_u8(
+                flag(self.state.receiver_has_run, RECEIVER_HAS_RUN)
+                    | flag(self.state.speaks_for_cluster, SPEAKS_FOR_CLUSTER),
+            );
         })
     }
 }
@@ -164,7 +192,7 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
     let mut body = BodyReader(body);
     let hello = (|| {
         let (cluster, from, to) = (body.read_u64()?, body.read_u64()?, body.read_u64()?);
-        let features = u32::from_le_bytes(body.take()?);
+        let supported_version = ClusterVersion(u32::from_le_bytes(body.take()?));
         let lane = match body.take()? {
             [0] => Lane::Urgent,
             [1] => Lane::Bulk,
@@ -176,7 +204,16 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
         if peer_urls.len() > URLS_MAX {
             return None;
         }
-        Some(Hello { cluster, from, to, lane, version, features, peer_urls })
+        let cluster_version = ClusterVersion(u32::from_le_bytes(body.take()?));
+        let (founding, [flags]) = (FoundingId::decode(body.read_u64()?), body.take()?);
+        let state = PeerState {
+            supported_version,
+            cluster_version,
+            founding,
+            receiver_has_run: flags & RECEIVER_HAS_RUN != 0,
+            speaks_for_cluster: flags & SPEAKS_FOR_CLUSTER != 0,
+        };
+        Some(Hello { cluster, from, to, lane, version, state, peer_urls })
     })();
     hello.map(|hello| Some((hello, len))).ok_or(Malformed::Handshake)
 }
@@ -185,12 +222,15 @@ impl HelloResponse {
     /// Encodes the response, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, number, text) = match self {
-            HelloResponse::Accepted { version, features } => (0, u64::from(*features), version.as_str()),
+            HelloResponse::Accepted { version, supported_version } => {
+                (0, u64::from(supported_version.0), version.as_str())
+            }
             HelloResponse::Rejected { reason } => match reason {
                 HandshakeError::Cluster { theirs } => (1, *theirs, ""),
                 HandshakeError::Member { theirs } => (2, *theirs, ""),
                 HandshakeError::Removed => (3, 0, ""),
-                HandshakeError::TooOld { min_version } => (4, 0, min_version.as_str()),
+                HandshakeError::TooOld { cluster } => (4, u64::from(cluster.0), ""),
+                HandshakeError::Founding { theirs } => (6, FoundingId::encode(Some(*theirs)), ""),
                 HandshakeError::Format { theirs } => (5, u64::from(*theirs), ""),
                 HandshakeError::Other(reason_text) => (u8::MAX, 0, reason_text.as_str()),
             },
@@ -218,14 +258,15 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
             0 => {
                 return Some(HelloResponse::Accepted {
                     version: text,
-                    features: u32::try_from(number).ok()?,
+                    supported_version: ClusterVersion(u32::try_from(number).ok()?),
                 });
             }
             1 => HandshakeError::Cluster { theirs: number },
             2 => HandshakeError::Member { theirs: number },
             3 => HandshakeError::Removed,
-            4 => HandshakeError::TooOld { min_version: text },
+            4 => HandshakeError::TooOld { cluster: ClusterVersion(u32::try_from(number).ok()?) },
             5 => HandshakeError::Format { theirs: u16::try_from(number).ok()? },
+            6 => HandshakeError::Founding { theirs: FoundingId::decode(number)? },
             _ => HandshakeError::Other(text),
         };
         Some(HelloResponse::Rejected { reason })
@@ -301,7 +342,14 @@ mod tests {
     fn hello() -> Hello {
         let version = "3.6.16".to_owned();
         let peer_urls = vec!["http://a:1".to_owned()];
-        Hello { cluster: 0xc1, from: 0xa, to: 0xb, lane: Lane::Bulk, version, features: 5, peer_urls }
+        let state = PeerState {
+            supported_version: ClusterVersion(5),
+            cluster_version: ClusterVersion(4),
+            founding: Some(FoundingId::new(0xf)),
+            receiver_has_run: true,
+            speaks_for_cluster: false,
+        };
+        Hello { cluster: 0xc1, from: 0xa, to: 0xb, lane: Lane::Bulk, version, state, peer_urls }
     }
 
     fn responses() -> Vec<HelloResponse> {
@@ -309,11 +357,13 @@ mod tests {
             HandshakeError::Cluster { theirs: 0xc2 },
             HandshakeError::Member { theirs: 0xd },
             HandshakeError::Removed,
-            HandshakeError::TooOld { min_version: "3.7.0".into() },
+            HandshakeError::TooOld { cluster: ClusterVersion(2) },
+            HandshakeError::Founding { theirs: FoundingId::new(0xf) },
             HandshakeError::Format { theirs: 2 },
             HandshakeError::Other("a reason from a later version".into()),
         ];
-        let mut responses = vec![HelloResponse::Accepted { version: "3.6.16".into(), features: 7 }];
+        let mut responses =
+            vec![HelloResponse::Accepted { version: "3.6.16".into(), supported_version: ClusterVersion(7) }];
         responses.extend(errors.map(|reason| HelloResponse::Rejected { reason }));
         responses
     }
@@ -332,11 +382,11 @@ mod tests {
         }
     }
 
-    /// The encoding of format 1 must never change, because members of different versions need it to tell each
+    /// The encoding of format 2 must never change, because members of different versions need it to tell each
     /// other why they are incompatible.
     #[test]
-    fn format_1_encoding_is_stable() {
-        let expected = b"\0kontiki\x01\0\x32\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x003.6.16\x01\x0a\0http://a:1";
+    fn format_2_encoding_is_stable() {
+        let expected = b"\0kontiki\x02\0\x3f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x003.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x01";
         let bytes = hello().encode();
         let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
         assert_eq!(content.escape_ascii().to_string(), expected.escape_ascii().to_string());
@@ -360,7 +410,8 @@ mod tests {
             bytes[at] ^= 1;
             decode_hello(&bytes)
         };
-        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 0 }));
+        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 3 }));
+        assert_eq!(decode_hello(b"\0kontiki\x01\0\x32\0"), Err(Malformed::Format { theirs: 1 }));
         for at in HEAD_LEN..bytes.len() {
             assert_eq!(corrupted(at), Err(Malformed::Handshake), "{at}");
         }

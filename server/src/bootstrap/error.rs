@@ -32,8 +32,6 @@ pub(super) enum BootstrapError {
     UrlsNotInCluster { urls: String, pairs: String },
     #[error("failed to resolve {advertised} to match --initial-cluster={pairs} ({error})")]
     UrlsUnresolved { advertised: String, pairs: String, error: Box<AddressError> },
-    #[error("member {0:x} has already been bootstrapped")]
-    AlreadyBootstrapped(u64),
     #[error("failed to join discovery cluster ({0})")]
     Discovery(#[from] DiscoveryError),
     #[error("discovery cluster {0} has duplicate url")]

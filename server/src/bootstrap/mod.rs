@@ -9,6 +9,9 @@
 //! - With `--initial-cluster-state=existing`, the membership and the IDs come from the running cluster, so at
 //!   least one other member must respond.
 //!
+//! Unlike in etcd, a member that has run before may start with an empty data directory in either state. It
+//! keeps its ID and joins the running cluster, whose leader repairs it.
+//!
 //! Everything here blocks, because it runs before the event loop starts.
 //!
 //! A member *publishes* its name and client URLs by recording them in the cluster's membership.
@@ -57,13 +60,15 @@ struct BootstrapIo<'a> {
 /// Determines the identity of a member whose data directory is new.
 ///
 /// Also returns the other members of the cluster that it joins; that list is empty if the member creates a
-/// cluster. `peer_tls` is used for peer URLs with a secure scheme. With v3 discovery, the call blocks until
+/// cluster, and includes the member itself only if it has run before and so has lost its data.
+///
+/// `peer_tls` is used for peer URLs with a secure scheme. With v3 discovery, the call blocks until
 /// all members have registered.
 ///
 /// # Errors
 ///
-/// Fails if the clustering flags contradict each other or the running cluster, if discovery fails, if the
-/// member has already been bootstrapped, or if no member of the cluster to join responds.
+/// Fails if the clustering flags contradict each other or the running cluster, if discovery fails, or if no
+/// member of the cluster to join responds.
 pub fn bootstrap(
     config: &Config,
     peer_tls: Option<&TlsConfigs>,
@@ -121,7 +126,7 @@ fn create_or_join(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec
         return Err(BootstrapError::DuplicateUrl(cluster.to_string()));
     }
     match config.initial_cluster_state {
-        ClusterState::New => create_cluster(config, &cluster, io).map(|identity| (identity, Vec::new())),
+        ClusterState::New => create_cluster(config, &cluster, io),
         ClusterState::Existing => join_cluster(config, &cluster, io),
     }
 }
@@ -145,12 +150,13 @@ fn initial_cluster(config: &Config, io: BootstrapIo<'_>) -> Result<InitialCluste
     }
 }
 
-/// Returns the identity of the local member as one of the initial members of a new cluster.
+/// Returns the identity of the local member as one of the initial members of a new cluster, unless a running
+/// cluster shows that it has run before.
 fn create_cluster(
     config: &Config,
     cluster: &InitialCluster,
     io: BootstrapIo<'_>,
-) -> Result<Identity, BootstrapError> {
+) -> Result<(Identity, Vec<Member>), BootstrapError> {
     let token = match &config.discovery {
         Some(Discovery::V3(discovery)) => &discovery.token,
         _ => &config.initial_cluster_token,
@@ -160,14 +166,11 @@ fn create_cluster(
     let peers = PeerClient { http_get: io.http_get, timeout: NEW_CLUSTER_TIMEOUT, log: None };
     if let Ok(remote) = peers.cluster(&cluster.urls_except(&config.name)) {
         reject_etcd(&remote)?;
-        // A member publishes its client URLs when it first runs. If the cluster knows them, this member has
-        // run before and has lost its data directory.
-        let local = remote.members.iter().find(|member| member.id == identity.member_id);
-        if local.is_some_and(|local| !local.client_urls.is_empty()) {
-            return Err(BootstrapError::AlreadyBootstrapped(identity.member_id));
+        if remote.members.iter().any(|member| member.id == identity.member_id && member.has_published()) {
+            return Ok(rejoin(remote, identity.member_id));
         }
     }
-    match &config.discovery {
+    let identity = match &config.discovery {
         None => Ok(identity),
         Some(Discovery::V3(settings)) => {
             let discovered = discovery::v3::join(settings, identity.member_id, cluster, io.log)?;
@@ -185,7 +188,13 @@ fn create_cluster(
         }
         // Each member chose different placeholder names for the others. The real names are published later.
         Some(Discovery::Srv(_)) => Ok(identity.without_names()),
-    }
+    }?;
+    Ok((identity, Vec::new()))
+}
+
+/// Returns the identity of the member `member_id` of `remote`, which has lost its data, and all members.
+fn rejoin(remote: RemoteCluster, member_id: u64) -> (Identity, Vec<Member>) {
+    (Identity { cluster_id: remote.id, member_id, initial_members: Vec::new() }, remote.members)
 }
 
 /// Returns the identity that a running cluster has assigned to the local member, and the other members.
@@ -197,8 +206,21 @@ fn join_cluster(
     let peers = PeerClient { http_get: io.http_get, timeout: JOIN_TIMEOUT, log: Some(io.log) };
     let remote = peers.cluster(&cluster.urls_except(&config.name))?;
     reject_etcd(&remote)?;
+    // The flags of a member that has run before list the members of that time, so they are not validated.
+    let local_urls = cluster.urls_of(&config.name).unwrap_or_default();
+    let has_local_urls = |member: &Member| {
+        parse_urls(&member.peer_urls).and_then(|urls| same_addresses(&urls, local_urls, io.resolve)).is_ok()
+    };
+    let is_former_self =
+        |member: &&Member| member.has_published() && member.name == config.name && has_local_urls(member);
+    if let Some(member_id) = remote.members.iter().find(is_former_self).map(|member| member.id) {
+        return Ok(rejoin(remote, member_id));
+    }
     let member_id = match_members(config, cluster, &remote, io.resolve)
         .map_err(|error| BootstrapError::Membership { cluster: remote.to_string(), error })?;
+    if remote.members.iter().any(|member| member.id == member_id && member.has_published()) {
+        return Ok(rejoin(remote, member_id));
+    }
     let others: Vec<Member> = remote.members.iter().filter(|other| other.id != member_id).cloned().collect();
     let peers = PeerClient { timeout: config.request_timeout(), ..peers };
     if !peers.is_compatible(&others) {

@@ -68,21 +68,20 @@ pub struct PeerClient<'a> {
 }
 
 impl PeerClient<'_> {
-    /// Returns the cluster as reported by the first of `urls` that gives a valid response.
+    /// Returns the cluster as reported by the first of `urls` that knows the members.
     pub fn cluster(&self, urls: &[Url]) -> Result<RemoteCluster, ClusterInfoError> {
-        let remote = urls.iter().find_map(|url| match self.members(url) {
-            Ok(remote) => Some(remote),
-            Err(error) => {
-                let address = format!("{url}/members");
-                self.warn("failed to get cluster response", &address, None, &error);
-                None
+        let mut failure = ClusterInfoError::NoResponse;
+        for url in urls {
+            match self.members(url) {
+                // The peer is itself joining or being repaired.
+                Ok(remote) if remote.members.is_empty() => failure = ClusterInfoError::NoMembers,
+                Ok(remote) => return Ok(remote),
+                Err(error) => {
+                    self.warn("failed to get cluster response", &format!("{url}/members"), None, &error)
+                }
             }
-        });
-        match remote {
-            Some(remote) if remote.members.is_empty() => Err(ClusterInfoError::NoMembers),
-            Some(remote) => Ok(remote),
-            None => Err(ClusterInfoError::NoResponse),
         }
+        Err(failure)
     }
 
     fn members(&self, url: &Url) -> Result<RemoteCluster, PeerRequestError> {

@@ -119,14 +119,15 @@ const B: &str = "--name=b --initial-advertise-peer-urls=http://10.0.0.2:1 \
                  --initial-cluster=a=http://10.0.0.1:1,b=http://10.0.0.2:1";
 
 #[test]
-fn member_that_was_already_bootstrapped_is_rejected() {
+fn member_that_has_run_before_rejoins_its_cluster() {
     let id = plan_without_peers(B).unwrap().member_id;
     let plan_with = |headers: Headers<'_>, client_urls: &str| {
         let members = format!(r#"[{{"id":{id},"peerURLs":["http://10.0.0.2:1"],"name":"b"{client_urls}}}]"#);
         plan_with_peers(&[("http://10.0.0.1:1/members", headers, &members)], B)
     };
-    let failure = plan_with(KONTIKI_HEADERS, r#","clientURLs":["http://10.0.0.2:2"]"#).unwrap_err();
-    assert_eq!(failure.error(), format!("member {id:x} has already been bootstrapped"));
+    let (identity, members) = plan_with(KONTIKI_HEADERS, r#","clientURLs":["http://10.0.0.2:2"]"#).unwrap();
+    assert_eq!(identity, Identity { cluster_id: 0xc1, member_id: id, initial_members: Vec::new() });
+    assert_eq!(members[0].id, id);
     // A member without client URLs has never started, which is normal in a new cluster.
     assert_eq!(plan_with(KONTIKI_HEADERS, "").unwrap(), (plan_without_peers(B).unwrap(), Vec::new()));
     let failure = plan_with(&[("x-etcd-cluster-id", "c1")], "").unwrap_err();
@@ -144,6 +145,16 @@ fn join(members: &str, version: &str) -> Result<(Identity, Vec<Member>), String>
     ];
     plan_with_peers(responses, &format!("{B} --initial-cluster-state=existing"))
         .map_err(|failure| failure.error().to_owned())
+}
+
+#[test]
+fn member_that_has_run_before_rejoins_although_its_flags_list_fewer_members() {
+    let members = concat!(
+        r#"[{"id":18,"peerURLs":["http://10.0.0.2:1"],"name":"b","clientURLs":["http://10.0.0.2:2"]},"#,
+        r#"{"id":17,"peerURLs":["http://10.0.0.1:1"]},{"id":19,"peerURLs":["http://10.0.0.3:1"]}]"#
+    );
+    let (identity, members) = join(members, "").unwrap();
+    assert_eq!((identity.member_id, members.len()), (18, 3));
 }
 
 #[test]

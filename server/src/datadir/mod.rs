@@ -7,6 +7,7 @@
 //!     identity         the cluster ID and member ID; locked while a process uses the directory
 //!     identity.new     the identity file during the first start, before any request was served
 //!     restoring        exists while a snapshot is being restored into the directory
+//!     refounded        exists if the member founded a second cluster by accident, and must not serve
 //!     NUMBER.stamp     ties the WAL directory, which has the same file, to this one (see `stamp`)
 //!     log/             WAL segments, unless --wal-dir names another directory
 //!     history/         history segments, which hold the revisions of the keys
@@ -37,6 +38,7 @@ mod guard;
 mod identity;
 mod inspect;
 mod lock;
+mod refounded;
 mod restoring;
 mod stamp;
 

@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use engine::disk::DiskError;
+use engine::membership::version::TooOld;
 use engine::replica::open;
 use tuning::ProbeError;
 
@@ -58,6 +59,16 @@ pub(super) enum RunError {
     /// The text is etcd's.
     #[error("{member_id:x} found data inconsistency with peers")]
     Inconsistent { member_id: u64 },
+    #[error(transparent)]
+    TooOld(TooOld),
+    /// The field is the directory `member`.
+    #[error(
+        "this member lost its data and founded a new cluster in {0}, but its old cluster still exists. To \
+         rejoin the old cluster, run `mv -T {0} {0}.refounded`, and start the member with \
+         --initial-cluster-state=existing and an --initial-cluster that lists all members. To keep the new \
+         cluster instead, stop the old members for good and start this one once with --force-new-cluster"
+    )]
+    Refounded(PathBuf),
     #[error("cannot restart the process to install the received Raft snapshot: {0}. Start the member again")]
     Reexec(io::Error),
 }

@@ -7,9 +7,10 @@
 //! 3. `serve` starts the event loops and the listeners, and waits for a reason to exit.
 //! 4. `shutdown` finishes the calls in progress, transfers leadership and writes a final checkpoint.
 //!
-//! There are three reasons to exit. After SIGTERM or SIGINT, the process terminates with that same signal, as
+//! There are four reasons to exit. After SIGTERM or SIGINT, the process terminates with that same signal, as
 //! etcd does. After the member has been removed from the cluster, it exits with status 0. After it has
-//! received a Raft snapshot, which only startup can install, the process re-executes itself.
+//! received a Raft snapshot, which only startup can install, the process re-executes itself. After a peer
+//! handshake has shown that it is too old or has founded a second cluster, it exits with an error.
 
 mod error;
 mod host_limits;
@@ -28,7 +29,10 @@ mod uring_trial;
 
 use std::process::ExitCode;
 
+use engine::replica::handshake::StopReason;
+
 use crate::config::Config;
+use crate::datadir::member_dir;
 pub use crate::runtime::random;
 use crate::telemetry::logging::Logger;
 use error::RunError;
@@ -58,6 +62,10 @@ pub fn run(config: Config) -> ExitCode {
             match reason {
                 ExitReason::Signal(signal) => signal.terminate_process(),
                 ExitReason::Removed => return ExitCode::SUCCESS,
+                ExitReason::Incompatible(StopReason::TooOld(error)) => RunError::TooOld(error),
+                ExitReason::Incompatible(StopReason::Refounded { .. }) => {
+                    RunError::Refounded(member_dir(&config.data_dir))
+                }
                 ExitReason::SnapshotReceived => RunError::Reexec(reexec::reexec()),
             }
         }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine::replica::handshake::StopReason;
 use net::http::endpoints::{Port, Traffic};
 use net::jwt::Jwt;
 use tuning::probe::limits::{DescriptorBudget, open_files};
@@ -112,6 +113,11 @@ pub(super) async fn serve(
     runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses));
 
     let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
+    if let ExitReason::Incompatible(StopReason::Refounded { .. }) = reason
+        && let Err(error) = dir.set_refounded(true)
+    {
+        log.warn("cannot record that this member must stay stopped", &[("error", &error.to_string())]);
+    }
     shutdown::shut_down(&replica, reason, config).await;
     Ok(reason)
 }

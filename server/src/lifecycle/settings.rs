@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
+use engine::membership::attributes::{Founding, FoundingId, Origin};
 use engine::types::Member;
 use engine::{replica, wal};
 use net::gocompat::url::Url;
@@ -31,6 +32,8 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     let mut settings =
         replica::Config::new(identity.cluster_id, identity.member_id, u64::from_le_bytes(random()));
     settings.initial_members = identity.initial_members.clone();
+    let id = FoundingId::new(u64::from_le_bytes(random()));
+    settings.founding = Some(Founding { id, origin: Origin::Bootstrap });
     settings.name = config.name.clone();
     settings.client_urls = url_strings(&config.advertise_client_urls);
     settings.strict_reconfig = config.strict_reconfig_check;

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use engine::replica::handshake::StopReason;
+
 use super::signals::{Signal, Signals};
 use super::systemd;
 use crate::config::Config;
@@ -35,12 +37,16 @@ pub(super) enum ExitReason {
     Removed,
     /// The member was too far behind and has received a Raft snapshot, which the next start installs.
     SnapshotReceived,
+    /// A peer handshake has shown that the member must not take part in the cluster.
+    Incompatible(StopReason),
 }
 
 /// Returns the reason to exit that comes from the cluster, if there is one.
 pub(super) fn cluster_exit_reason(thread: &ReplicaThread) -> Option<ExitReason> {
     let replica = &thread.context().state.borrow().store;
-    if replica.needs_reopen() {
+    if let Some(reason) = replica.stop_reason() {
+        Some(ExitReason::Incompatible(reason))
+    } else if replica.needs_reopen() {
         Some(ExitReason::SnapshotReceived)
     } else {
         replica.is_removed().then_some(ExitReason::Removed)
@@ -70,6 +76,13 @@ pub(super) async fn shut_down(thread: &ReplicaThread, reason: ExitReason, config
         ExitReason::Signal(signal) => {
             log.info("received signal; shutting down", &[("signal", &signal.name())])
         }
+        ExitReason::Incompatible(StopReason::TooOld(_)) => {
+            log.warn("this release is too old for the cluster; shutting down", &[])
+        }
+        ExitReason::Incompatible(StopReason::Refounded { peer }) => log.warn(
+            "a member of an earlier cluster with the same ID has connected; shutting down",
+            &[("remote-peer-id", &format!("{peer:x}"))],
+        ),
         ExitReason::Removed => {
             let error = "the member has been permanently removed from the cluster";
             log.warn("server error", &[("error", &error)]);

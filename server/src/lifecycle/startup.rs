@@ -22,6 +22,7 @@ use crate::bootstrap::bootstrap;
 use crate::config::{Config, TlsInfo};
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
+use crate::telemetry::cluster_events::log_data_loss;
 use crate::telemetry::logging::Logger;
 use crate::tls::{TlsConfigs, TlsFiles};
 
@@ -29,8 +30,8 @@ use crate::tls::{TlsConfigs, TlsFiles};
 pub(super) struct Prepared {
     pub credentials: Credentials,
     pub listeners: Listeners,
-    /// The members of the cluster that this start has joined. Empty unless the member is new to an existing
-    /// cluster.
+    /// The members of the cluster that this start has joined. Empty unless the data directory was empty and
+    /// the cluster existed. The list includes this member only if it has run before.
     pub existing_members: Vec<Member>,
     pub dir: DataDir,
     pub backend: IoBackend,
@@ -60,6 +61,15 @@ pub(super) struct Storage {
     pub blocking_io: BlockingIo,
 }
 
+/// The reason why a member starts with an empty data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FirstStart {
+    /// The member is not known to have run before.
+    NewMember,
+    /// The running cluster shows that the member has run before.
+    AfterDataLoss,
+}
+
 /// Runs all phases of startup that precede the event loop.
 pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, RunError> {
     host_limits::check().map_err(RunError::HostLimit)?;
@@ -85,9 +95,17 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let metrics = bind(&config.listen_metrics_urls, config)?;
     let listeners = Listeners { client, client_http, peer, metrics };
     let mut dir = lock_data_dir(config, new_identity)?;
+    if dir.is_refounded() && !config.force_new_cluster {
+        return Err(RunError::Refounded(dir.path().to_owned()));
+    }
+    let first_start = match existing_members.iter().any(|member| member.id == dir.identity().member_id) {
+        _ if is_initialized => None,
+        true => Some(FirstStart::AfterDataLoss),
+        false => Some(FirstStart::NewMember),
+    };
     let use_mmap = supports_mmap(&dir, log)?;
     let backend = IoBackend::select(config, &dir, log)?;
-    let storage = open_storage(config, &mut dir, &backend, is_initialized, use_mmap, log, signals)?;
+    let storage = open_storage(config, &mut dir, &backend, first_start, use_mmap, log, signals)?;
     Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage })
 }
 
@@ -150,7 +168,7 @@ fn open_storage(
     config: &Config,
     dir: &mut DataDir,
     backend: &IoBackend,
-    is_initialized: bool,
+    first_start: Option<FirstStart>,
     use_mmap: bool,
     log: &Logger,
     signals: &Signals,
@@ -160,9 +178,17 @@ fn open_storage(
     let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.stall_reads)?;
     let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
     host_limits::limit_quota(&mut settings, log);
+    let is_initialized = first_start.is_none();
     settings.has_served = is_initialized;
+    if first_start == Some(FirstStart::AfterDataLoss) {
+        log_data_loss(log, settings.member, None);
+        settings.has_lost_data = true;
+    }
     let opener = ReplicaOpener { settings, dir, blocking_io: &blocking_io, use_mmap, log };
     let opened = opener.run(config.force_new_cluster && is_initialized, signals)?;
+    if config.force_new_cluster {
+        dir.set_refounded(false).map_err(RunError::data_dir)?;
+    }
     for warning in &opened.warnings {
         log.warn(warning, &[]);
     }

@@ -21,6 +21,17 @@ use super::rate_limit::LogRateLimiter;
 /// needed because a write attempt can take seconds to fail.
 const DISK_FULL_CLEAR_DELAY: Duration = Duration::from_secs(10);
 
+/// Logs that the member `local_id` has started without its data. `peer` is the member whose handshake
+/// revealed that, or `None` if bootstrap did.
+pub(crate) fn log_data_loss(log: &Logger, local_id: u64, peer: Option<u64>) {
+    let source = peer.map_or_else(|| "bootstrap".to_owned(), |peer| format!("peer {peer:x}"));
+    log.warn(
+        "this member has run before but its data is gone; it does not vote until the leader has repaired it, \
+         which needs all other voting members to be running",
+        &[("local-member-id", &format!("{local_id:x}")), ("detected-by", &source)],
+    );
+}
+
 /// The most recently observed cluster state, from which changes are logged.
 #[derive(Debug)]
 pub(crate) struct ClusterEventLog {
@@ -115,6 +126,21 @@ impl ClusterEventLog {
     fn observe_members(&mut self, members: &ClusterMembers) {
         let before = mem::replace(&mut self.members, members.clone());
         let (cluster, local_id) = (format!("{:x}", self.cluster), format!("{:x}", self.member));
+        let (old, new) = (before.attributes(), members.attributes());
+        if let Some(founding) = new.founding_id().filter(|id| old.founding_id() != Some(*id)) {
+            let founding = founding.to_string();
+            self.log.info(
+                "recorded the founding of the cluster",
+                &[("cluster-id", &cluster), ("founding-id", &founding)],
+            );
+        }
+        if new.version != old.version {
+            let (from, to) = (u64::from(old.version.0), u64::from(new.version.0));
+            self.log.info(
+                "raised the Kontiki cluster version",
+                &[("cluster-id", &cluster), ("from", &from), ("to", &to)],
+            );
+        }
         for member in members.members() {
             let id = format!("{:x}", member.id);
             match before.get(member.id) {

@@ -77,6 +77,9 @@ pub(crate) const UNKNOWN_PROTOCOL: &str = "unknown protocol";
 /// Rejection reason: a message from another member could not be decoded.
 pub(crate) const MALFORMED_PEER_MESSAGE: &str = "malformed peer message";
 
+/// Rejection reason: a peer has this cluster's ID, but its log is unrelated.
+pub(crate) const OTHER_FOUNDING: &str = "the peer belongs to another founding of the cluster";
+
 /// Logs a rate-limited warning when a connection or request is rejected.
 #[derive(Debug)]
 pub(crate) struct RejectionLog {
@@ -114,6 +117,10 @@ fn remedy(reason: &str) -> &'static str {
              so many connections"
         }
         UNKNOWN_PROTOCOL => "check that the client is not using TLS on a plaintext port, or another protocol",
+        OTHER_FOUNDING => {
+            "two clusters have the same ID; compare them with `etcdctl endpoint status`, then stop the \
+             members whose data you do not need and move their data directories away"
+        }
         MALFORMED_PEER_MESSAGE => {
             "upgrade the older of the two members; if both run the same version, \
              check the network for corruption"

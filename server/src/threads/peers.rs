@@ -4,10 +4,13 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use engine::membership::version::ClusterVersion;
 use engine::replica::Replica;
+use engine::replica::handshake::{PeerState, Refusal};
 use engine::replica::message::Message;
 
 use crate::context::ThreadContext;
+use crate::telemetry::cluster_events::log_data_loss;
 use crate::transport::{PeerSink, Piggyback, Transport};
 
 /// The transport of the replica thread, which delivers messages directly to the replica.
@@ -20,12 +23,30 @@ impl PeerSink for ThreadContext<Replica> {
         self.wake();
     }
 
-    fn on_handshake(&self) {
+    fn handshake_state(&self, member: u64) -> Option<PeerState> {
+        self.state.borrow().store.handshake_state(member)
+    }
+
+    fn check_peer(&self, member: u64, state: &PeerState) -> Result<(), Refusal> {
+        self.state.borrow_mut().store.check_peer(member, state)
+    }
+
+    fn on_handshake(&self, member: u64, state: &PeerState) {
+        let replica = &mut self.state.borrow_mut().store;
+        if replica.reveals_data_loss(state) {
+            log_data_loss(&self.log, replica.member(), Some(member));
+            if let Err(error) = replica.report_data_loss() {
+                self.log
+                    .fatal("cannot recover the lost data of this member", &[("error", &error.to_string())]);
+            }
+        }
         self.wake();
     }
 
-    fn on_connected(&self, member: u64) {
-        self.state.borrow_mut().store.on_connected(Instant::now(), member);
+    fn on_connected(&self, member: u64, supported: ClusterVersion) {
+        let replica = &mut self.state.borrow_mut().store;
+        replica.on_connected(Instant::now(), member);
+        replica.on_peer_version(member, supported);
     }
 
     fn on_disconnected(&self, member: u64) {
@@ -41,12 +62,12 @@ impl PeerSink for ThreadContext<Replica> {
         self.wake();
     }
 
-    fn is_member(&self, member: u64) -> bool {
-        self.state.borrow().store.members().get(member).is_some()
+    fn on_local_member_too_old(&self, cluster: ClusterVersion) {
+        self.state.borrow_mut().store.on_rejected_as_too_old(cluster);
     }
 
-    fn is_removed(&self, member: u64) -> bool {
-        self.state.borrow().store.members().is_removed(member)
+    fn is_member(&self, member: u64) -> bool {
+        self.state.borrow().store.members().get(member).is_some()
     }
 
     fn needs_backpressure(&self) -> bool {

@@ -25,7 +25,7 @@ use crate::telemetry::rate_limit::{MALFORMED_PEER_MESSAGE, RejectionLog};
 const INPUT_BUFFER_BYTES: usize = 64 << 10;
 
 /// Time within which a peer must send its complete handshake.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a paused bulk connection checks whether the replica can accept more data.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -128,16 +128,17 @@ impl<P: PeerSink> InboundConn<'_, P> {
         let PeerReceiver { conns, sink, .. } = self.receiver;
         let sequence = conns.on_open(hello.from, hello.lane);
         if hello.lane == Lane::Urgent {
-            sink.on_connected(hello.from);
+            sink.on_connected(hello.from, hello.state.supported_version);
         }
-        let outcome = self.deliver_until_error(hello.from, hello.lane, sequence).await;
+        let outcome = self.deliver_until_error(hello, sequence).await;
         if conns.on_close(hello.from, hello.lane, sequence) && hello.lane == Lane::Urgent {
             sink.on_disconnected(hello.from);
         }
         outcome
     }
 
-    async fn deliver_until_error(&mut self, from: u64, lane: Lane, sequence: u64) -> io::Result<()> {
+    async fn deliver_until_error(&mut self, hello: &Hello, sequence: u64) -> io::Result<()> {
+        let Hello { from, lane, .. } = *hello;
         let PeerReceiver { runtime, metrics, conns, sink, .. } = self.receiver;
         let series = metrics.series(from);
         loop {
@@ -147,10 +148,10 @@ impl<P: PeerSink> InboundConn<'_, P> {
                         "peer sent a message with another member's ID as the sender",
                     ));
                 }
-                if sink.is_removed(from) {
-                    // There is no outbound connection to a removed member. It learns of its removal from the
-                    // rejected handshake when it reconnects.
-                    return Err(io::Error::other("peer has been removed from the cluster"));
+                if sink.check_peer(from, &hello.state).is_err() {
+                    // Since the handshake, the peer was removed, or this member has learnt its founding or a
+                    // new cluster version. The peer gets the reason when it reconnects.
+                    return Err(io::Error::other("peer no longer belongs to the cluster"));
                 }
                 sink.on_message(message);
             }

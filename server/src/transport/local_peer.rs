@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use engine::replica::handshake::PeerState;
 use net::peer::{HandshakeError, Hello, Lane};
 
 use crate::version;
@@ -15,14 +16,14 @@ pub(super) struct LocalPeer {
 
 impl LocalPeer {
     /// Returns the first message of a connection to member `to`.
-    pub fn hello(&self, to: u64, lane: Lane) -> Hello {
+    pub fn hello(&self, to: u64, lane: Lane, state: PeerState) -> Hello {
         Hello {
             cluster: self.cluster_id,
             from: self.member_id,
             to,
             lane,
             version: version::ETCD.to_owned(),
-            features: 0,
+            state,
             peer_urls: self.peer_urls.borrow().clone(),
         }
     }

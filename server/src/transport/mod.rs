@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::membership::ClusterMembers;
+use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use engine::replica::message::Message;
 use engine::types::Member;
 use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane};
@@ -38,15 +39,16 @@ use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane};
 use crate::runtime::{Runtime, Stream, reset_affinity};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
-use crate::telemetry::rate_limit::RejectionLog;
+use crate::telemetry::rate_limit::{OTHER_FOUNDING, RejectionLog};
 use crate::tls::TlsConnector;
 use crate::version;
 use dns_cache::DnsCache;
-use inbound::{InboundConns, PeerReceiver};
+use inbound::{HELLO_TIMEOUT, InboundConns, PeerReceiver};
 use local_peer::LocalPeer;
 use outbound::{OutboundConn, PeerConnector};
 pub(crate) use piggyback::Piggyback;
 pub(crate) use sink::PeerSink;
+use sink::wait_for_handshake_state;
 
 /// Once this many peers have announced URLs, further announcements are recorded only from known members.
 const ANNOUNCED_PEERS_MAX: usize = 16;
@@ -214,12 +216,19 @@ impl<P: PeerSink> Transport<P> {
     ) -> io::Result<()> {
         let mut conn = self.receiver.accept(stream, remote, head);
         let Some(hello) = conn.read_hello().await? else { return Ok(()) };
+        let runtime = self.receiver.runtime;
+        let ready =
+            runtime.timeout(HELLO_TIMEOUT, wait_for_handshake_state(runtime, &*self.sink, hello.from));
+        let PeerState { supported_version, .. } = ready.await.ok_or(io::ErrorKind::TimedOut)?;
         if let Err(reason) = self.validate_hello(&hello) {
+            if matches!(reason, HandshakeError::Founding { .. }) {
+                self.receiver.rejections.record(OTHER_FOUNDING, remote);
+            }
             return conn.reply(HelloResponse::Rejected { reason }).await;
         }
         self.record_peer(&hello);
-        self.sink.on_handshake();
-        conn.reply(HelloResponse::Accepted { version: version::ETCD.to_owned(), features: 0 }).await?;
+        self.sink.on_handshake(hello.from, &hello.state);
+        conn.reply(HelloResponse::Accepted { version: version::ETCD.to_owned(), supported_version }).await?;
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
             // the one that handles the disk's interrupts, so pinning would make them compete for it.
@@ -230,7 +239,7 @@ impl<P: PeerSink> Transport<P> {
 
     fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
         self.local.validate_hello(hello)?;
-        if self.sink.is_removed(hello.from) { Err(HandshakeError::Removed) } else { Ok(()) }
+        self.sink.check_peer(hello.from, &hello.state).map_err(handshake_error)
     }
 
     /// Records the URLs that a peer has announced. The peer is evidently running, so any reconnection delay
@@ -246,6 +255,27 @@ impl<P: PeerSink> Transport<P> {
             self.has_new_announcements.set(true);
         }
     }
+}
+
+/// Returns the rejection that tells a peer why this member does not accept its messages.
+fn handshake_error(refusal: Refusal) -> HandshakeError {
+    let text = match refusal {
+        Refusal::Removed => return HandshakeError::Removed,
+        Refusal::PeerTooOld(cluster) => return HandshakeError::TooOld { cluster },
+        Refusal::OtherFounding(theirs) => return HandshakeError::Founding { theirs },
+        Refusal::UnknownPeer => {
+            "the peer does not list this member, which is new; either the peer has not caught up yet, or it \
+             belongs to another founding of the cluster"
+        }
+        Refusal::MustStop(StopReason::TooOld(_)) => {
+            "the peer's release is too old for the cluster, so the peer is stopping; upgrade it"
+        }
+        Refusal::MustStop(StopReason::Refounded { .. }) => {
+            "the peer lost its data and founded a new cluster, so it is stopping; its log says how to \
+             repair it"
+        }
+    };
+    HandshakeError::Other(text.to_owned())
 }
 
 /// Returns the URLs to try for each peer: first those in the membership, then any others that it has

@@ -22,7 +22,7 @@ use net::peer::{HandshakeError, HelloResponse, Lane, decode_hello_response};
 
 use super::dns_cache::DnsCache;
 use super::local_peer::LocalPeer;
-use super::sink::PeerSink;
+use super::sink::{PeerSink, wait_for_handshake_state};
 use crate::runtime::{LocalNotify, Runtime, Stream};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{PeerMetrics, PeerSeries};
@@ -329,7 +329,8 @@ impl<P: PeerSink> PeerConnector<P> {
 
     /// Sends this member's hello and waits for the peer to accept it.
     async fn handshake(&self, stream: &mut Stream, conn: &OutboundConn) -> io::Result<()> {
-        stream.send(&self.local.hello(conn.to, conn.lane).encode()).await?;
+        let state = wait_for_handshake_state(self.runtime, &*self.sink, conn.to).await;
+        stream.send(&self.local.hello(conn.to, conn.lane, state).encode()).await?;
         let mut response = Vec::new();
         loop {
             let mut chunk = [0; 512];
@@ -345,8 +346,10 @@ impl<P: PeerSink> PeerConnector<P> {
                 None => {}
                 Some((HelloResponse::Accepted { .. }, _)) => return Ok(()),
                 Some((HelloResponse::Rejected { reason }, _)) => {
-                    if reason == HandshakeError::Removed {
-                        self.sink.on_local_member_removed();
+                    match reason {
+                        HandshakeError::Removed => self.sink.on_local_member_removed(),
+                        HandshakeError::TooOld { cluster } => self.sink.on_local_member_too_old(cluster),
+                        _ => {}
                     }
                     return Err(io::Error::other(reason.to_string()));
                 }

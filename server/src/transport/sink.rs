@@ -1,6 +1,30 @@
 //! The interface through which the transport delivers what it receives.
 
+use std::time::Duration;
+
+use engine::membership::version::ClusterVersion;
+use engine::replica::handshake::{PeerState, Refusal};
 use engine::replica::message::Message;
+
+use crate::runtime::Runtime;
+
+/// Delay between two checks of whether the sink is ready for a handshake.
+const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Waits until `sink` is ready for a handshake with `member`, and returns the state to send. The caller
+/// limits the wait.
+pub(super) async fn wait_for_handshake_state(
+    runtime: Runtime,
+    sink: &impl PeerSink,
+    member: u64,
+) -> PeerState {
+    loop {
+        match sink.handshake_state(member) {
+            Some(state) => return state,
+            None => runtime.sleep(HANDSHAKE_POLL_INTERVAL).await,
+        }
+    }
+}
 
 /// The receiver of peer messages and connection events. The replica thread implements it.
 ///
@@ -14,12 +38,20 @@ pub(crate) trait PeerSink: 'static {
     /// Delivers a message from another member.
     fn on_message(&self, message: Message);
 
-    /// Reports that a peer's handshake was accepted. It may have announced new URLs, which take effect at the
-    /// next call of `update_peers`.
-    fn on_handshake(&self);
+    /// Returns the state to send in a handshake with `member`, or `None` if handshakes must wait.
+    fn handshake_state(&self, member: u64) -> Option<PeerState>;
 
-    /// Reports that `member` has opened its urgent connection to this member.
-    fn on_connected(&self, member: u64);
+    /// Checks whether messages may be accepted from `member`, which sent `state` in its handshake. The
+    /// outcome can change while the connection is open.
+    fn check_peer(&self, member: u64, state: &PeerState) -> Result<(), Refusal>;
+
+    /// Reports that the handshake of `member` was accepted, before any of its messages is delivered. It may
+    /// have announced new URLs, which take effect at the next call of `update_peers`.
+    fn on_handshake(&self, member: u64, state: &PeerState);
+
+    /// Reports that `member` has opened its urgent connection to this member, and the highest cluster version
+    /// that it supports.
+    fn on_connected(&self, member: u64, supported: ClusterVersion);
 
     /// Reports that the urgent connection from `member` has closed and has not been replaced.
     fn on_disconnected(&self, member: u64);
@@ -30,11 +62,11 @@ pub(crate) trait PeerSink: 'static {
     /// Reports that a peer rejected this member's handshake because this member was removed from the cluster.
     fn on_local_member_removed(&self);
 
+    /// Reports that a peer rejected this member's handshake because the cluster is at version `cluster`.
+    fn on_local_member_too_old(&self, cluster: ClusterVersion);
+
     /// Returns whether `member` currently belongs to the cluster.
     fn is_member(&self, member: u64) -> bool;
-
-    /// Returns whether `member` has been removed from the cluster.
-    fn is_removed(&self, member: u64) -> bool;
 
     /// Returns whether too much received data is waiting to be written, so that bulk connections must pause.
     fn needs_backpressure(&self) -> bool;

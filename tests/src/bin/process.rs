@@ -13,7 +13,7 @@ use kontiki_tests::harness::server::Binary;
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, flags, floods, foreign_peers, h2spec, hostile, kill9,
-    kubernetes, leases, lists, memory, no_io_uring, peer_latency, ports, power, race, reclaim,
+    kubernetes, leases, lists, lost_member, memory, no_io_uring, peer_latency, ports, power, race, reclaim,
     resource_limits, snapshot, soak, stall, start, tls, watch,
 };
 
@@ -125,6 +125,8 @@ enum Check {
     Leases,
     /// Concurrent full lists are consistent and use little memory
     Lists,
+    /// A member with an emptied data directory is repaired, or stops if it has founded a second cluster
+    LostMember,
     /// The server falls back to epoll when io_uring is denied
     NoIoUring,
     /// Measures puts and failover with a 1 ms round trip between members
@@ -271,6 +273,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
+        Check::LostMember => lost_member::run(subject),
         Check::Lists => lists::run(subject, args.scale(lists::Size::DEFAULT, lists::Size::FULL), targets),
         Check::NoIoUring => no_io_uring::run(subject),
         Check::PeerLatency => {

@@ -145,6 +145,12 @@ impl Cluster {
         self.binary = binary;
     }
 
+    /// Makes a member's later launches list all current members in `--initial-cluster`, with `state` as the
+    /// value of `--initial-cluster-state`.
+    pub fn set_initial_cluster(&mut self, index: usize, state: &'static str) {
+        self.members[index].initial = (self.initial_cluster(), state);
+    }
+
     /// Returns the client address of each member.
     pub fn clients(&self) -> Vec<SocketAddr> {
         self.members.iter().map(|member| member.addrs.client).collect()

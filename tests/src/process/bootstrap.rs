@@ -1,7 +1,7 @@
 //! Checks how new members bootstrap a cluster, and that a member exits when it must not join one.
 //!
-//! The scenarios cover v3 discovery, peers on Unix sockets, a member that has lost its data,
-//! `--force-new-cluster`, and an attempt to mix Kontiki and etcd members.
+//! The scenarios cover v3 discovery, peers on Unix sockets, `--force-new-cluster`, and an attempt to
+//! mix Kontiki and etcd members.
 //!
 //! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
@@ -35,7 +35,7 @@ pub fn run(binary: &Binary) -> CheckResult {
     first_client_sees_published_urls(binary)?;
     members_meet_through_discovery(binary)?;
     peers_connect_over_unix_sockets(binary)?;
-    recovery_after_data_loss(binary)?;
+    survivor_forces_a_new_cluster(binary)?;
     let mixed_cluster = match Binary::etcd() {
         Ok(etcd) => {
             mixed_cluster_is_rejected(binary, &etcd)?;
@@ -44,7 +44,7 @@ pub fn run(binary: &Binary) -> CheckResult {
         Err(_) => "the mixed-cluster scenario was skipped because etcd is not built",
     };
     Ok(format!(
-        "discovery, Unix socket peers, restart after data loss and --force-new-cluster work; \
+        "discovery, Unix socket peers and --force-new-cluster work; \
          {mixed_cluster}"
     ))
 }
@@ -171,23 +171,14 @@ fn expect_one_cluster(members: &[Server; 2]) -> Result<(), Failure> {
     })
 }
 
-/// Checks that a member that has lost its data cannot bootstrap the cluster again, and that the last
-/// surviving member can restart with `--force-new-cluster`.
-fn recovery_after_data_loss(binary: &Binary) -> Result<(), Failure> {
+/// Checks that the last surviving member can restart with `--force-new-cluster`, and that an old member that
+/// returns exits instead of joining it.
+fn survivor_forces_a_new_cluster(binary: &Binary) -> Result<(), Failure> {
     let scratch = Scratch::new("bootstrap")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let clients = cluster.clients();
     put(clients[0], "written", "by three")?;
     cluster.kill(2)?;
-    std::fs::remove_dir_all(cluster.members()[2].dir().join("data"))?;
-    cluster.launch(2)?;
-    let process = cluster.members()[2].process().expect("the member was just launched");
-    let exit_status = process.wait(REJECTION_TIMEOUT)?;
-    let log = process.lines();
-    ensure(
-        exit_status.is_some() && log.iter().any(|line| line.contains("has already been bootstrapped")),
-        || format!("an initial member that lost its data should have exited; log: {log:?}"),
-    )?;
     cluster.kill(1)?;
     cluster.stop(0)?;
     let mut forced = binary.clone();
@@ -200,6 +191,13 @@ fn recovery_after_data_loss(binary: &Binary) -> Result<(), Failure> {
     })?;
     let members = members_of(clients[0])?;
     ensure(members.len() == 1, || format!("expected exactly one member: {members:?}"))?;
+    cluster.use_binary(binary.clone());
+    cluster.launch(1)?;
+    let process = cluster.members()[1].process().expect("the member was just launched");
+    let has_exited = process.wait(REJECTION_TIMEOUT)?.is_some();
+    ensure(has_exited && process.wait_for_line("permanently removed", REJECTION_TIMEOUT), || {
+        format!("a member of the old cluster should have exited; log: {:?}", process.lines())
+    })?;
     put(clients[0], "written", "by one")
 }
 

@@ -35,14 +35,16 @@ const PUTS: usize = 20;
 const EMPTY_CONNECTIONS: usize = 200;
 /// The number of log messages about rejected connections that a member may write in a minute: one for each
 /// kind of error.
-const LOG_LINES_MAX: usize = 2;
+const LOG_LINES_MAX: usize = 3;
 
 /// The result codes in the response to a handshake.
 const WELCOME: u8 = 0;
 const OTHER_CLUSTER: u8 = 1;
 const OTHER_MEMBER: u8 = 2;
 const REMOVED: u8 = 3;
+const TOO_OLD: u8 = 4;
 const OTHER_FORMAT: u8 = 5;
+const OTHER_FOUNDING: u8 = 6;
 
 /// Runs the check with `count` corrupted replays. `seed` chooses the corruptions.
 ///
@@ -61,7 +63,9 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     }
     let revision = write_through_all(&cluster)?;
 
-    let handshakes = check_handshakes(cluster.members()[0].addrs.peer_listen, &headers(&cluster)?, removed)?;
+    let founding = logged_founding(&cluster.members()[0].log())?;
+    let handshakes =
+        check_handshakes(cluster.members()[0].addrs.peer_listen, &headers(&cluster)?, removed, founding)?;
     open_empty_connections(&mut cluster)?;
     let recordings: Vec<RecordedConn> =
         tape.connections().into_iter().filter(|(_, recorded)| recorded.starts_with(MAGIC)).collect();
@@ -84,6 +88,13 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
          corrupted replays",
         recordings.len()
     ))
+}
+
+/// Returns the founding identifier that a member has logged.
+fn logged_founding(log: &[String]) -> Result<u64, Failure> {
+    let text = log.iter().find_map(|line| line.split_once(r#""founding-id":""#)?.1.split('"').next());
+    text.and_then(|text| u64::from_str_radix(text, 16).ok())
+        .ok_or_else(|| Failure::Violation(format!("no founding was logged: {log:#?}")))
 }
 
 /// Adds a learner, removes it again, and returns its member ID.
@@ -123,7 +134,8 @@ struct Hello {
     cluster: u64,
     from: u64,
     to: u64,
-    features: u32,
+    supported_version: u32,
+    founding: u64,
     version: &'static str,
     /// Trailing fields that this release does not know.
     unknown_fields: &'static [u8],
@@ -133,13 +145,18 @@ impl Hello {
     fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         [self.cluster, self.from, self.to].into_iter().for_each(|id| body.put_u64_le(id));
-        body.put_u32_le(self.features);
+        body.put_u32_le(self.supported_version);
         // Lane 1 is the bulk lane.
         body.put_u8(1);
         body.put_u16_le(self.version.len() as u16);
         body.put_slice(self.version.as_bytes());
         // The list of URLs is empty.
         body.put_u8(0);
+        // The cluster version is 1.
+        body.put_u32_le(1);
+        body.put_u64_le(self.founding);
+        // The flags claim that the listener has run before, and that the dialer speaks for its cluster.
+        body.put_u8(3);
         body.put_slice(self.unknown_fields);
         let mut bytes =
             [MAGIC, &self.format.to_le_bytes(), &(body.len() as u16).to_le_bytes(), &body].concat();
@@ -154,13 +171,25 @@ fn check_handshakes(
     port: SocketAddr,
     members: &[pb::ResponseHeader],
     removed: u64,
+    founding: u64,
 ) -> Result<usize, Failure> {
     let (cluster, to, from) = (members[0].cluster_id, members[0].member_id, members[1].member_id);
-    let valid = Hello { format: 1, cluster, from, to, features: 0, version: "3.6.16", unknown_fields: b"" };
+    let valid = Hello {
+        format: 2,
+        cluster,
+        from,
+        to,
+        supported_version: 1,
+        founding,
+        version: "3.6.16",
+        unknown_fields: b"",
+    };
     let cases = [
-        (valid, WELCOME, 0),
-        (Hello { version: "3.9.0", features: u32::MAX, unknown_fields: b"more", ..valid }, WELCOME, 0),
-        (Hello { format: 2, ..valid }, OTHER_FORMAT, 1),
+        (valid, WELCOME, 1),
+        (Hello { version: "3.9.0", supported_version: 9, unknown_fields: b"more", ..valid }, WELCOME, 1),
+        (Hello { supported_version: 0, ..valid }, TOO_OLD, 1),
+        (Hello { founding: !founding, ..valid }, OTHER_FOUNDING, founding),
+        (Hello { format: 3, ..valid }, OTHER_FORMAT, 2),
         (Hello { cluster: cluster ^ 1, ..valid }, OTHER_CLUSTER, cluster),
         (Hello { to: members[2].member_id, ..valid }, OTHER_MEMBER, to),
         (Hello { from: to, ..valid }, OTHER_MEMBER, to),

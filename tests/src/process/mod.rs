@@ -30,6 +30,7 @@ mod latency;
 pub mod leases;
 pub mod lists;
 mod load;
+pub mod lost_member;
 pub mod memory;
 mod model;
 pub mod no_io_uring;

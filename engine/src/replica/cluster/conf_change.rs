@@ -21,6 +21,7 @@ use crate::apply::ApplyResult;
 use crate::command::RequestId;
 use crate::error::ApiError;
 use crate::membership::change::MemberProposal;
+use crate::membership::version::{EntryType, VersionSupport};
 use crate::membership::{ClusterMembers, MemberChange, guards};
 use crate::mvcc::CacheMiss;
 use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
@@ -40,6 +41,7 @@ pub struct ConfChanges {
     local_id: u64,
     learners_max: u16,
     strict_reconfig: bool,
+    versions: VersionSupport,
     request_timeout: Duration,
     /// The changes that were requested at this member and have no response yet.
     local: BTreeMap<RequestId, LocalChange>,
@@ -92,6 +94,7 @@ impl ConfChanges {
             local_id: config.member,
             learners_max: config.learners_max,
             strict_reconfig: config.strict_reconfig,
+            versions: config.versions,
             request_timeout: config.request_timeout,
             local: BTreeMap::new(),
             queue: VecDeque::new(),
@@ -260,6 +263,11 @@ impl ConfChanges {
         liveness: &PeerLiveness,
     ) -> Result<(), ApiError> {
         let change = &proposal.change;
+        // The attributes of the cluster change only by the leader's own decision.
+        let entry = EntryType::of_change(change);
+        if entry == EntryType::SetCluster || !self.versions.allows(entry, members.attributes().version) {
+            return Err(ApiError::NotCapable);
+        }
         if let MemberChange::Promote(id) = change {
             match raft.is_in_sync(MemberId(*id)) {
                 None => return Err(ApiError::MemberNotFound),

@@ -11,12 +11,25 @@ use std::time::{Duration, Instant};
 
 use raft::{MemberId, Raft};
 
+use crate::membership::version::TooOld;
 use crate::membership::{ClusterMembers, MemberChange};
 use crate::replica::Config;
 use crate::replica::message::{MembershipBody, Message, Outbox};
 
 /// Minimum time between two attempts to publish the name and client URLs.
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The reason why a member must stop because of what it learnt in a handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// This member's release does not support the version of the cluster.
+    TooOld(TooOld),
+    /// This member lost its data and founded a new cluster, although its old cluster still exists.
+    Refounded {
+        /// The member of the old cluster that has connected to this member.
+        peer: u64,
+    },
+}
 
 /// This member's attributes, and what it knows about its own membership.
 #[derive(Debug)]
@@ -27,6 +40,7 @@ pub struct LocalMember {
     /// How long a non-voting member may go without a message from a leader before it probes its peers.
     probe_interval: Duration,
     removed: bool,
+    stop_reason: Option<StopReason>,
     publish_attempted_at: Option<Instant>,
     leader_seen_at: Option<Instant>,
     /// When the last probe was sent. Before the first probe, the time of the first timer tick.
@@ -41,10 +55,20 @@ impl LocalMember {
             client_urls: config.client_urls.clone(),
             probe_interval: 2 * config.election_timeout(),
             removed: false,
+            stop_reason: None,
             publish_attempted_at: None,
             leader_seen_at: None,
             probed_at: None,
         }
+    }
+
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.stop_reason
+    }
+
+    /// Records that this member must stop. The first reason is kept.
+    pub fn request_stop(&mut self, reason: StopReason) {
+        self.stop_reason.get_or_insert(reason);
     }
 
     pub fn is_removed(&self) -> bool {

@@ -4,6 +4,7 @@
 //! of membership changes, publication of names and URLs, detection of this member's removal, and leader
 //! transfers. The stored membership is in [`crate::membership`].
 
+pub mod attributes;
 pub mod conf_change;
 pub mod disk_stall;
 pub mod leader;
@@ -12,7 +13,16 @@ pub mod liveness;
 pub mod local_member;
 pub mod recovery;
 
+use std::collections::BTreeSet;
+
+use raft::ConfChange;
+
 use super::Config;
+use super::maintenance::checkpoint_meta::CONF_CHANGE;
+use crate::membership::MemberChange;
+use crate::membership::change::MemberProposal;
+use crate::wal;
+use attributes::AttributeProposer;
 use conf_change::{ActiveConf, ConfChanges};
 use disk_stall::DiskStallMonitor;
 use leader::LeaderTracker;
@@ -25,9 +35,13 @@ use recovery::RecoveryMonitor;
 #[derive(Debug)]
 pub struct Cluster {
     pub active_conf: ActiveConf,
+    pub attributes: AttributeProposer,
     pub conf_changes: ConfChanges,
     pub liveness: PeerLiveness,
     pub local_member: LocalMember,
+    /// The members whose publication was in the WAL at startup. Even an uncommitted one shows that the member
+    /// has run.
+    pub published_in_wal: BTreeSet<u64>,
     pub leader: LeaderTracker,
     pub leader_transfers: LeaderTransfers,
     pub disk_stall: DiskStallMonitor,
@@ -36,16 +50,28 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates the components for a member whose Raft configuration includes the changes up to `conf_index`.
-    pub fn new(config: &Config, conf_index: u64) -> Cluster {
+    /// `entries` are the entries that the WAL holds after the checkpoint.
+    pub fn new(config: &Config, conf_index: u64, entries: &[wal::Entry]) -> Cluster {
         Cluster {
             active_conf: ActiveConf::new(conf_index),
+            attributes: AttributeProposer::new(config),
             conf_changes: ConfChanges::new(config),
             liveness: PeerLiveness::new(config),
             local_member: LocalMember::new(config),
+            published_in_wal: entries.iter().filter_map(published_member).collect(),
             leader: LeaderTracker::new(config),
             leader_transfers: LeaderTransfers::default(),
             disk_stall: DiskStallMonitor::new(config),
             recovery: RecoveryMonitor::default(),
         }
+    }
+}
+
+/// Returns the ID of the member that publishes its name and client URLs in `entry`, if any.
+fn published_member(entry: &wal::Entry) -> Option<u64> {
+    let change = (entry.kind == CONF_CHANGE).then(|| ConfChange::decode(&entry.data).ok())??;
+    match MemberProposal::decode(&change)?.change {
+        MemberChange::Publish { id, .. } => Some(id),
+        _ => None,
     }
 }

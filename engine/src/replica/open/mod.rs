@@ -38,7 +38,8 @@ use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
 use crate::disk::{Disk, FileName};
 use crate::lease::record::{self, Lease};
-use crate::membership::record::Row;
+use crate::membership::record::{CLUSTER_KEY, Row};
+use crate::membership::version::TooOld;
 use crate::membership::{ClusterMembers, change};
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::{self, History};
@@ -82,6 +83,9 @@ pub enum Error {
     /// [`Config::has_lost_data`] is set for the only voter of a cluster.
     #[error("{0}")]
     NoOtherVoter(NoOtherVoter),
+    /// The data directory has a cluster version that this release does not support.
+    #[error("{0}")]
+    TooOld(TooOld),
 }
 
 impl Error {
@@ -94,7 +98,7 @@ impl Error {
             // A gap means that the index has lost the checkpoint from which the WAL continues.
             Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. }) => true,
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
-            Error::NoOtherVoter(_) => false,
+            Error::NoOtherVoter(_) | Error::TooOld(_) => false,
         }
     }
 
@@ -205,7 +209,7 @@ pub fn open(
         // No other member can be the leader, so there is no need to wait for an election timeout.
         raft.campaign();
     }
-    let replica = Replica {
+    let mut replica = Replica {
         log: RaftLog::new(wal, &recovered.hard_state),
         raft,
         store,
@@ -215,7 +219,7 @@ pub fn open(
         proposals: Proposals::new(if seeded::is(Bug::ReuseRequestIds) { 0 } else { nonce }),
         applies: ApplyQueue::new(applied, recovered.last().index, config.checkpoint_idle),
         reads: Reads::new(config.request_timeout),
-        cluster: Cluster::new(&config, conf_index),
+        cluster: Cluster::new(&config, conf_index, &recovered.entries),
         leases: LeaseExpiry::new(&config, leases, nonce, now),
         lease_forwarder: LeaseForwarder::new(&config, nonce),
         snapshot_sender: SnapshotSender::new(nonce),
@@ -229,6 +233,8 @@ pub fn open(
         stopping: false,
         config,
     };
+    // Handshakes can begin before the first iteration, and must see that there are entries to replay.
+    replica.queue_committed();
     Ok(OpenedReplica {
         replica,
         warnings,
@@ -439,13 +445,23 @@ fn open_store(
         return Ok(OpenedStore { store, loader, leases: Vec::new(), members: None });
     };
     let mut index = Index::new(writer, meta.root);
+    // The version is checked first, because a newer release may have written rows that this one cannot read.
+    let cluster_row = |key: &[u8], row: &[u8]| match key == CLUSTER_KEY {
+        true => Row::parse(key, row).map(Some),
+        false => Some(None),
+    };
+    for row in read_table(&mut index, &mut loader, disk, Table::Member, cluster_row)? {
+        if let Some(Row::Cluster(attributes)) = row {
+            config.versions.check(attributes.version).map_err(Error::TooOld)?;
+        }
+    }
+    let members_rows = read_table(&mut index, &mut loader, disk, Table::Member, Row::parse)?;
     let chunks = read_table(&mut index, &mut loader, disk, Table::HistoryChunk, ChunkInfo::decode)?;
     let alarms: BTreeSet<(u64, AlarmKind)> =
         read_table(&mut index, &mut loader, disk, Table::Alarm, |key, _| store::parse_alarm_row(key))?
             .into_iter()
             .collect();
     let leases = read_table(&mut index, &mut loader, disk, Table::Lease, record::parse_row)?;
-    let members_rows = read_table(&mut index, &mut loader, disk, Table::Member, Row::parse)?;
     let auth_rows = read_table(&mut index, &mut loader, disk, Table::Auth, auth::record::parse_row)?;
     let misc = read_table(&mut index, &mut loader, disk, Table::Misc, decode_misc_row)?;
     let (mut saved, mut members) = (None, None);

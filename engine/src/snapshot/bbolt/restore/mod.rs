@@ -6,6 +6,8 @@
 //! Every member restores the same file, and the entries that add the initial members count as already
 //! applied, so all members start at the same log position.
 
+mod founding;
+
 use raft::{ConfState, MemberId};
 
 use super::read::{self, Database};
@@ -13,6 +15,7 @@ use crate::auth::Auth;
 use crate::auth::record::{self as auth, AuthRow};
 use crate::disk::{Disk, Durability};
 use crate::lease::record::{self as lease, Lease, TTL_MAX};
+use crate::membership::attributes::ClusterAttributes;
 use crate::membership::record::Row;
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
@@ -103,6 +106,9 @@ pub fn restore(
     for (key, value) in read_auth(database)?.rows() {
         builder.put_row(Table::Auth, &key, &value);
     }
+    let founding = Some(founding::derive(database, target.identity.cluster, state)?);
+    let cluster = Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() });
+    builder.put_row(Table::Member, &cluster.key(), &cluster.encode());
     for row in target.initial_members.iter().cloned().map(Row::Member) {
         builder.put_row(Table::Member, &row.key(), &row.encode());
     }

@@ -255,6 +255,26 @@ fn restored_member_starts_after_the_bootstrap_entries() {
     assert!(!member.replica.raft().is_leader() && !member.replica.raft().is_recovering());
 }
 
+#[test]
+fn restored_members_share_a_founding_only_if_snapshot_and_flags_are_equal() {
+    let founding = |value: &[u8], target: &RestoreTarget| {
+        let mut world = sample_store();
+        world.run(&Write::Put(Put { key: b"last", value, ..Put::default() })).unwrap();
+        let (mut disk, _) = restore_file(&image(&world).0, target).unwrap();
+        let config = Config::new(target.identity.cluster, target.identity.member, 7);
+        #[allow(clippy::disallowed_methods, reason = "the replica is never run")]
+        let opened = open::open(config, &mut disk, None, 1 << 41, Instant::now()).unwrap();
+        opened.replica.members().attributes().founding_id().unwrap()
+    };
+    let target =
+        |cluster, member| RestoreTarget { identity: Identity { cluster, member }, ..restore_target(3) };
+    let first = founding(b"a", &target(CLUSTER, 1));
+    assert_eq!(first, founding(b"a", &target(CLUSTER, 2)));
+    assert_ne!(first, founding(b"b", &target(CLUSTER, 1)), "another snapshot with the same revision");
+    assert_ne!(first, founding(b"a", &target(CLUSTER + 1, 1)));
+    assert_ne!(first, founding(b"a", &RestoreTarget { bump: 10, ..target(CLUSTER, 1) }));
+}
+
 /// The key and value of a row.
 type Pair<'a> = (&'a [u8], &'a [u8]);
 

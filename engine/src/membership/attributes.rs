@@ -1,0 +1,139 @@
+//! The replicated attributes of the cluster as a whole: its version and its founding.
+//!
+//! Cluster and member IDs are hashes of the flags, so two unrelated Raft logs can have the same IDs. A
+//! *founding* is the event that starts a log: a bootstrap, a restore or `--force-new-cluster`. Its identifier
+//! tells such logs apart.
+//!
+//! ```text
+//!  offset  size
+//!       0     4  cluster version
+//!       4     1  origin: 0 no founding is recorded, 1 bootstrap, 2 restore, 3 --force-new-cluster
+//!       5     8  founding identifier, or 0
+//!      13     8  for origin 3, the identifier of the founding that was replaced, or 0
+//! ```
+//! Integers are little endian. Every release must be able to decode this, because it is how a release learns
+//! that it is too old. Later versions may append fields, and the decoder ignores them.
+
+use std::fmt;
+use std::num::NonZeroU64;
+
+use bytes::{Buf, BufMut};
+
+use super::version::ClusterVersion;
+
+const NO_FOUNDING: u8 = 0;
+const BOOTSTRAP: u8 = 1;
+const RESTORE: u8 = 2;
+const FORCED: u8 = 3;
+
+/// Identifies one founding of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FoundingId(NonZeroU64);
+
+impl FoundingId {
+    /// Makes an identifier from a random number or a hash. Zero, which means "unknown", is replaced.
+    pub fn new(number: u64) -> FoundingId {
+        FoundingId(NonZeroU64::new(number).unwrap_or(NonZeroU64::MAX))
+    }
+
+    /// Returns the number that represents `id` on disk and between members, which is zero for `None`.
+    pub fn encode(id: Option<FoundingId>) -> u64 {
+        id.map_or(0, |id| id.0.get())
+    }
+
+    /// Reverses [`FoundingId::encode`].
+    pub fn decode(number: u64) -> Option<FoundingId> {
+        NonZeroU64::new(number).map(FoundingId)
+    }
+}
+
+impl fmt::Display for FoundingId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
+}
+
+/// How a cluster was founded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// Members started with empty data directories. This is the only origin that can be an accident.
+    Bootstrap,
+    /// Members were restored from a snapshot.
+    Restore,
+    /// A member was started with `--force-new-cluster`.
+    Forced {
+        /// The founding that the member belonged to before, if it knew it.
+        replaced: Option<FoundingId>,
+    },
+}
+
+/// One founding of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Founding {
+    /// The identifier that members compare in the peer handshake.
+    pub id: FoundingId,
+    /// How the cluster was founded.
+    pub origin: Origin,
+}
+
+/// The attributes of the cluster as of an applied log entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClusterAttributes {
+    /// The cluster version. It never decreases.
+    pub version: ClusterVersion,
+    /// The founding, or `None` until the entry in which the first leader records it has been applied.
+    pub founding: Option<Founding>,
+}
+
+impl ClusterAttributes {
+    /// Returns the identifier of the founding, if it is known.
+    pub fn founding_id(&self) -> Option<FoundingId> {
+        self.founding.map(|founding| founding.id)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let (origin, replaced) = match self.founding.map(|founding| founding.origin) {
+            None => (NO_FOUNDING, None),
+            Some(Origin::Bootstrap) => (BOOTSTRAP, None),
+            Some(Origin::Restore) => (RESTORE, None),
+            Some(Origin::Forced { replaced }) => (FORCED, replaced),
+        };
+        out.put_u32_le(self.version.0);
+        out.put_u8(origin);
+        out.put_u64_le(FoundingId::encode(self.founding_id()));
+        out.put_u64_le(FoundingId::encode(replaced));
+    }
+
+    /// Decodes the output of [`ClusterAttributes::encode`]. Returns `None` if it is malformed.
+    pub(super) fn parse(mut bytes: &[u8]) -> Option<ClusterAttributes> {
+        let (version, origin) = (ClusterVersion(bytes.try_get_u32_le().ok()?), bytes.try_get_u8().ok()?);
+        let id = FoundingId::decode(bytes.try_get_u64_le().ok()?);
+        let replaced = FoundingId::decode(bytes.try_get_u64_le().ok()?);
+        let founding = match (origin, id, replaced) {
+            (NO_FOUNDING, None, None) => None,
+            (BOOTSTRAP, Some(id), None) => Some(Founding { id, origin: Origin::Bootstrap }),
+            (RESTORE, Some(id), None) => Some(Founding { id, origin: Origin::Restore }),
+            (FORCED, Some(id), _) => Some(Founding { id, origin: Origin::Forced { replaced } }),
+            _ => return None,
+        };
+        (version >= ClusterVersion::INITIAL).then_some(ClusterAttributes { version, founding })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_is_stable_and_later_fields_are_ignored() {
+        let origin = Origin::Forced { replaced: Some(FoundingId::new(5)) };
+        let founding = Some(Founding { id: FoundingId::new(7), origin });
+        let (attributes, mut bytes) =
+            (ClusterAttributes { version: ClusterVersion(2), founding }, Vec::new());
+        attributes.encode(&mut bytes);
+        assert_eq!(bytes, b"\x02\0\0\0\x03\x07\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0");
+        assert!((0..bytes.len()).all(|len| ClusterAttributes::parse(&bytes[..len]).is_none()));
+        bytes.extend_from_slice(b"a later field");
+        assert_eq!(ClusterAttributes::parse(&bytes), Some(attributes));
+    }
+}

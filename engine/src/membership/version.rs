@@ -1,0 +1,137 @@
+//! The cluster version, which determines the types of log entries that members may propose.
+//!
+//! A member cannot skip a committed entry that it does not understand, so a new type of entry must not reach
+//! the log while an older release is still part of the cluster. Each type therefore names the cluster version
+//! that introduced it, and the leader raises the cluster version only when every member supports it.
+//!
+//! This is Kontiki's own number. It is unrelated to the etcd version that the server reports to clients.
+//! `docs/internals/cluster-identity.md` describes how to add an entry type.
+
+use std::fmt;
+
+use super::MemberChange;
+use crate::request::Write;
+
+/// A version of the set of log entry types. Each version includes the types of all earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// The version of a new cluster, which every release supports.
+    pub const INITIAL: ClusterVersion = ClusterVersion(1);
+}
+
+impl Default for ClusterVersion {
+    fn default() -> ClusterVersion {
+        ClusterVersion::INITIAL
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The type of a log entry, as far as the cluster version is concerned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)] // The variants are those of `Write` and `MemberChange`.
+pub enum EntryType {
+    Put,
+    DeleteRange,
+    Txn,
+    Compact,
+    Alarm,
+    LeaseGrant,
+    LeaseRevoke,
+    LeaseCheckpoint,
+    Auth,
+    AddMember,
+    RemoveMember,
+    PromoteMember,
+    UpdateMember,
+    PublishMember,
+    SetCluster,
+}
+
+impl EntryType {
+    /// Returns the type of the entry that carries `write`.
+    pub fn of_write(write: &Write<'_>) -> EntryType {
+        match write {
+            Write::Put(_) => EntryType::Put,
+            Write::DeleteRange(_) => EntryType::DeleteRange,
+            Write::Txn(_) => EntryType::Txn,
+            Write::Compact(_) => EntryType::Compact,
+            Write::Alarm(_) => EntryType::Alarm,
+            Write::LeaseGrant(_) => EntryType::LeaseGrant,
+            Write::LeaseRevoke(_) => EntryType::LeaseRevoke,
+            Write::LeaseCheckpoint(_) => EntryType::LeaseCheckpoint,
+            Write::Auth(_) => EntryType::Auth,
+        }
+    }
+
+    /// Returns the type of the entry that carries `change`.
+    pub fn of_change(change: &MemberChange) -> EntryType {
+        match change {
+            MemberChange::Add(_) => EntryType::AddMember,
+            MemberChange::Remove(_) => EntryType::RemoveMember,
+            MemberChange::Promote(_) => EntryType::PromoteMember,
+            MemberChange::Update { .. } => EntryType::UpdateMember,
+            MemberChange::Publish { .. } => EntryType::PublishMember,
+            MemberChange::SetCluster { .. } => EntryType::SetCluster,
+        }
+    }
+
+    /// Returns the cluster version that introduced this type. The value must not change after a release.
+    fn introduced_in(self) -> ClusterVersion {
+        use EntryType::*;
+        match self {
+            Put | DeleteRange | Txn | Compact | Alarm | LeaseGrant | LeaseRevoke | LeaseCheckpoint | Auth
+            | AddMember | RemoveMember | PromoteMember | UpdateMember | PublishMember | SetCluster => {
+                ClusterVersion::INITIAL
+            }
+        }
+    }
+}
+
+/// The cluster versions that a release supports. Tests use other values to imitate later releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VersionSupport {
+    /// The highest cluster version whose entries the release can apply.
+    pub latest: ClusterVersion,
+    /// An existing entry type to treat as if `latest` had introduced it.
+    pub imitated_new_type: Option<EntryType>,
+}
+
+impl VersionSupport {
+    /// What this release supports.
+    pub const CURRENT: VersionSupport = VersionSupport { latest: ClusterVersion(1), imitated_new_type: None };
+
+    /// Returns whether an entry of type `entry` may be proposed in a cluster of version `cluster`.
+    pub fn allows(&self, entry: EntryType, cluster: ClusterVersion) -> bool {
+        cluster >= if self.imitated_new_type == Some(entry) { self.latest } else { entry.introduced_in() }
+    }
+
+    /// Checks that this release can be a member of a cluster of version `cluster`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TooOld`] if `cluster` is higher than the latest supported version.
+    pub fn check(&self, cluster: ClusterVersion) -> Result<(), TooOld> {
+        if cluster <= self.latest { Ok(()) } else { Err(TooOld { supported: self.latest, cluster }) }
+    }
+}
+
+/// The error of a release that is too old for its cluster or for its data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this release of kontiki is too old: it supports cluster versions up to {supported}, but the cluster is \
+     at version {cluster}. Install the release that the other members run, or the one that last used this \
+     data directory, and start the member again with the same data directory"
+)]
+pub struct TooOld {
+    /// The highest cluster version that this release supports.
+    pub supported: ClusterVersion,
+    /// The version of the cluster.
+    pub cluster: ClusterVersion,
+}

@@ -1,0 +1,81 @@
+//! Lets the leader record the founding of the cluster and raise the cluster version.
+//!
+//! Both are configuration changes. Raft allows only one of those at a time, so the members whose versions the
+//! leader has checked are exactly the members of the cluster when the new version takes effect.
+
+use std::collections::BTreeMap;
+
+use raft::Raft;
+
+use crate::membership::attributes::{ClusterAttributes, Founding, Origin};
+use crate::membership::change::MemberProposal;
+use crate::membership::version::ClusterVersion;
+use crate::membership::{ClusterMembers, MemberChange};
+use crate::replica::Config;
+
+/// Proposes the changes of the [`ClusterAttributes`] that are due.
+#[derive(Debug)]
+pub struct AttributeProposer {
+    local_id: u64,
+    local_version: ClusterVersion,
+    /// The founding to record; see [`Config::founding`].
+    founding: Option<Founding>,
+    /// The highest cluster version that each connected peer supports. A peer that disconnects is forgotten,
+    /// because it may return with another release.
+    peer_versions: BTreeMap<u64, ClusterVersion>,
+}
+
+impl AttributeProposer {
+    pub fn new(config: &Config) -> AttributeProposer {
+        AttributeProposer {
+            local_id: config.member,
+            local_version: config.versions.latest,
+            founding: config.founding,
+            peer_versions: BTreeMap::new(),
+        }
+    }
+
+    pub fn on_peer_version(&mut self, peer: u64, supported: ClusterVersion) {
+        self.peer_versions.insert(peer, supported);
+    }
+
+    pub fn on_disconnected(&mut self, peer: u64) {
+        self.peer_versions.remove(&peer);
+    }
+
+    /// Proposes new attributes if this member is the leader and they are due. Returns whether it did.
+    pub fn poll(&self, raft: &mut Raft, members: &ClusterMembers) -> bool {
+        if !raft.is_leader() {
+            return false;
+        }
+        let current = members.attributes();
+        let attributes =
+            ClusterAttributes { version: self.next_version(members), founding: self.next_founding(current) };
+        if attributes == current || !raft.accepts_conf_changes() || members.get(self.local_id).is_none() {
+            return false;
+        }
+        let change = MemberChange::SetCluster { proposer: self.local_id, attributes };
+        // If Raft has no room for the entry, the next iteration tries again.
+        raft.propose_conf_change(&MemberProposal { change, request: None, learners_max: 0 }.encode()).is_ok()
+    }
+
+    /// Returns the highest version that all voters and learners are known to support.
+    fn next_version(&self, members: &ClusterMembers) -> ClusterVersion {
+        let current = members.attributes().version;
+        if current >= self.local_version {
+            return current;
+        }
+        let peers = members.members().filter(|member| member.id != self.local_id);
+        let supported = peers.map(|peer| self.peer_versions.get(&peer.id).copied().unwrap_or(current));
+        supported.fold(self.local_version, ClusterVersion::min).max(current)
+    }
+
+    fn next_founding(&self, current: ClusterAttributes) -> Option<Founding> {
+        match self.founding {
+            Some(Founding { id, origin: Origin::Forced { .. } }) if current.founding_id() != Some(id) => {
+                Some(Founding { id, origin: Origin::Forced { replaced: current.founding_id() } })
+            }
+            proposed => current.founding.or(proposed),
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Checks what happens when a member is started with an empty data directory although it has run before.
+//!
+//! A member that can name its peers must be repaired by the leader. A member whose `--initial-cluster` names
+//! only itself founds a new cluster, and must stop when it meets the old one.
+
+use std::net::SocketAddr;
+
+use crate::harness::client::Client;
+use crate::harness::cluster::Cluster;
+use crate::harness::network::Network;
+use crate::harness::requests::get;
+use crate::harness::scratch::Scratch;
+use crate::harness::server::{Binary, Process};
+
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
+
+/// Logged by a member that has learnt that it has run before.
+const HAS_RUN_BEFORE: &str = "this member has run before but its data is gone";
+
+/// Logged by a member that has founded a second cluster, when it stops and at every later start.
+const REFOUNDED: &str = "lost its data and founded a new cluster";
+
+/// Logged by a member whose peer belongs to an unrelated cluster with the same ID.
+const OTHER_FOUNDING: &str = "belongs to another founding of the cluster";
+
+/// Runs every scenario.
+///
+/// # Errors
+///
+/// Returns the failure of the first scenario that does not pass.
+pub fn run(binary: &Binary) -> CheckResult {
+    emptied_members_are_repaired(binary)?;
+    refounded_first_member_stops(binary)?;
+    stale_member_does_not_stop_or_join_a_new_cluster(binary)?;
+    Ok("emptied members were repaired, a re-founded member stopped, and two foundings stayed apart".into())
+}
+
+/// Empties a follower, then the leader, and then a member whose peers are down when it starts.
+fn emptied_members_are_repaired(binary: &Binary) -> Result<(), Failure> {
+    let scratch = Scratch::new("lost-member")?;
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
+    for index in 0..3 {
+        ensure(count(&mut cluster, index, HAS_RUN_BEFORE) == 0, || {
+            "a first start counted as data loss".into()
+        })?;
+    }
+    for (role, distance, state) in [("follower", 1, "new"), ("leader", 0, "existing")] {
+        let index = (cluster.wait_leader()? + distance) % 3;
+        put(cluster.clients()[index], role)?;
+        wipe(&mut cluster, index)?;
+        cluster.set_initial_cluster(index, state);
+        cluster.launch(index)?;
+        expect_repair(&mut cluster, index, role)?;
+    }
+
+    put(cluster.clients()[0], "peers down")?;
+    (0..3).try_for_each(|index| cluster.kill(index))?;
+    wipe(&mut cluster, 0)?;
+    cluster.set_initial_cluster(0, "new");
+    cluster.launch(0)?;
+    expect_line(&mut cluster, 0, "serving peer traffic")?;
+    // The restart shows that the directory does not pass for a used one once it has been initialized.
+    cluster.kill(0)?;
+    cluster.launch(0)?;
+    cluster.launch(1)?;
+    expect_line(&mut cluster, 0, HAS_RUN_BEFORE)?;
+    cluster.launch(2)?;
+    expect_repair(&mut cluster, 0, "peers down")?;
+
+    // The repaired member counts toward the quorum again.
+    cluster.wait_ready(1)?;
+    cluster.kill(2)?;
+    cluster
+        .retry_on_leader("two members cannot commit", |client| client.put(b"two", b"members").ok()?.ok())?;
+    Ok(())
+}
+
+/// Builds a cluster as kubeadm does, and empties the first member.
+fn refounded_first_member_stops(binary: &Binary) -> Result<(), Failure> {
+    let scratch = Scratch::new("lost-member")?;
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 1)?;
+    (0..2).try_for_each(|_| cluster.add(None))?;
+    let clients = cluster.clients();
+    put(clients[0], "old")?;
+    wipe(&mut cluster, 0)?;
+
+    // The new cluster accepts a write and is restarted before it meets the old one.
+    (1..3).try_for_each(|index| cluster.kill(index))?;
+    cluster.launch(0)?;
+    cluster.wait_ready(0)?;
+    put(clients[0], "new")?;
+    cluster.kill(0)?;
+    (0..3).try_for_each(|index| cluster.launch(index))?;
+    expect_refounded_exit(&mut cluster, 0)?;
+    (1..3).try_for_each(|index| cluster.wait_ready(index))?;
+    ensure(has_key(clients[1], "old")? && !has_key(clients[1], "new")?, || "the logs were merged".into())?;
+
+    // The member stays stopped even if no peer reaches it.
+    (1..3).try_for_each(|index| cluster.pause(index, true))?;
+    cluster.launch(0)?;
+    expect_refounded_exit(&mut cluster, 0)?;
+    (1..3).try_for_each(|index| cluster.pause(index, false))?;
+
+    // These are the steps that its message gives.
+    wipe(&mut cluster, 0)?;
+    cluster.set_initial_cluster(0, "existing");
+    cluster.launch(0)?;
+    expect_repair(&mut cluster, 0, "old")
+}
+
+/// Bootstraps two of three members again while the third is down, and then starts the third.
+fn stale_member_does_not_stop_or_join_a_new_cluster(binary: &Binary) -> Result<(), Failure> {
+    let scratch = Scratch::new("lost-member")?;
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
+    let clients = cluster.clients();
+    put(clients[2], "old")?;
+    cluster.stop(2)?;
+    (0..2).try_for_each(|index| wipe(&mut cluster, index))?;
+    (0..2).try_for_each(|index| cluster.launch(index))?;
+    (0..2).try_for_each(|index| cluster.wait_ready(index))?;
+    cluster.launch(2)?;
+    (0..3).try_for_each(|index| expect_line(&mut cluster, index, OTHER_FOUNDING))?;
+    put(clients[0], "new")?;
+    ensure(!has_key(clients[1], "old")?, || "the logs were merged".into())?;
+    ensure(
+        cluster.members().iter_mut().all(|member| member.process().is_some_and(Process::is_running)),
+        || "a member exited".into(),
+    )
+}
+
+/// Kills a member and deletes its data directory.
+fn wipe(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+    cluster.kill(index)?;
+    Ok(std::fs::remove_dir_all(cluster.members()[index].dir().join("data"))?)
+}
+
+fn process(cluster: &mut Cluster, index: usize) -> &mut Process {
+    cluster.members()[index].process().expect("the member has been launched")
+}
+
+/// Counts the log lines of the member's current process that contain `text`.
+fn count(cluster: &mut Cluster, index: usize, text: &str) -> usize {
+    process(cluster, index).lines().iter().filter(|line| line.contains(text)).count()
+}
+
+fn expect_line(cluster: &mut Cluster, index: usize, text: &str) -> Result<(), Failure> {
+    let process = process(cluster, index);
+    ensure(process.wait_for_line(text, HANG_TIMEOUT), || {
+        format!("member {index} did not log {text:?}; log: {:#?}", process.lines())
+    })
+}
+
+/// Checks that a member notices its loss, becomes ready and has `key` again.
+fn expect_repair(cluster: &mut Cluster, index: usize, key: &str) -> Result<(), Failure> {
+    expect_line(cluster, index, HAS_RUN_BEFORE)?;
+    cluster.wait_ready(index)?;
+    ensure(has_key(cluster.clients()[index], key)?, || format!("the repaired member lacks the key {key:?}"))
+}
+
+fn expect_refounded_exit(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+    expect_line(cluster, index, REFOUNDED)?;
+    let status = process(cluster, index).wait(HANG_TIMEOUT)?;
+    ensure(status.is_some_and(|status| !status.success()), || format!("the exit status is {status:?}"))
+}
+
+fn put(address: SocketAddr, key: &str) -> Result<(), Failure> {
+    expect_ok(Client::open(address)?.put(key.as_bytes(), b"value")).map(drop)
+}
+
+fn has_key(address: SocketAddr, key: &str) -> Result<bool, Failure> {
+    Ok(!expect_ok(Client::open(address)?.range(&get(key)))?.kvs.is_empty())
+}
