@@ -52,6 +52,17 @@ pub struct FollowerStatus {
 }
 
 impl Raft {
+    /// Returns the other voters that could take over from this leader, each with the number of committed
+    /// entries that it lacks. Voters that are recovering or need a snapshot are left out. The result is empty
+    /// unless this member is the leader.
+    pub fn transfer_candidates(&self) -> impl Iterator<Item = (MemberId, u64)> {
+        self.peers.iter().filter_map(|(&id, progress)| {
+            let can_lead = progress.counts_for_quorum && progress.state != ProgressState::Snapshot;
+            let lag = self.commit_index().0.saturating_sub(progress.match_index.0);
+            (self.is_leader() && self.conf.is_voter(id) && can_lead).then_some((id, lag))
+        })
+    }
+
     /// Returns a copy of the current state. It allocates, so avoid it on the request path.
     pub fn status(&self) -> Status {
         let follower = |(&id, progress): (&MemberId, &crate::progress::Progress)| FollowerStatus {

@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use raft::{MemberId, Raft};
 
-use super::cluster::leader_transfer;
 use super::lease::Authority;
 use super::view::MemberStatus;
 use super::{CallId, Event, NoOtherVoter, Notice, Replica, TokenLookup, Urgency, tokens};
@@ -223,14 +222,19 @@ impl Replica {
         self.cluster.leader_transfers.begin(call.into(), MemberId(to), deadline, &mut self.raft)
     }
 
-    /// Starts the leader transfer that precedes a graceful shutdown, and returns the ID of the transferee.
-    /// Returns `None` if this member is not the leader or no other voter is active.
+    /// Makes this member decline leader transfers from now on, because it is about to shut down.
+    pub fn decline_leadership(&mut self) {
+        self.cluster.shutdown.get_or_insert_default();
+    }
+
+    /// Advances the leader transfer that precedes a graceful shutdown, and returns the ID of the current
+    /// transferee. Returns `None` if this member is not the leader or no suitable voter is left.
     ///
-    /// As in etcd, the transferee is the voter that has been active for longest. The driver lets the transfer
-    /// finish before it calls [`Replica::stop`].
+    /// The driver calls this repeatedly until it returns `None`, and later calls [`Replica::stop`]. If a
+    /// transferee declines, disconnects or takes too long, the next call tries another voter.
     pub fn transfer_before_shutdown(&mut self, now: Instant) -> Option<u64> {
-        let to = leader_transfer::choose_transferee(now, &self.raft, &self.cluster.liveness, &[])?;
-        self.raft.transfer(to).ok().map(|()| to.0)
+        let shutdown = self.cluster.shutdown.get_or_insert_default();
+        shutdown.poll(now, &mut self.raft, &self.cluster.liveness).map(|to| to.0)
     }
 }
 

@@ -248,8 +248,11 @@ impl Replica {
             raft::Payload::Propose { kind, .. } if *kind != raft::EntryKind::Normal => {
                 Err(StepError::Malformed)
             }
-            // A member whose disk is full declines a leader transfer.
-            raft::Payload::TimeoutNow if self.is_disk_full() => Ok(()),
+            // A member that is shutting down, or whose disk is full, declines a leader transfer.
+            raft::Payload::TimeoutNow if self.cluster.shutdown.is_some() || self.is_disk_full() => {
+                self.outbox.send_membership(message.from.0, MembershipBody::TRANSFER_DECLINED);
+                Ok(())
+            }
             _ => self.raft.step(message),
         }
     }
@@ -263,6 +266,12 @@ impl Replica {
             // This is a report of a full disk, not a rejection; see `MembershipBody::DISK_FULL`.
             MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace } => {
                 self.maintenance.disk_space.on_peer_full(now, from);
+            }
+            // See `MembershipBody::TRANSFER_DECLINED`.
+            MembershipBody::Rejected { request_id: 0, error: ApiError::BadLeaderTransferee } => {
+                if let Some(shutdown) = &mut self.cluster.shutdown {
+                    shutdown.on_declined(MemberId(from));
+                }
             }
             MembershipBody::Rejected { request_id, error } => {
                 if self.cluster.conf_changes.was_sent(RequestId(request_id)) {

@@ -92,7 +92,8 @@ pub enum MembershipBody {
     /// Reports that the leader will not propose a forwarded change.
     ///
     /// With request ID zero and [`ApiError::NoSpace`], it instead reports to the leader that the sender's
-    /// disk is full.
+    /// disk is full. With request ID zero and [`ApiError::BadLeaderTransferee`], it declines a leader
+    /// transfer.
     Rejected {
         /// The request ID of the change.
         request_id: u64,
@@ -111,6 +112,10 @@ impl MembershipBody {
     /// it.
     pub(super) const DISK_FULL: MembershipBody =
         MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace };
+
+    /// Tells the leader that the sender will not take over, so that it can try another voter at once.
+    pub(super) const TRANSFER_DECLINED: MembershipBody =
+        MembershipBody::Rejected { request_id: 0, error: ApiError::BadLeaderTransferee };
 }
 
 /// The content of a corruption check message.

@@ -16,8 +16,8 @@ use crate::threads::ReplicaThread;
 /// Time that calls in progress have to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time that another member has to become leader.
-const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for all attempts to make another member the leader. It is enough for each voter of five.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limit for the whole shutdown, including the final checkpoint.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -97,6 +97,7 @@ pub(super) async fn shut_down(thread: &ReplicaThread, reason: ExitReason, config
         &[("name", &config.name), ("data-dir", &config.data_dir.display().to_string())],
     );
     let started_at = Instant::now();
+    thread.context().state.borrow_mut().store.decline_leadership();
     drain_calls(thread, started_at).await;
     transfer_leadership(thread).await;
     stop_replica(thread, started_at + SHUTDOWN_TIMEOUT).await;
@@ -124,35 +125,50 @@ async fn drain_calls(thread: &ReplicaThread, started_at: Instant) {
 }
 
 /// Transfers leadership to another voter if this member is the leader, so that the cluster does not have to
-/// wait for an election timeout.
+/// wait for an election timeout. After it has stepped down, the member stays until it knows the new leader,
+/// which may need its vote.
 async fn transfer_leadership(thread: &ReplicaThread) {
     let (context, started_at) = (thread.context(), Instant::now());
-    let (local_id, transferee) = {
-        let replica = &mut context.state.borrow_mut().store;
-        (replica.member(), replica.transfer_before_shutdown(started_at))
+    let local_id = context.state.borrow().store.member();
+    let local = format!("{local_id:x}");
+    let log_failure = |error: &str| {
+        context.log.warn("leadership transfer failed", &[("local-member-id", &local), ("error", &error)]);
     };
-    let Some(transferee) = transferee else { return };
-    context.wake();
-    let (local, next) = (format!("{local_id:x}"), format!("{transferee:x}"));
-    context.log.info(
-        "leadership transfer starting",
-        &[("local-member-id", &local), ("current-leader-member-id", &local), ("transferee-member-id", &next)],
-    );
-    let leader = || context.state.borrow().store.raft().leader().map(|leader| leader.0);
-    while leader() != Some(transferee) {
+    let mut last_transferee = None;
+    let new_leader = loop {
+        let (transferee, leader) = {
+            let replica = &mut context.state.borrow_mut().store;
+            (replica.transfer_before_shutdown(Instant::now()), replica.raft().leader().map(|leader| leader.0))
+        };
+        match (transferee, leader) {
+            (None, _) if last_transferee.is_none() => return,
+            (None, Some(leader)) if leader != local_id => break leader,
+            (None, Some(_)) => return log_failure("no other voter was able to become leader"),
+            (Some(next), _) if transferee != last_transferee => {
+                last_transferee = transferee;
+                context.wake();
+                context.log.info(
+                    "leadership transfer starting",
+                    &[
+                        ("local-member-id", &local),
+                        ("current-leader-member-id", &local),
+                        ("transferee-member-id", &format!("{next:x}")),
+                    ],
+                );
+            }
+            _ => {}
+        }
         if started_at.elapsed() > LEADER_TRANSFER_TIMEOUT {
-            let error = "timed out waiting for the other member to become leader";
-            context.log.warn("leadership transfer failed", &[("local-member-id", &local), ("error", &error)]);
-            return;
+            return log_failure("timed out waiting for another member to become leader");
         }
         context.runtime.sleep(POLL_INTERVAL).await;
-    }
+    };
     context.log.info(
         "leadership transfer finished",
         &[
             ("local-member-id", &local),
             ("old-leader-member-id", &local),
-            ("new-leader-member-id", &next),
+            ("new-leader-member-id", &format!("{new_leader:x}")),
             ("took", &started_at.elapsed()),
         ],
     );

@@ -3,7 +3,7 @@
 //!
 //! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raft::{MemberId, Raft, TransferError};
 
@@ -14,6 +14,10 @@ use crate::replica::{Caller, Event};
 
 /// Maximum number of calls that may wait for a transfer at the same time.
 const PENDING_MAX: usize = 64;
+
+/// How long a stopping leader waits for one transferee before it tries the next. A transfer normally takes
+/// two round trips and a sync. Moving on much sooner would let two transferees split the vote.
+const SHUTDOWN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The calls that wait for a particular member to become the leader.
 #[derive(Debug, Default)]
@@ -69,20 +73,61 @@ impl LeaderTransfers {
     }
 }
 
-/// Returns the other voter that has been active for longest and is not in `excluded`.
+/// The transfers of a member that is shutting down. It tries each suitable voter once.
+#[derive(Debug, Default)]
+pub struct ShutdownTransfer {
+    tried: Vec<u64>,
+    /// The current transferee, and the time at which it is given up.
+    attempt: Option<(MemberId, Instant)>,
+}
+
+impl ShutdownTransfer {
+    /// Starts a transfer to the next voter unless the current one can still succeed, and returns the current
+    /// transferee. Returns `None` if this member is not the leader or no voter is left to try.
+    pub fn poll(&mut self, now: Instant, raft: &mut Raft, liveness: &PeerLiveness) -> Option<MemberId> {
+        // A leader accepts proposals again when Raft has abandoned the transfer.
+        let is_transferring = raft.is_leader() && !raft.accepts_proposals();
+        self.attempt.take_if(|(to, deadline)| {
+            !is_transferring || now >= *deadline || liveness.reachable_since(now, to.0).is_none()
+        });
+        if self.attempt.is_none() {
+            let to = choose_transferee(now, raft, liveness, &self.tried)?;
+            raft.transfer(to).ok()?;
+            self.tried.push(to.0);
+            self.attempt = Some((to, now + SHUTDOWN_ATTEMPT_TIMEOUT));
+        }
+        self.attempt.map(|(to, _)| to)
+    }
+
+    /// Gives up the transfer to `peer`, which has reported that it will not take over.
+    pub fn on_declined(&mut self, peer: MemberId) {
+        self.attempt.take_if(|(to, _)| *to == peer);
+    }
+}
+
+/// Returns the best voter to take over from this leader, apart from those in `excluded`.
+///
+/// The voter must be connected and active, and neither recovering nor waiting for a snapshot. Of those, the
+/// one that lacks the fewest committed entries is chosen, and then, as in etcd, the one that has been active
+/// for longest.
 pub fn choose_transferee(
     now: Instant,
     raft: &Raft,
     liveness: &PeerLiveness,
     excluded: &[u64],
 ) -> Option<MemberId> {
-    let voters = raft.conf_state().voters.iter().map(|voter| voter.0);
-    liveness.longest_active(now, voters.filter(|voter| !excluded.contains(voter))).map(MemberId)
+    raft.transfer_candidates()
+        .filter(|(id, _)| !excluded.contains(&id.0))
+        .filter_map(|(id, lag)| Some((lag, liveness.reachable_since(now, id.0)?, id)))
+        .min()
+        .map(|(_, _, id)| id)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::force_new_cluster::simulate_agreement;
+    use crate::replica::message::Message;
     use crate::replica::tests::fixtures::{Clock, active_peers, client, follower, leader, take_outcomes};
 
     #[test]
@@ -107,5 +152,56 @@ mod tests {
         assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[]), Some(MemberId(3)));
         assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[3]), Some(MemberId(2)));
         assert_eq!(choose_transferee(clock.at(2000), &raft, &liveness, &[]), None);
+    }
+
+    #[test]
+    fn voter_that_closed_its_connection_is_not_chosen_until_it_is_heard_again() {
+        let (now, raft) = (Clock::new().at(0), leader());
+        let mut liveness = active_peers(now, &[2, 3]);
+        liveness.on_disconnected(2);
+        assert_eq!(choose_transferee(now, &raft, &liveness, &[]), Some(MemberId(3)));
+        liveness.on_message(now, 2);
+        assert_eq!(choose_transferee(now, &raft, &liveness, &[]), Some(MemberId(2)));
+    }
+
+    #[test]
+    fn voter_that_has_every_committed_entry_is_preferred() {
+        let (clock, mut raft) = (Clock::new(), leader());
+        raft.propose(vec![bytes::Bytes::from_static(b"entry")]).unwrap();
+        for _ in 0..3 {
+            while let Some(append) = raft.poll_append() {
+                raft.persisted(append.position);
+            }
+            while let Some(message) = raft.poll_message() {
+                let response = simulate_agreement(Message::Raft(message));
+                if let Some(response) = response.filter(|response| response.from == MemberId(3)) {
+                    raft.step(response).unwrap();
+                }
+            }
+        }
+        let mut liveness = active_peers(clock.at(0), &[2]);
+        liveness.on_message(clock.at(500), 3);
+        assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[]), Some(MemberId(3)));
+    }
+
+    #[test]
+    fn stopping_leader_tries_the_next_voter_after_each_kind_of_failure() {
+        for failure in ["timeout", "disconnect", "decline"] {
+            let (clock, mut raft, mut shutdown) = (Clock::new(), leader(), ShutdownTransfer::default());
+            let mut liveness = active_peers(clock.at(0), &[2, 3]);
+            for ms in [0, 100] {
+                assert_eq!(shutdown.poll(clock.at(ms), &mut raft, &liveness), Some(MemberId(2)));
+            }
+            let mut now = clock.at(100);
+            match failure {
+                "timeout" => now = clock.at(500),
+                "disconnect" => liveness.on_disconnected(2),
+                _ => shutdown.on_declined(MemberId(2)),
+            }
+            assert_eq!(shutdown.poll(now, &mut raft, &liveness), Some(MemberId(3)), "{failure}");
+            assert_eq!(raft.status().transferring_to, Some(MemberId(3)));
+            shutdown.on_declined(MemberId(3));
+            assert_eq!(shutdown.poll(now, &mut raft, &liveness), None, "every voter has been tried");
+        }
     }
 }

@@ -30,6 +30,8 @@ pub struct PeerLiveness {
 struct Activity {
     since: Instant,
     last: Instant,
+    /// Whether the peer has closed its connection since its last message.
+    is_closed: bool,
 }
 
 impl PeerLiveness {
@@ -43,11 +45,13 @@ impl PeerLiveness {
     }
 
     pub fn on_message(&mut self, now: Instant, from: u64) {
-        let activity = self.activity.entry(from).or_insert(Activity { since: now, last: now });
+        let activity =
+            self.activity.entry(from).or_insert(Activity { since: now, last: now, is_closed: false });
         if now > activity.last + self.election_timeout {
             activity.since = now;
         }
         activity.last = now;
+        activity.is_closed = false;
     }
 
     /// Makes `peer` count as down until its next message.
@@ -61,6 +65,9 @@ impl PeerLiveness {
 
     pub fn on_disconnected(&mut self, peer: u64) {
         self.connected_since.remove(&peer);
+        if let Some(activity) = self.activity.get_mut(&peer) {
+            activity.is_closed = true;
+        }
     }
 
     /// Returns whether `peer` is down, recently active, or active for at least the health interval.
@@ -84,11 +91,11 @@ impl PeerLiveness {
         self.health(now, peer) == PeerHealth::Down
     }
 
-    /// Returns the peer among `candidates` that has been continuously active for longest. It is never the
-    /// local member.
-    pub fn longest_active(&self, now: Instant, candidates: impl Iterator<Item = u64>) -> Option<u64> {
-        let active = candidates.filter(|peer| *peer != self.local_id && !self.is_down(now, *peer));
-        active.min_by_key(|peer| self.activity[peer].since)
+    /// Returns since when `peer` has been continuously active, or `None` if it is down or has closed its
+    /// connection. A peer that has just exited is not yet down, because it has not been silent for long.
+    pub fn reachable_since(&self, now: Instant, peer: u64) -> Option<Instant> {
+        let activity = self.activity.get(&peer)?;
+        (!activity.is_closed && !self.is_down(now, peer)).then_some(activity.since)
     }
 
     /// Returns whether a majority of `voters`, counting the local member, has been active within half an

@@ -26,7 +26,7 @@ use attributes::AttributeProposer;
 use conf_change::{ActiveConf, ConfChanges};
 use disk_stall::DiskStallMonitor;
 use leader::LeaderTracker;
-use leader_transfer::LeaderTransfers;
+use leader_transfer::{LeaderTransfers, ShutdownTransfer};
 use liveness::PeerLiveness;
 use local_member::LocalMember;
 use recovery::RecoveryMonitor;
@@ -44,6 +44,8 @@ pub struct Cluster {
     pub published_in_wal: BTreeSet<u64>,
     pub leader: LeaderTracker,
     pub leader_transfers: LeaderTransfers,
+    /// This is `Some` once the member has begun to shut down.
+    pub shutdown: Option<ShutdownTransfer>,
     pub disk_stall: DiskStallMonitor,
     pub recovery: RecoveryMonitor,
 }
@@ -61,6 +63,7 @@ impl Cluster {
             published_in_wal: entries.iter().filter_map(published_member).collect(),
             leader: LeaderTracker::new(config),
             leader_transfers: LeaderTransfers::default(),
+            shutdown: None,
             disk_stall: DiskStallMonitor::new(config),
             recovery: RecoveryMonitor::default(),
         }

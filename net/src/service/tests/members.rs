@@ -203,6 +203,13 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     assert!(cluster.nodes[0].replica.raft().is_leader());
     assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), None);
 
+    // The member that is shutting down declines to take leadership back, and is not asked twice.
+    let now = cluster.nodes[0].now;
+    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), Some(id));
+    cluster.run_until_idle();
+    assert!(cluster.nodes[0].replica.raft().is_leader());
+    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), None);
+
     // The other member no longer responds, so leadership cannot be transferred.
     let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
     for _ in 0..15 {
