@@ -12,9 +12,9 @@ use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
-    CheckResult, bootstrap, cgroup, cluster, copies, flags, floods, foreign_peers, h2spec, hostile, kill9,
-    kubernetes, leases, lists, lost_member, memory, no_io_uring, peer_latency, ports, power, race, reclaim,
-    resource_limits, snapshot, soak, stall, start, tls, watch,
+    CheckResult, bootstrap, cgroup, cluster, copies, data_dir, flags, floods, foreign_peers, h2spec, hostile,
+    kill9, kubernetes, leader_transfer, leases, lists, lost_member, memory, no_io_uring, peer_latency, ports,
+    power, race, reclaim, resource_limits, snapshot, soak, stall, start, tls, watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -105,6 +105,8 @@ enum Check {
     Cluster,
     /// A copy of the data directory taken under load is usable
     Copies,
+    /// The member directory can be wiped and moved, and etcd does not start on it
+    DataDir,
     /// Invalid flags, signals and unusable data directories give the right exit
     Flags,
     /// Connection limits protect well-behaved clients (Kontiki only)
@@ -121,6 +123,8 @@ enum Check {
     Kill9,
     /// The command lines and probes of kubeadm and other Kubernetes tools work
     Kubernetes,
+    /// Leaders that stop one after the other each hand over to a running member
+    LeaderTransfer,
     /// Thousands of leases expire, and none expires early
     Leases,
     /// Concurrent full lists are consistent and use little memory
@@ -261,6 +265,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
             cluster::run(subject, network, args.only.as_deref(), options, targets)
         }
         Check::Copies => copies::run(subject, args.count_or(3, 100), args.seed),
+        Check::DataDir => data_dir::run(subject),
         Check::Flags => flags::run(subject, args.etcd, targets),
         Check::Floods => floods::run(subject, args.full, targets),
         Check::ForeignPeers => foreign_peers::run(subject, args.count_or(200, 2000), args.seed),
@@ -272,6 +277,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Hostile => hostile::run(subject),
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
+        Check::LeaderTransfer => leader_transfer::run(subject),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
         Check::LostMember => lost_member::run(subject),
         Check::Lists => lists::run(subject, args.scale(lists::Size::DEFAULT, lists::Size::FULL), targets),

@@ -15,7 +15,7 @@
 //!   duplicated or reordered;
 //! - compactions and alarms that were acknowledged before T are in effect.
 
-mod disk_model;
+pub(super) mod disk_model;
 mod recording;
 
 use std::fs;
