@@ -69,8 +69,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
 
-    /// Client certificate to present when connecting with TLS
-    #[arg(long, value_name = "FILE", requires = "key")]
+    /// Client certificate to present when connecting with TLS; requires --cacert
+    #[arg(long, value_name = "FILE", requires = "key", requires = "cacert")]
     cert: Option<PathBuf>,
 
     /// Private key for the client certificate
@@ -95,7 +95,7 @@ fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
 }
 
 impl BenchArgs {
-    /// Returns `--endpoint` as `host:port`. A URL scheme is accepted and ignored.
+    /// Returns `--endpoint` as `host:port`. A URL scheme is removed.
     fn address(&self) -> &str {
         self.endpoint.trim_start_matches("https://").trim_start_matches("http://")
     }
@@ -107,6 +107,8 @@ pub(crate) enum BenchError {
     Resolve(String, io::Error),
     #[error("cannot read {0}: {1}")]
     ReadFile(PathBuf, io::Error),
+    #[error("the endpoint {0} needs TLS; give the certificate of its CA with --cacert")]
+    CaMissing(String),
     #[error("cannot set up TLS: {0}")]
     Tls(String),
     #[error("the benchmark against {0} failed: {1}")]
@@ -166,6 +168,9 @@ fn measure(args: &BenchArgs, target: &Target) -> io::Result<Summary> {
 
 /// Resolves the endpoint and loads the TLS files, if any.
 fn target(args: &BenchArgs) -> Result<Target, BenchError> {
+    if args.endpoint.starts_with("https://") && args.cacert.is_none() {
+        return Err(BenchError::CaMissing(args.endpoint.clone()));
+    }
     let address = args
         .address()
         .to_socket_addrs()
@@ -246,6 +251,7 @@ mod tests {
             "put --value-size 70000",
             "get --cert x",
             "get --key x",
+            "get --cert x --key y",
             "get --fast yes",
         ] {
             assert!(parse_line(&format!("bench {args}")).is_err(), "{args}");
