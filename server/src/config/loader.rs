@@ -65,7 +65,7 @@ pub enum Loaded {
 /// Reads the flags, environment variables and configuration file of `invocation`, and validates them.
 pub fn load(invocation: &Invocation<'_>, host: &HostInfo) -> Loaded {
     let running = DeferredLog::new(Level::Info, RUNNING)
-        .with("args", [&[invocation.program.to_owned()], invocation.args].concat());
+        .with("args", flags::redact_args([&[invocation.program.to_owned()], invocation.args].concat()));
     let values = match flags::read(invocation) {
         Outcome::Serve(values) => values,
         Outcome::Help => return Loaded::Help,
@@ -215,10 +215,7 @@ fn build(
             interval: ping_interval.max(KEEPALIVE_INTERVAL_MIN),
             timeout: ping_timeout,
         },
-        socket: SocketOptions {
-            reuse_port: values.bool("socket-reuse-port"),
-            reuse_address: values.bool("socket-reuse-address"),
-        },
+        socket: SocketOptions { reuse_port: values.bool("socket-reuse-port") },
         cors: AllowList::from_names(values.sorted_list("cors")),
         host_whitelist: AllowList::from_names(values.sorted_list("host-whitelist")),
         enable_grpc_gateway: values.bool("enable-grpc-gateway"),

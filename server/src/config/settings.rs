@@ -209,8 +209,6 @@ pub struct Keepalive {
 pub struct SocketOptions {
     /// Whether to set `SO_REUSEPORT`.
     pub reuse_port: bool,
-    /// Whether to set `SO_REUSEADDR`.
-    pub reuse_address: bool,
 }
 
 /// A list of accepted origins or host names.

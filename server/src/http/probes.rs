@@ -75,7 +75,7 @@ impl<H: ConnectionHandler> Probe for HealthProbes<H> {
     }
 
     fn debug_vars(&self) -> String {
-        let arguments: Vec<String> = std::env::args().collect();
+        let arguments = crate::config::flags::redact_args(std::env::args());
         serde_json::json!({ "cmdline": arguments }).to_string()
     }
 }

@@ -2,6 +2,7 @@
 //! those of etcd's `pkg/flags/flag.go`.
 
 use super::outcome::{DeferredLog, StartupError};
+use super::secrets::{REDACTED, redact_value};
 use super::table;
 use super::values::FlagValues;
 use crate::telemetry::logging::Level;
@@ -41,9 +42,13 @@ pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result
         match values.set(flag, value) {
             Ok(()) => {
                 let entry = DeferredLog::new(Level::Info, "recognized and used environment variable");
-                deferred_logs.push(entry.with("variable-name", name.as_str()).with("variable-value", value));
+                let shown = redact_value(flag.name, value);
+                deferred_logs.push(entry.with("variable-name", name.as_str()).with("variable-value", shown));
             }
-            Err(reason) => last_error = Some(format!("invalid value {value:?} for {name}: {reason}")),
+            Err(reason) => {
+                let shown = redact_value(flag.name, value);
+                last_error = Some(format!("invalid value {shown:?} for {name}: {reason}"));
+            }
         }
         used.push(name);
     }
@@ -53,7 +58,9 @@ pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result
         }
         if !used.contains(name) {
             let entry = DeferredLog::new(Level::Warn, "unrecognized environment variable");
-            deferred_logs.push(entry.with("environment-variable", format!("{name}={value}")));
+            // The value may be a secret: container images use variables such as `ETCD_ROOT_PASSWORD`.
+            let shown = if value.is_empty() { "" } else { REDACTED };
+            deferred_logs.push(entry.with("environment-variable", format!("{name}={shown}")));
         }
     }
     match last_error {
@@ -138,7 +145,7 @@ mod tests {
             messages(&failure.deferred_logs),
             [
                 ("cannot set special environment variable", "3"),
-                ("unrecognized environment variable", "ETCD_ZZZ=1"),
+                ("unrecognized environment variable", "ETCD_ZZZ=[redacted]"),
                 ("unrecognized environment variable", "ETCD_CORS="),
             ]
         );

@@ -56,7 +56,7 @@ pub(super) enum UsageError {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FileError {
     #[error("error converting YAML to JSON: yaml: {0}")]
-    Yaml(#[from] serde_norway::Error),
+    Yaml(#[from] super::yaml::YamlError),
     #[error("error unmarshaling JSON: {0} is not a mapping")]
     NotAMapping(String),
     #[error(

@@ -2,18 +2,22 @@
 //!
 //! The keys are flag names, except in the four nested sections listed in [`NESTED`]. Each value is converted
 //! to the text that its flag would take, and is then validated like a command-line value. Unknown keys are
-//! ignored, as in etcd. Durations are integers in nanoseconds, because that is how Go decodes them.
+//! ignored, as in etcd, but with a warning. Durations are integers in nanoseconds, because that is how Go
+//! decodes them.
+//!
+//! etcd converts the file to JSON with sorted keys, and Go's decoder matches keys without regard to case. If
+//! two keys differ only in case, the one that sorts last therefore wins.
 
 use std::io;
 
 use net::gocompat::os_error;
-use serde_norway::{Mapping, Value};
 
 use super::error::FileError;
 use super::kind::ValueKind;
 use super::outcome::{DeferredLog, StartupError};
 use super::table::{self, Flag, Support};
 use super::values::FlagValues;
+use super::yaml::{self, Mapping, Scalar, Value};
 use crate::telemetry::logging::Level;
 
 /// The dotted path of each key in a nested section, and the flag that it sets.
@@ -55,8 +59,7 @@ const NESTED: &[(&str, &str)] = &[
     ("discovery-config.client.auth.password", "discovery-password"),
 ];
 
-/// Flags that have no key in etcd's configuration file. As in etcd, keys with these names are silently
-/// ignored.
+/// Flags that have no key in etcd's configuration file. As in etcd, keys with these names are ignored.
 const NOT_IN_FILES: &[&str] = &[
     "config-file",
     "version",
@@ -66,6 +69,9 @@ const NOT_IN_FILES: &[&str] = &[
     "peer-crl-file",
     "discovery-fallback",
 ];
+
+/// The greatest edit distance at which a known key is suggested for an unknown one.
+const SUGGESTION_DISTANCE_MAX: usize = 2;
 
 /// Reads the configuration file at `path`. Flags that it does not mention keep their defaults.
 pub(super) fn read(
@@ -87,31 +93,52 @@ pub(super) fn read(
 
 fn parse(bytes: &[u8]) -> Result<FlagValues, FileError> {
     let mut values = FlagValues::default();
-    match serde_norway::from_slice(bytes)? {
+    let document = yaml::parse(bytes)?;
+    match &document.root {
         Value::Null => {}
-        Value::Mapping(top) => apply(&top, &mut values)?,
+        Value::Mapping(top) => apply(top, "", &mut values)?,
         _ => return Err(FileError::NotAMapping("the file".to_owned())),
+    }
+    if document.has_more {
+        let msg = "ignoring everything after the first YAML document in configuration file";
+        values.deferred_logs.push(DeferredLog::new(Level::Warn, msg));
     }
     Ok(values)
 }
 
-fn apply(top: &Mapping, values: &mut FlagValues) -> Result<(), FileError> {
-    for flag in table::all_flags().filter(|flag| is_top_level(flag)) {
-        if let Some(value) = get_ignoring_case(top, flag.name) {
-            set(values, flag, flag.name, value)?;
-        }
-    }
-    // etcd also accepts this older spelling of the key.
-    if let Some(value) = get_ignoring_case(top, "experimental-snapshot-catch-up-entries") {
-        let flag = table::find("experimental-snapshot-catchup-entries").expect("the flag is in the table");
-        set(values, flag, "experimental-snapshot-catch-up-entries", value)?;
-    }
-    for (path, name) in NESTED {
-        if let Some(value) = nested(top, path)? {
-            set(values, table::find(name).expect("the flag is in the table"), path, value)?;
+/// Sets the flags of `section`. `prefix` is its dotted path with a final dot, and is empty at the top level.
+fn apply(section: &Mapping, prefix: &str, values: &mut FlagValues) -> Result<(), FileError> {
+    for (key, value) in section {
+        let path = format!("{prefix}{}", key.to_ascii_lowercase());
+        let inner_prefix = format!("{path}.");
+        // A key with a dot in it is not a way to name a nested key.
+        let is_simple = !key.contains('.');
+        if let Some((_, name)) = known_keys().find(|(known, _)| is_simple && *known == path) {
+            set(values, table::find(name).expect("the flag is in the table"), &path, value)?;
+        } else if is_simple && NESTED.iter().any(|(known, _)| known.starts_with(&inner_prefix)) {
+            match value {
+                Value::Null => {}
+                Value::Mapping(inner) => apply(inner, &inner_prefix, values)?,
+                _ => return Err(FileError::NotAMapping(path)),
+            }
+        } else {
+            let mut warning = DeferredLog::new(Level::Warn, "ignoring unknown key in configuration file")
+                .with("key", format!("{prefix}{key}"));
+            if let Some(suggestion) = suggest(&path) {
+                warning = warning.with("did-you-mean", suggestion);
+            }
+            values.deferred_logs.push(warning);
         }
     }
     Ok(())
+}
+
+/// Returns the dotted path of every key, and the name of the flag that it sets.
+fn known_keys() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let top_level = table::all_flags().filter(|flag| is_top_level(flag)).map(|flag| (flag.name, flag.name));
+    // etcd also accepts this older spelling.
+    let older = ("experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries");
+    top_level.chain([older]).chain(NESTED.iter().copied())
 }
 
 /// Returns true if `flag` can be set by a top-level key. The names of other flags are ignored like any
@@ -121,24 +148,18 @@ fn is_top_level(flag: &Flag) -> bool {
     !is_nested && !NOT_IN_FILES.contains(&flag.name) && flag.support != Support::Obsolete
 }
 
-/// Looks up the key `name` without regard to case, as Go's JSON decoder does.
-fn get_ignoring_case<'a>(mapping: &'a Mapping, name: &str) -> Option<&'a Value> {
-    let same = |key: &Value| key.as_str().is_some_and(|key| key.eq_ignore_ascii_case(name));
-    mapping.iter().find(|(key, _)| same(key)).map(|(_, value)| value)
-}
-
-/// Looks up the dotted `path`. Fails if a section on the path is not a mapping.
-fn nested<'a>(top: &'a Mapping, path: &str) -> Result<Option<&'a Value>, FileError> {
-    let (sections, name) = path.rsplit_once('.').expect("nested keys have a section");
-    let mut mapping = top;
-    for section in sections.split('.') {
-        mapping = match get_ignoring_case(mapping, section) {
-            None | Some(Value::Null) => return Ok(None),
-            Some(Value::Mapping(mapping)) => mapping,
-            Some(_) => return Err(FileError::NotAMapping(section.to_owned())),
-        };
-    }
-    Ok(get_ignoring_case(mapping, name))
+/// Returns the key or section that was probably meant by the unknown dotted `path`: the key of the flag with
+/// that name, or else the one with the nearest spelling.
+fn suggest(path: &str) -> Option<&'static str> {
+    let path = path.replace('_', "-");
+    let name = path.rsplit('.').next()?;
+    let of_flag = known_keys().find(|(_, flag)| *flag == name).map(|(key, _)| key);
+    let sections = NESTED.iter().filter_map(|(key, _)| Some(key.rsplit_once('.')?.0));
+    let nearest = (known_keys().map(|(key, _)| key).chain(sections))
+        .filter(|key| key.len().abs_diff(path.len()) <= SUGGESTION_DISTANCE_MAX)
+        .map(|key| (strsim::osa_distance(key, &path), key))
+        .filter(|(distance, _)| *distance <= SUGGESTION_DISTANCE_MAX);
+    of_flag.or_else(|| nearest.min().map(|(_, key)| key))
 }
 
 fn set(values: &mut FlagValues, flag: &'static Flag, key: &str, value: &Value) -> Result<(), FileError> {
@@ -187,45 +208,44 @@ impl WrongType {
 fn as_text(kind: ValueKind, value: &Value) -> Result<Option<String>, WrongType> {
     let wrong = || {
         WrongType(match value {
-            Value::Bool(_) => "bool".to_owned(),
+            Value::Scalar(Scalar::Bool(_), _) => "bool".to_owned(),
             // Go omits the number itself if no number would be acceptable.
-            Value::Number(_) if kind == ValueKind::Bool => "number".to_owned(),
-            Value::Number(number) => format!("number {number}"),
-            Value::String(_) => "string".to_owned(),
+            Value::Scalar(Scalar::Integer(_) | Scalar::Float, _)
+                if matches!(kind, ValueKind::Bool | ValueKind::List) =>
+            {
+                "number".to_owned()
+            }
+            Value::Scalar(Scalar::Integer(number), _) => format!("number {number}"),
+            Value::Scalar(Scalar::Float, text) => format!("number {text}"),
+            Value::Scalar(..) => "string".to_owned(),
             Value::Sequence(_) => "array".to_owned(),
             _ => "object".to_owned(),
         })
     };
+    let integer = |min: i128, max: i128| match value {
+        Value::Scalar(Scalar::Integer(number), _) if (min..=max).contains(number) => Ok(number.to_string()),
+        _ => Err(wrong()),
+    };
     Ok(Some(match (kind, value) {
         (_, Value::Null) => return Ok(None),
-        (ValueKind::Bool, Value::Bool(on)) => on.to_string(),
-        (ValueKind::Int, Value::Number(number)) if number.is_i64() => number.to_string(),
-        (ValueKind::Uint, Value::Number(number)) if number.is_u64() => number.to_string(),
-        (ValueKind::Uint32, Value::Number(number)) if number.as_u64().is_some_and(fits_u32) => {
-            number.to_string()
-        }
-        (ValueKind::Duration, Value::Number(number)) if number.is_i64() => format!("{number}ns"),
-        (ValueKind::Bool | ValueKind::Int | ValueKind::Uint | ValueKind::Uint32 | ValueKind::Duration, _) => {
-            return Err(wrong());
-        }
-        (_, Value::Sequence(items)) if matches!(kind, ValueKind::List | ValueKind::Set) => {
+        (ValueKind::Bool, Value::Scalar(Scalar::Bool(on), _)) => on.to_string(),
+        (ValueKind::Int, _) => integer(i64::MIN.into(), i64::MAX.into())?,
+        (ValueKind::Uint, _) => integer(0, u64::MAX.into())?,
+        (ValueKind::Uint32, _) => integer(0, u32::MAX.into())?,
+        (ValueKind::Duration, _) => integer(i64::MIN.into(), i64::MAX.into())? + "ns",
+        (ValueKind::List | ValueKind::Set, Value::Sequence(items)) => {
             items.iter().map(scalar).collect::<Option<Vec<_>>>().ok_or_else(wrong)?.join(",")
         }
-        (ValueKind::List, _) => return Err(wrong()),
-        (_, value) => scalar(value).ok_or_else(wrong)?,
+        (ValueKind::Bool | ValueKind::List, _) => return Err(wrong()),
+        (_, value) => scalar(value).ok_or_else(wrong)?.to_owned(),
     }))
 }
 
-fn fits_u32(number: u64) -> bool {
-    number <= u32::MAX.into()
-}
-
-/// Converts a string, boolean or number to text. Returns `None` for any other value.
-fn scalar(value: &Value) -> Option<String> {
+/// Returns a scalar as it was written, or `None` for any other value. etcd rejects a number or a boolean
+/// where it expects a string, but `name: 01` can have only one meaning.
+fn scalar(value: &Value) -> Option<&str> {
     match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Bool(on) => Some(on.to_string()),
-        Value::Number(number) => Some(number.to_string()),
+        Value::Scalar(_, text) => Some(text),
         _ => None,
     }
 }
@@ -244,6 +264,8 @@ mod tests {
         let cases: &[(&str, &str, &str)] = &[
             ("name: a", "name", "a"),
             ("name: 1", "name", "1"),
+            ("name: 010", "name", "010"),
+            ("name: no", "name", "no"),
             ("heartbeat-interval: 50", "heartbeat-interval", "50"),
             ("{\"heartbeat-interval\": 50}", "heartbeat-interval", "50"),
             ("grpc-keepalive-min-time: 5000000000", "grpc-keepalive-min-time", "5000000000ns"),
@@ -273,6 +295,69 @@ mod tests {
         for (yaml, name, value) in cases {
             assert_eq!(read_yaml(yaml).unwrap().text(name), *value, "{yaml}");
         }
+    }
+
+    /// The values are those that etcd 3.6.16 and 3.7.2 use. `None` means that they reject the file.
+    #[test]
+    fn yaml_has_the_same_meaning_as_in_etcd() {
+        const ANCHORS: &str = "a: &a {max-txn-ops: 1}\nb: &b {max-txn-ops: 2}\n";
+        for (yaml, expected) in [
+            ("<<: *a", Some("1")),
+            ("<<: [*a, *b]", Some("1")),
+            ("<<: *a\n<<: *b", Some("2")),
+            ("<<: *a\nmax-txn-ops: 3", Some("3")),
+            ("max-txn-ops: 3\n<<: *a", Some("1")),
+            ("<<: {<<: *b}", Some("2")),
+            ("<<: *a\nmax-txn-ops: ~", Some("128")),
+            ("'<<': *a", Some("128")),
+            ("<<: 3", None),
+            ("<<: *c", None),
+            ("c: &a [*a]", None),
+            ("max-txn-ops: 1\nmax-txn-ops: 2", Some("2")),
+            ("max-txn-ops: 1\nMAX-TXN-OPS: 2", Some("1")),
+            ("max-txn-ops: 010", Some("8")),
+            ("max-txn-ops: 09", Some("9")),
+            ("max-txn-ops: 0x1_0", Some("16")),
+            ("max-txn-ops: +1__000", Some("1000")),
+            ("max-txn-ops: 1e3", Some("1000")),
+            ("max-txn-ops: !!int '7'", Some("7")),
+            ("max-txn-ops: 1.5", None),
+            ("max-txn-ops: 1:30", None),
+            ("max-txn-ops: '7'", None),
+            ("max-txn-ops: !!str 7", None),
+            ("max-txn-ops: 1\n---\nmax-txn-ops: [", Some("1")),
+            ("c:\n  d: [\n  e\n  ]\nmax-txn-ops: 4", Some("4")),
+        ] {
+            let values = read_yaml(&format!("{ANCHORS}{yaml}")).ok();
+            assert_eq!(values.as_ref().map(|values| values.text("max-txn-ops")), expected, "{yaml}");
+        }
+        for (text, expected) in
+            [("y", Some(true)), ("ON", Some(true)), ("No", Some(false)), ("oN", None), ("'yes'", None)]
+        {
+            let yaml = format!("a: &a {{client-cert-auth: {text}}}\npeer-transport-security: {{<<: *a}}");
+            assert_eq!(read_yaml(&yaml).ok().map(|values| values.bool("peer-client-cert-auth")), expected);
+        }
+    }
+
+    #[test]
+    fn ignored_keys_and_documents_cause_warnings() {
+        for (yaml, expected) in [
+            ("name: a\n---\n", &[] as &[&str]),
+            ("nmae: a", &["nmae", "name"]),
+            ("initial_cluster_state: new", &["initial_cluster_state", "initial-cluster-state"]),
+            ("peer-cert-file: c", &["peer-cert-file", "peer-transport-security.cert-file"]),
+            ("peer-transport-securty: {}", &["peer-transport-securty", "peer-transport-security"]),
+            ("socket-options: {reuse-prot: on}", &["socket-options.reuse-prot", "socket-options.reuse-port"]),
+            ("client-crl-file: c", &["client-crl-file"]),
+        ] {
+            let logs = parse(yaml.as_bytes()).unwrap().deferred_logs;
+            let fields: Vec<_> =
+                logs.into_iter().flat_map(|log| log.fields).map(|(_, field)| field).collect();
+            assert_eq!(fields, expected.iter().map(|&text| text.into()).collect::<Vec<_>>(), "{yaml}");
+        }
+        assert!(
+            parse(b"name: a\n---\nname: b").unwrap().deferred_logs[0].msg.contains("first YAML document")
+        );
     }
 
     /// The expected messages were recorded from etcd 3.6.16.

@@ -22,15 +22,18 @@ mod help;
 mod invocation;
 mod kind;
 mod outcome;
+mod secrets;
 mod strconv;
 mod table;
 mod values;
+mod yaml;
 
 pub use gates::{GATES, Gate, Stage, enabled as gate_enabled};
 pub use help::help_text;
 pub use invocation::{Invocation, Outcome, read};
 pub use kind::ValueKind;
 pub use outcome::{DeferredLog, EarlyExit, LogField, StartupError};
+pub use secrets::redact_args;
 pub use table::{Flag, SECTIONS, Support, all_flags, env_var_name};
 pub use values::FlagValues;
 

@@ -166,9 +166,10 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Time that a client has to acknowledge a keepalive ping before its connection is closed."),
         define("socket-reuse-port", Bool, "false", Supported,
             "Set SO_REUSEPORT on listening sockets, so that another socket can bind the same port."),
-        define("socket-reuse-address", Bool, "false", Supported,
+        define("socket-reuse-address", Bool, "false",
+            NoEffect("listening sockets always have SO_REUSEADDR, as they do in etcd"),
             "Set SO_REUSEADDR on listening sockets, so that a port can be bound while old connections are \
-             in TIME_WAIT. Kontiki always sets this option."),
+             in TIME_WAIT."),
         define("enable-grpc-gateway", Bool, "true", Supported,
             "Serve the JSON gateway for the v3 API under /v3."),
         define("raft-read-timeout", Duration, "5s", NO_PEER_TIMEOUT,
