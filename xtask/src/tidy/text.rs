@@ -9,13 +9,14 @@ const LINES_MAX: usize = 900;
 const GENERATED: &str = "_generated.rs";
 
 /// The directories and files that may contain unsafe code.
-const UNSAFE_ALLOWED: [&str; 7] = [
+const UNSAFE_ALLOWED: [&str; 8] = [
     "engine/src/pager/",
     "engine/src/disk/writeback.rs",
     // The loom model shares cells between threads on purpose.
     "engine/tests/loom_publish.rs",
     "net/src/listen.rs",
     "net/src/dial.rs",
+    "server/src/config/flags/yaml/events.rs",
     "tuning/src/probe/allocator.rs",
     "tuning/src/probe/ring_driver.rs",
 ];

@@ -166,7 +166,7 @@ fn set(values: &mut FlagValues, flag: &'static Flag, key: &str, value: &Value) -
     let Some(text) = as_text(flag.kind, value).map_err(|wrong| wrong.into_error(key, flag.kind))? else {
         return Ok(());
     };
-    if text.is_empty() && matches!(flag.kind, ValueKind::Origins | ValueKind::OneOf(_)) {
+    if text.is_empty() && matches!(flag.kind, ValueKind::Urls | ValueKind::Origins | ValueKind::OneOf(_)) {
         return Ok(());
     }
     values.set(flag, &text).map_err(|error| match flag.kind {
@@ -204,7 +204,8 @@ impl WrongType {
     }
 }
 
-/// Converts `value` to the text that a flag of type `kind` would take. Returns `None` for a null value.
+/// Converts `value` to the text that a flag of type `kind` would take. Returns `None` for a null value or
+/// an empty list, which leave the default in place.
 fn as_text(kind: ValueKind, value: &Value) -> Result<Option<String>, WrongType> {
     let wrong = || {
         WrongType(match value {
@@ -233,6 +234,7 @@ fn as_text(kind: ValueKind, value: &Value) -> Result<Option<String>, WrongType> 
         (ValueKind::Uint, _) => integer(0, u64::MAX.into())?,
         (ValueKind::Uint32, _) => integer(0, u32::MAX.into())?,
         (ValueKind::Duration, _) => integer(i64::MIN.into(), i64::MAX.into())? + "ns",
+        (ValueKind::List | ValueKind::Set, Value::Sequence(items)) if items.is_empty() => return Ok(None),
         (ValueKind::List | ValueKind::Set, Value::Sequence(items)) => {
             items.iter().map(scalar).collect::<Option<Vec<_>>>().ok_or_else(wrong)?.join(",")
         }
@@ -286,6 +288,8 @@ mod tests {
             ("experimental-snapshot-catch-up-entries: 7", "experimental-snapshot-catchup-entries", "7"),
             // Null values, unknown keys and keys in the wrong section are ignored.
             ("name:", "name", "default"),
+            ("log-outputs: []", "log-outputs", "default"),
+            ("listen-peer-urls: ''", "listen-peer-urls", "http://localhost:2380"),
             ("no-such-key: 3", "name", "default"),
             ("cert-file: c", "cert-file", ""),
             ("discovery-token: t", "discovery-token", ""),
