@@ -30,7 +30,7 @@ pub(crate) enum Command {
 
     /// Truncate a corrupt WAL so that the server can start again. This can lose acknowledged writes.
     ///
-    /// The command copies the WAL to log.bak in the data directory, and then discards everything
+    /// The command copies the WAL to member/log.bak, and then discards everything
     /// from the first corrupt block onwards. Run "kontiki utl wal check" first to see which entries
     /// are affected.
     #[command(verbatim_doc_comment)]
