@@ -103,6 +103,8 @@ api_errors! {
         "etcdserver: request timed out, waiting for the applied index took too long";
     /// The server is shutting down.
     Stopped, Unavailable, "etcdserver: server stopped";
+    /// The member's data is damaged and is being replaced. etcd has no such error.
+    Repairing, Unavailable, "etcdserver: member is repairing its data from its peers; use another member";
     /// The member is a learner, and learners do not serve this request.
     NotSupportedForLearner, FailedPrecondition, "etcdserver: rpc not supported for learner";
     /// The API version that the client sent is not valid UTF-8.

@@ -92,6 +92,7 @@ pub mod lease;
 pub mod membership;
 pub mod mvcc;
 pub mod pager;
+pub mod quarantine;
 pub mod replica;
 pub mod request;
 pub mod response;

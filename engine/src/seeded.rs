@@ -99,6 +99,8 @@ raft::seeded_bugs! {
     ProcessChunkTwice,
     /// A Raft snapshot reports an applied index one higher than the last entry that it contains.
     SnapshotIndexTooHigh,
+    /// The snapshot that repairs a damaged member replaces the WAL entries after it too.
+    RepairDropsEntries,
     /// A Raft snapshot omits the leases.
     SnapshotWithoutLeases,
     /// A Raft snapshot omits the users and roles.

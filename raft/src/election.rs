@@ -186,6 +186,9 @@ impl Raft {
     /// Returns whether this member is eligible to become leader. In the last valid term no member is, because
     /// the next term could not be sent or restored.
     fn is_promotable(&self) -> bool {
+        if self.must_wait_for_state() {
+            return false;
+        }
         self.conf.is_voter(self.config.id)
             && self.recovering.is_none()
             && !self.log.is_installing()
@@ -194,7 +197,7 @@ impl Raft {
 
     fn has_unapplied_conf_change(&self) -> bool {
         let mut unapplied = self.log.range(self.log.applied().next(), self.log.commit());
-        unapplied.any(|entry| entry.kind == EntryKind::ConfChange)
+        unapplied.any(|entry| entry.kind == EntryKind::ConfChange && !self.is_in_effect_without_state(entry))
     }
 
     /// Records `from` as the leader of the current term after receiving a message that only a leader sends.
@@ -258,6 +261,7 @@ impl Raft {
         // §3.6.2), so the leader appends an empty one.
         self.append_entry(EntryKind::Normal, Bytes::new());
         self.after_append();
+        self.hand_over_without_state();
     }
 
     /// Switches to `role` in `term`, clears the state of the previous role, and draws a new election timeout.
@@ -291,6 +295,9 @@ impl Raft {
         let can_vote = term > self.term || self.may_vote_for(from);
         let up_to_date =
             self.log.is_candidate_up_to_date(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
+        if !up_to_date {
+            self.on_lagging_candidate(from);
+        }
         let granted = can_vote && up_to_date;
         let term = if granted { term } else { self.term };
         let reply = Message { term, ..self.message(from, self.pre_vote_reply(granted)) };
@@ -303,6 +310,9 @@ impl Raft {
         }
         let up_to_date =
             self.log.is_candidate_up_to_date(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
+        if !up_to_date {
+            self.on_lagging_candidate(from);
+        }
         let granted = self.may_vote_for(from) && up_to_date;
         if granted {
             self.set_hard_state(self.term, Some(from));

@@ -114,6 +114,7 @@ mod config;
 mod election;
 mod inflights;
 mod log;
+mod lost_state;
 mod message;
 mod outbox;
 mod progress;

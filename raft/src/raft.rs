@@ -23,6 +23,7 @@ use bytes::Bytes;
 
 use crate::config::Config;
 use crate::log::RaftLog;
+use crate::lost_state::LostState;
 use crate::message::{Message, Payload};
 use crate::outbox::{Append, Outbox};
 use crate::progress::Progress;
@@ -70,6 +71,8 @@ pub struct Raft {
     /// Set while this member is recovering from the loss of acknowledged data.
     pub(crate) recovering: Option<RecoveryTarget>,
     pub(crate) term_reports: TermReports,
+    /// Set if the state machine is lost and must be replaced by a snapshot.
+    pub(crate) lost_state: Option<LostState>,
     /// The last entry written by [`Raft::bootstrap`]. These entries are identical on all initial members, so
     /// they are committed as soon as they are durable.
     bootstrap_index: LogIndex,
@@ -143,6 +146,7 @@ impl Raft {
             forwards: ForwardSequence::new(config.nonce),
             recovering,
             term_reports: TermReports::new(),
+            lost_state: None,
             bootstrap_index: LogIndex(0),
             hard_state_position: LogPosition(0),
             outbox: Outbox::default(),
@@ -191,6 +195,7 @@ impl Raft {
             Role::Leader => self.tick_leader(),
             _ => self.tick_election(),
         }
+        self.hand_over_without_state();
         self.request_terms();
     }
 
@@ -276,6 +281,9 @@ impl Raft {
     ///
     /// A batch holds at most `bytes_max` bytes, but always at least one entry.
     pub fn poll_committed(&mut self, bytes_max: u64) -> Option<Vec<Entry>> {
+        if self.has_lost_state() {
+            return None;
+        }
         self.log.next_committed(bytes_max)
     }
 

@@ -231,6 +231,7 @@ impl Raft {
     /// Handles a snapshot whose data the caller has received completely.
     pub(crate) fn handle_snapshot(&mut self, from: MemberId, meta: SnapshotMeta) {
         let SnapshotMeta { index, term, .. } = meta;
+        self.accept_snapshot_within_log(&meta);
         if index > self.log.commit() && self.log.matches(index, term) {
             // The log already has every entry that the snapshot covers, so only the commit index changes.
             self.commit_to(index);

@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::thread;
 
 use engine::mvcc::scan::Budget;
@@ -14,6 +15,7 @@ use engine::replica::Fatal;
 use net::service::Dispatcher;
 use tokio::sync::Notify;
 
+use crate::damage::DamageHandler;
 use crate::runtime::{LocalNotify, Runtime};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::ThreadMetrics;
@@ -42,6 +44,7 @@ pub(crate) struct ThreadContext<S> {
     pub rejections: RejectionLog,
     pub slow_requests: SlowRequestLog,
     pub metrics: ThreadMetrics,
+    pub damage: Arc<DamageHandler>,
     /// One read buffer for all connections of the thread. A task must process what it has read before it
     /// yields.
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
@@ -61,6 +64,7 @@ impl<S> ThreadContext<S> {
         log: Logger,
         metrics: ThreadMetrics,
         slow_thresholds: SlowThresholds,
+        damage: Arc<DamageHandler>,
     ) -> Rc<ThreadContext<S>> {
         Rc::new(ThreadContext {
             runtime,
@@ -69,6 +73,7 @@ impl<S> ThreadContext<S> {
             log,
             slow_requests: SlowRequestLog::new(slow_thresholds),
             metrics,
+            damage,
             read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES])),
             is_draining: Cell::new(false),
             wal_writes_in_flight: Cell::new(0),
@@ -112,7 +117,11 @@ impl<S> ThreadContext<S> {
     }
 
     /// Logs an unrecoverable storage error and exits the process, so that nothing more is acknowledged.
+    /// If the error shows damage that other members can repair, the member restarts instead.
     pub fn exit_fatal(&self, fatal: &Fatal) -> ! {
+        if fatal.is_damage() {
+            self.damage.handle(&self.log, fatal, self.is_draining.get());
+        }
         if let Fatal::TooOld(error) = fatal {
             self.log.fatal("cannot apply the log of the cluster", &[("error", &error.to_string())]);
         }

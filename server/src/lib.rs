@@ -41,6 +41,7 @@ pub mod bootstrap;
 pub mod config;
 mod conn;
 mod context;
+mod damage;
 pub mod datadir;
 mod disk_io;
 mod http;

@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::BytesMut;
-use rustix::fs::{Advice, fadvise, fstatvfs};
+use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
 use rustix::process::geteuid;
 
 use super::removal::FileDeleter;
 use super::writeback::WritebackFile;
 use super::zeroes;
-use super::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
+use super::{BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op, Outcome, Output};
 
 /// The maximum number of cached file handles. The whole cache is cleared when it is full.
 const HANDLES_MAX: usize = 64;
@@ -128,6 +128,34 @@ impl FileDisk {
             handles.files.clear();
         }
         handles.files.insert(file, handle);
+    }
+
+    /// Reads `len` bytes of `file` at `offset` from the device, without using or filling the page cache. Both
+    /// numbers should be multiples of [`BLOCK_SIZE`].
+    ///
+    /// The file is opened by its name, so that a deleted file is noticed. On a file system without direct
+    /// I/O, the read goes through the page cache.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file is missing, too short or unreadable.
+    pub fn read_uncached(&self, file: FileName, offset: u64, len: usize) -> Outcome {
+        let mut buffer = vec![0; len + BLOCK_SIZE];
+        let start = buffer.as_ptr().align_offset(BLOCK_SIZE);
+        let mut read = |flags: OFlags| {
+            let opened =
+                OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(self.path(file))?;
+            opened.read_exact_at(&mut buffer[start..start + len], offset)
+        };
+        let outcome = match read(OFlags::DIRECT) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty()),
+            outcome => outcome,
+        };
+        outcome.map_err(|error| {
+            let op = Op::Read { file, offset, len, min_len: len };
+            DiskError::from_read(format!("{op} in data directory {}", self.root.display()), &error)
+        })?;
+        Ok(Output::Data(bytes::Bytes::from(buffer).slice(start..start + len)))
     }
 
     fn execute(&self, op: &Op) -> io::Result<Output> {
@@ -324,6 +352,20 @@ mod tests {
         assert_eq!(FileDisk::open(&scratch.0).unwrap().list().unwrap(), [(wal, 3 << 20)]);
         disk.run(Op::Remove { file: wal }).unwrap();
         assert_eq!(disk.list().unwrap(), []);
+    }
+
+    #[test]
+    fn uncached_read_sees_completed_writes_and_reports_a_short_or_deleted_file() {
+        let scratch = Scratch::new("uncached");
+        let (mut disk, file) = (FileDisk::open(&scratch.0).unwrap(), FileName::History(1));
+        disk.run(Op::Create { file, len: 0 }).unwrap();
+        let data = Bytes::from(vec![7; BLOCK_SIZE]);
+        disk.run(Op::Write { file, offset: 4096, data: data.clone(), durability: Durability::Cached })
+            .unwrap();
+        assert_eq!(disk.read_uncached(file, 4096, BLOCK_SIZE), Ok(Output::Data(data)));
+        assert!(disk.read_uncached(file, 4096, 2 * BLOCK_SIZE).unwrap_err().is_damage());
+        fs::remove_file(scratch.0.join(file.path())).unwrap();
+        assert!(disk.read_uncached(file, 0, BLOCK_SIZE).unwrap_err().is_damage());
     }
 
     #[test]

@@ -67,6 +67,12 @@ pub enum FileName {
     Reserve,
     /// A Raft snapshot that is being received from another member, or is waiting to be installed.
     Incoming,
+    /// The marker that the index or the history is damaged and waits to be replaced by a Raft snapshot.
+    Quarantine,
+    /// The index that replaces a quarantined one, while it is being built.
+    NewIndex,
+    /// The record of a recent repair, with its number.
+    Repaired(u64),
 }
 
 impl FileName {
@@ -82,6 +88,9 @@ impl FileName {
             FileName::Index => "index.db".into(),
             FileName::Reserve => "reserve".into(),
             FileName::Incoming => "incoming".into(),
+            FileName::Quarantine => "quarantine".into(),
+            FileName::NewIndex => "index.new".into(),
+            FileName::Repaired(n) => format!("repaired.{n:016x}").into(),
         }
     }
 
@@ -92,6 +101,8 @@ impl FileName {
             "index.db" => return Some(FileName::Index),
             "reserve" => return Some(FileName::Reserve),
             "incoming" => return Some(FileName::Incoming),
+            "quarantine" => return Some(FileName::Quarantine),
+            "index.new" => return Some(FileName::NewIndex),
             _ => {}
         }
         let number = |digits: &str| {
@@ -99,6 +110,9 @@ impl FileName {
                 digits.len() == 16 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
             canonical.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
         };
+        if let Some(digits) = text.strip_prefix("repaired.") {
+            return number(digits).map(FileName::Repaired);
+        }
         let (directory, file) = text.split_once('/')?;
         let (digits, extension) = file.split_once('.')?;
         match (directory, extension) {
@@ -229,6 +243,10 @@ pub enum Owner {
     Reserve,
     /// The receiver of a Raft snapshot, which writes [`FileName::Incoming`].
     Incoming,
+    /// The scrub. A backend should serve its reads from the device, without using or filling the page cache.
+    Scrub,
+    /// The component that deletes old [`FileName::Repaired`] files.
+    Repair,
 }
 
 /// Identifies an operation in flight, so that its completion can be matched to it.
@@ -364,6 +382,9 @@ mod tests {
             FileName::Index,
             FileName::Reserve,
             FileName::Incoming,
+            FileName::Quarantine,
+            FileName::NewIndex,
+            FileName::Repaired(2),
         ] {
             assert_eq!(FileName::parse(&name.path()), Some(name));
         }

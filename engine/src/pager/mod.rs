@@ -50,8 +50,8 @@
 //!   file, page and offset.
 //! - *I/O errors in the mapping.* The mapping is read from disk only in [`Populate::run`] and
 //!   [`Checkpoint::map_pages`], where the kernel returns errors instead of raising signals, and the pages are
-//!   then locked in memory. If a locked page fails nevertheless, the kernel raises `SIGBUS` and the process
-//!   terminates. A signal handler can use [`Locator::page_at`] to identify the page.
+//!   then locked in memory. If a locked page fails nevertheless, the kernel raises `SIGBUS`, and the server
+//!   prints a message and exits. A signal handler can use [`Locator::page_at`] to identify the page.
 //! - *Truncation.* The pager never shrinks the file. If another process truncates it, even locked pages
 //!   disappear, and the next access raises `SIGBUS`.
 //! - *Incoherent mappings.* On some network and FUSE file systems, writes are not visible through a mapping.
@@ -76,6 +76,7 @@ mod open;
 pub mod page;
 mod range;
 mod reader;
+mod scrub;
 mod space;
 mod writer;
 
@@ -89,6 +90,7 @@ pub use load::{Load, LoadStatus, Loader, Populate, Populated};
 pub use open::{OpenedIndex, open, open_for_rebuild, read_checkpoint_payload};
 pub use range::free_to_os;
 pub use reader::{Reader, VersionGuard};
+pub use scrub::ScrubWindow;
 pub use space::Locator;
 pub use writer::{PageUsage, ReachabilityReport, Writer};
 

@@ -288,6 +288,11 @@ impl Writer {
         self.frames.on_prefaulted(done);
     }
 
+    /// Returns the generation of the newest durable checkpoint.
+    pub(super) fn durable_generation(&self) -> u64 {
+        self.checkpoints.generation
+    }
+
     /// Returns whether a checkpoint is in progress.
     pub(super) fn is_checkpointing(&self) -> bool {
         self.checkpoints.in_progress

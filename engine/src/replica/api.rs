@@ -10,7 +10,7 @@ use raft::{MemberId, Raft};
 
 use super::lease::Authority;
 use super::view::MemberStatus;
-use super::{CallId, Event, NoOtherVoter, Notice, Replica, TokenLookup, Urgency, tokens};
+use super::{CallId, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, Urgency, tokens};
 use crate::auth::Auth;
 use crate::error::ApiError;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
@@ -65,6 +65,7 @@ impl Replica {
             leader: self.raft.leader().map(|leader| leader.0),
             is_learner: self.is_learner(),
             auth_enabled: self.auth().enabled,
+            is_quarantined: self.is_quarantined(),
         }
     }
 
@@ -123,6 +124,27 @@ impl Replica {
     /// zero in the order in which they were added.
     pub fn poll_view_wakeup(&mut self) -> Option<usize> {
         self.views.poll_wakeup()
+    }
+
+    /// Returns whether the index and the history are [quarantined](crate::quarantine). The store is then
+    /// empty, and the driver must not serve anything from it.
+    pub fn is_quarantined(&self) -> bool {
+        self.raft.has_lost_state()
+    }
+
+    /// Returns whether another member is a voter, and could therefore repair damage to this member's data.
+    pub fn has_other_voters(&self) -> bool {
+        self.raft.conf_state().voters.iter().any(|voter| voter.0 != self.config.member)
+    }
+
+    /// Returns how many passes of the scrub have completed since the process started.
+    pub fn scrub_passes(&self) -> u64 {
+        self.maintenance.scrubber.passes()
+    }
+
+    /// Returns the progress of the scrub.
+    pub fn scrub_status(&self) -> ScrubStatus {
+        self.maintenance.scrubber.status(&self.store)
     }
 
     /// Returns whether a snapshot from the leader is ready to be installed. The driver must then let the

@@ -83,6 +83,10 @@ pub struct Config {
     pub checkpoint_idle: Duration,
     /// The rate limit for reclaiming compacted data.
     pub reclaim: ReclaimRate,
+    /// The time from the end of one pass of the scrub to the start of the next. `None` disables the scrub.
+    pub scrub_interval: Option<Duration>,
+    /// A member whose data is damaged again after this many repairs in close succession does not start.
+    pub repairs_max: usize,
     /// The time between two steps of returning unused memory to the operating system.
     pub trim_interval: Duration,
     /// Size in bytes of the reserve file, which is deleted to make space when the disk is full. Zero disables
@@ -126,6 +130,8 @@ impl Config {
             checkpoint_entries: 300_000,
             checkpoint_idle: Duration::from_secs(5),
             reclaim: ReclaimRate::default(),
+            scrub_interval: Some(Duration::from_secs(24 * 3600)),
+            repairs_max: 3,
             trim_interval: Duration::from_millis(100),
             reserve_bytes: 16 << 20,
             token_ttl: Duration::from_secs(300),

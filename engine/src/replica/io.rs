@@ -30,6 +30,12 @@ impl Replica {
         if self.snapshot_receiver.is_installing() {
             return None;
         }
+        if !self.is_quarantined()
+            && let Some((token, op)) =
+                self.maintenance.scrubber.poll_disk().or_else(|| self.repair.poll_disk(self.next_tick))
+        {
+            return Some(Work::Disk(token, op));
+        }
         if let Some((token, op)) = self.maintenance.reserve.poll_disk() {
             return Some(Work::Disk(token, op));
         }
@@ -80,6 +86,8 @@ impl Replica {
             }
             Owner::Checkpoint => unreachable!("checkpoint operations are completed by the checkpoint job"),
             Owner::Reserve => self.maintenance.reserve.on_disk(self.next_tick, outcome)?,
+            Owner::Scrub => self.maintenance.scrubber.on_disk(outcome, &self.store)?,
+            Owner::Repair => {}
             Owner::Incoming => self.snapshot_receiver.on_disk(self.next_tick, outcome, &mut self.outbox)?,
         }
         Ok(())
@@ -212,6 +220,11 @@ impl Replica {
         match message {
             Message::Raft(message) => return self.step_raft(message),
             _ if !is_for_this_member => return Err(StepError::Misdelivered),
+            // These requests need the store.
+            Message::Lease { .. }
+            | Message::Hash { .. }
+            | Message::Membership { body: MembershipBody::Change { .. }, .. }
+                if self.is_quarantined() => {}
             Message::Membership { body, .. } => return self.step_membership(now, from, body),
             Message::Lease { request_id, body, .. } => {
                 if !self.raft.conf_state().members().any(|member| member.0 == from) {
@@ -231,6 +244,15 @@ impl Replica {
                 raft.check_term_increase(meta.term)?;
                 if snapshot_receiver.accepts(*next_tick, from, &meta) {
                     snapshot_receiver.on_chunk(request_id, meta, &bytes, raft, store.history(), outbox);
+                }
+            }
+            Message::Snapshot { body: SnapshotBody::Request, .. } => {
+                if self.raft.matched(MemberId(from)).is_some() {
+                    self.cluster.liveness.on_damaged(now, from);
+                    // The snapshot must include everything that the sender knows to be committed.
+                    if self.is_caught_up_leader() {
+                        self.snapshot_sender.on_request(MemberId(from));
+                    }
                 }
             }
             Message::Snapshot { request_id, body: SnapshotBody::Ack(next), .. } => {

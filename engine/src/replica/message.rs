@@ -75,6 +75,8 @@ pub enum SnapshotBody {
     /// Acknowledges the header and all records before this sequence number. Zero means that the recipient
     /// does not have the header.
     Ack(Seq),
+    /// Asks the leader for a snapshot, because the sender's index or history is damaged.
+    Request,
 }
 
 /// The content of a membership message.

@@ -47,6 +47,7 @@
 //! | [`handshake`] | the checks of a peer's founding and version |
 //! | `lease` | lease expiry, and forwarding of lease requests to the leader |
 //! | `snapshot` | sending and receiving of Raft snapshots |
+//! | `repair` | requests for the snapshot that replaces a damaged index or history |
 //! | [`maintenance`] | checkpoints, reclaim, hashes, disk space and memory trimming |
 //! | [`view`] | read access for frontend threads |
 //! | [`open`], [`force_new_cluster`] | startup and disaster recovery |
@@ -54,7 +55,8 @@
 //! # Errors
 //!
 //! Every [`Fatal`] error must end the process. A WAL that has failed once is never written again, and no
-//! response is ever built from corrupt data.
+//! response is ever built from corrupt data. If [`Fatal::is_damage`] is true and there are other voters, the
+//! driver calls [`crate::quarantine::begin`] and reopens the replica with [`open::open_or_repair`] instead.
 
 mod api;
 mod apply;
@@ -72,6 +74,7 @@ pub mod message;
 pub mod open;
 mod propose;
 mod read_index;
+mod repair;
 mod snapshot;
 mod tokens;
 pub mod view;
@@ -103,6 +106,7 @@ use maintenance::reclaim::{self, ReclaimInput};
 use message::Outbox;
 use propose::Proposals;
 use read_index::Reads;
+use repair::Repair;
 use snapshot::receive::SnapshotReceiver;
 use snapshot::send::SnapshotSender;
 use view::ViewPublisher;
@@ -112,6 +116,7 @@ pub use config::Config;
 pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
 pub use maintenance::checkpoint::{CheckpointJob, Urgency};
 pub use maintenance::reclaim::ReclaimRate;
+pub use maintenance::scrub::ScrubStatus;
 pub use read_index::{READ_INDEX_RETRY_INTERVAL, ReadStart};
 pub use tokens::TokenLookup;
 
@@ -138,6 +143,7 @@ pub struct Replica {
     lease_forwarder: LeaseForwarder,
     snapshot_sender: SnapshotSender,
     snapshot_receiver: SnapshotReceiver,
+    repair: Repair,
     maintenance: Maintenance,
     views: ViewPublisher,
     tokens: Tokens,
@@ -165,6 +171,17 @@ impl Replica {
             self.track_leadership(now);
             return self.advance_snapshots(now);
         }
+        if self.is_quarantined() {
+            // There is no store until the snapshot arrives, so only the WAL and the peers matter.
+            self.drain_raft();
+            self.track_leadership(now);
+            self.repair.request_snapshot(now, &self.raft, &mut self.outbox);
+            if self.stopping && !self.maintenance.checkpointer.is_finished() {
+                self.log.append_stop();
+                self.maintenance.checkpointer.finish();
+            }
+            return self.advance_snapshots(now);
+        }
         let may_maintain = self.maintenance.priority.begin_iteration(now, self.proposals.pending_count());
         self.advance_reclaim(now, may_maintain)?;
         if self.applies.is_fully_published() {
@@ -182,6 +199,8 @@ impl Replica {
         self.propose_conf_changes(now);
         if may_maintain {
             self.maintenance.hasher.advance(&mut self.store, &mut self.loader, &mut self.events)?;
+            let Maintenance { scrubber, checkpointer, .. } = &mut self.maintenance;
+            scrubber.poll(now, &self.store, !checkpointer.is_idle());
         }
         self.advance_corruption_check(now)?;
         self.advance_checkpoint(now)?;
@@ -198,7 +217,7 @@ impl Replica {
     /// That is the case when a budget ran out, when leases are due to be revoked, or when a request that was
     /// served after the outputs were drained has started a load or produced an event.
     pub fn has_more_work(&self) -> bool {
-        if self.snapshot_receiver.is_installing() {
+        if self.snapshot_receiver.is_installing() || self.is_quarantined() {
             return !self.events.is_empty();
         }
         !self.events.is_empty()
@@ -266,8 +285,8 @@ impl Replica {
             self.log.append(append, self.cluster.active_conf.index(), &mut self.raft);
         }
         // Accepting a snapshot also ends Raft's recovery, but that counts only once the snapshot is
-        // installed.
-        if !self.raft.is_recovering() && !self.snapshot_receiver.is_installing() {
+        // installed. A quarantined member may also have lost its configuration, which the snapshot restores.
+        if !self.raft.is_recovering() && !self.snapshot_receiver.is_installing() && !self.is_quarantined() {
             self.log.finish_recovery();
         }
         while let Some(state) = self.raft.poll_read() {
@@ -285,7 +304,7 @@ impl Replica {
     /// Returns whether this member is the leader and has published an entry of its own term, and therefore
     /// every entry that earlier leaders committed.
     fn is_caught_up_leader(&self) -> bool {
-        self.raft.is_leader() && self.applies.published().term == self.raft.term().0
+        self.raft.is_leader() && self.applies.published().term == self.raft.term().0 && !self.is_quarantined()
     }
 
     /// Brings the reads, leases and leader transfers up to date with Raft's current leader.
@@ -333,7 +352,8 @@ impl Replica {
         // A snapshot carries the active configuration, so the published state must include that change.
         let may_begin = self.applies.is_fully_published()
             && conf_index <= published.index
-            && !self.snapshot_receiver.is_installing();
+            && !self.snapshot_receiver.is_installing()
+            && !self.is_quarantined();
         let Replica { snapshot_sender, raft, store, loader, outbox, .. } = self;
         snapshot_sender.collect_requests(raft);
         if may_begin {
@@ -341,13 +361,15 @@ impl Replica {
         }
         snapshot_sender.send_chunks(now, raft, store, loader, outbox)?;
 
-        let complete =
-            self.snapshot_receiver.poll_complete(raft.commit_index(), self.log.durable(), conf_index);
+        let complete = self.snapshot_receiver.poll_complete(raft, self.log.durable(), conf_index);
         if let Some(snapshot) = complete {
             // If Raft accepts the snapshot, it logs the snapshot's configuration together with this index.
             self.cluster.active_conf.set_index(snapshot.conf_index);
             let _ = self.raft.step(snapshot.message);
             self.drain_raft();
+            if self.raft.has_accepted_snapshot_within_log() {
+                self.snapshot_receiver.on_wal_mark(self.log.position());
+            }
             if !self.snapshot_receiver.on_offered_to_raft(&mut self.outbox) {
                 self.cluster.active_conf.set_index(conf_index);
             }

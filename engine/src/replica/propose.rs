@@ -303,6 +303,9 @@ impl Replica {
         if self.stopping || self.is_removed() {
             return Err(ApiError::Stopped);
         }
+        if self.is_quarantined() {
+            return Err(ApiError::Repairing);
+        }
         if message_len + PROPOSAL_OVERHEAD_BYTES > self.config.request_bytes_max {
             return Err(ApiError::RequestTooLarge);
         }
@@ -345,6 +348,9 @@ impl Replica {
     ) -> Result<(), ApiError> {
         if self.stopping || self.is_removed() {
             return Err(ApiError::Stopped);
+        }
+        if self.is_quarantined() {
+            return Err(ApiError::Repairing);
         }
         self.check_cluster_version(EntryType::of_change(&change))?;
         if self.cluster.conf_changes.is_full() {

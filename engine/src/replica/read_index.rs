@@ -204,6 +204,10 @@ impl Replica {
             self.events.push_back(Event::Failed { call, error: ApiError::Stopped });
             return ReadStart::Waiting;
         }
+        if self.is_quarantined() {
+            self.events.push_back(Event::Failed { call, error: ApiError::Repairing });
+            return ReadStart::Waiting;
+        }
         self.reads.begin(now, call, &mut self.raft, self.applies.published().index)
     }
 

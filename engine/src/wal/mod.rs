@@ -37,6 +37,7 @@
 use bytes::Bytes;
 
 mod block;
+mod boundary;
 mod chain;
 pub mod config;
 mod error;
@@ -103,6 +104,7 @@ pub struct HardState {
     pub commit: u64,
 }
 
+pub use boundary::oldest_boundary;
 pub use config::{Config, Mode};
 pub use open::open;
 pub use recover::{Recovered, recover};

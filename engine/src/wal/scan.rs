@@ -135,7 +135,7 @@ impl FullScan {
             match file {
                 FileName::Wal(number) => scan.segments.push((number, len)),
                 FileName::WalSpare(number) => scan.spares.push(Spare { number, len }),
-                FileName::History(_) | FileName::Index | FileName::Reserve | FileName::Incoming => {}
+                _ => {}
             }
         }
         scan.segments.sort_unstable();

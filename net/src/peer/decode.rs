@@ -87,6 +87,9 @@ fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
             let body = envelope.body_as_transfer_taken()?;
             transfer(body.number(), SnapshotBody::Ack(Seq(body.next())))
         }
+        Body::SnapshotRequest => {
+            transfer(envelope.body_as_snapshot_request()?.number(), SnapshotBody::Request)
+        }
         Body::HashQuestion => {
             let body = envelope.body_as_hash_question()?;
             hash(body.number(), HashBody::Request(Revision(body.revision())))

@@ -200,6 +200,7 @@ fn transfer(
             let (body_type, body, _) = body!(builder, TransferPiece, TransferPieceArgs { number, snapshot });
             ((body_type, body, Data::One(bytes.clone())), meta.term)
         }
+        SnapshotBody::Request => (body!(builder, SnapshotRequest, SnapshotRequestArgs { number }), Term(0)),
         SnapshotBody::Ack(next) => {
             (body!(builder, TransferTaken, TransferTakenArgs { number, next: next.0 }), Term(0))
         }

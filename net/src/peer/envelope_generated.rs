@@ -90,10 +90,10 @@ impl ::flatbuffers::SimpleToVerifyInSlice for Kind {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_BODY: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_BODY: u8 = 26;
+pub const ENUM_MAX_BODY: u8 = 27;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_BODY: [Body; 27] = [
+pub const ENUM_VALUES_BODY: [Body; 28] = [
   Body::NONE,
   Body::PreVote,
   Body::PreVoteReply,
@@ -121,6 +121,7 @@ pub const ENUM_VALUES_BODY: [Body; 27] = [
   Body::HashAnswer,
   Body::TermRequest,
   Body::TermReport,
+  Body::SnapshotRequest,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -155,9 +156,10 @@ impl Body {
   pub const HashAnswer: Self = Self(24);
   pub const TermRequest: Self = Self(25);
   pub const TermReport: Self = Self(26);
+  pub const SnapshotRequest: Self = Self(27);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 26;
+  pub const ENUM_MAX: u8 = 27;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::NONE,
     Self::PreVote,
@@ -186,6 +188,7 @@ impl Body {
     Self::HashAnswer,
     Self::TermRequest,
     Self::TermReport,
+    Self::SnapshotRequest,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -217,6 +220,7 @@ impl Body {
       Self::HashAnswer => Some("HashAnswer"),
       Self::TermRequest => Some("TermRequest"),
       Self::TermReport => Some("TermReport"),
+      Self::SnapshotRequest => Some("SnapshotRequest"),
       _ => None,
     }
   }
@@ -3300,6 +3304,103 @@ impl ::core::fmt::Debug for TransferTaken<'_> {
       ds.finish()
   }
 }
+pub enum SnapshotRequestOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Asks the leader for a snapshot that replaces a damaged store.
+pub struct SnapshotRequest<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotRequest<'a> {
+  type Inner = SnapshotRequest<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotRequest<'a> {
+  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotRequest { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotRequestArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotRequest<'bldr>> {
+    let mut builder = SnapshotRequestBuilder::new(_fbb);
+    builder.add_number(args.number);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn number(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotRequest::VT_NUMBER, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotRequest<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotRequestArgs {
+    pub number: u64,
+}
+impl<'a> Default for SnapshotRequestArgs {
+  #[inline]
+  fn default() -> Self {
+    SnapshotRequestArgs {
+      number: 0,
+    }
+  }
+}
+
+pub struct SnapshotRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotRequestBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_number(&mut self, number: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotRequest::VT_NUMBER, number, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotRequestBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotRequestBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotRequest<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotRequest<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotRequest");
+      ds.field("number", &self.number());
+      ds.finish()
+  }
+}
 pub enum HashQuestionOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -4019,6 +4120,20 @@ impl<'a> Envelope<'a> {
     }
   }
 
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_snapshot_request(&self) -> Option<SnapshotRequest<'a>> {
+    if self.body_type() == Body::SnapshotRequest {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { SnapshotRequest::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
 }
 
 impl ::flatbuffers::Verifiable for Envelope<'_> {
@@ -4058,6 +4173,7 @@ impl ::flatbuffers::Verifiable for Envelope<'_> {
           Body::HashAnswer => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashAnswer>>("Body::HashAnswer", pos),
           Body::TermRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermRequest>>("Body::TermRequest", pos),
           Body::TermReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermReport>>("Body::TermReport", pos),
+          Body::SnapshotRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotRequest>>("Body::SnapshotRequest", pos),
           _ => Ok(()),
         }
      })?
@@ -4311,6 +4427,13 @@ impl ::core::fmt::Debug for Envelope<'_> {
         },
         Body::TermReport => {
           if let Some(x) = self.body_as_term_report() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::SnapshotRequest => {
+          if let Some(x) = self.body_as_snapshot_request() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")

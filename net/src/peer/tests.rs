@@ -170,6 +170,7 @@ fn any_message() -> impl Strategy<Value = Message> {
             SnapshotBody::Chunk { meta, bytes }
         }),
         any::<u64>().prop_map(|next| SnapshotBody::Ack(Seq(next))),
+        Just(SnapshotBody::Request),
     ];
     (any::<u64>(), any::<u64>(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
         prop_oneof![

@@ -340,6 +340,7 @@ impl Dispatcher {
                         metadata,
                     );
                     let admitted = match connection.is_internal {
+                        _ if store.status().is_quarantined => Err(ApiError::Repairing),
                         true => Ok(()),
                         false => self.admit(method, metadata, message, store),
                     };
@@ -380,6 +381,7 @@ impl Dispatcher {
                         metadata,
                     );
                     let admitted = match connection.is_internal {
+                        _ if store.status().is_quarantined => Err(ApiError::Repairing),
                         true => Ok(()),
                         false => self.admit(method, metadata, &[], store),
                     };

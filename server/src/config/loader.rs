@@ -239,6 +239,7 @@ fn build(
             compaction_interval: flags::gate_enabled(&gates, "CompactHashCheck")
                 .then(|| duration("compact-hash-check-time")),
         },
+        scrub_interval: optional(duration("kontiki-scrub-interval")),
         initial_corrupt_check: flags::gate_enabled(&gates, "InitialCorruptCheck"),
         max_learners: values.int("max-learners"),
         auth_token: values.text("auth-token").to_owned(),

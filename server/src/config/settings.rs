@@ -116,6 +116,8 @@ pub struct Config {
     pub warning_unary_request_duration: Duration,
     /// How often the leader compares the members' data hashes to detect corruption.
     pub corruption_checks: CheckSchedule,
+    /// The time between two passes of the scrub, or `None` if it is disabled.
+    pub scrub_interval: Option<Duration>,
     /// Whether a member compares its data hash with the other members before it serves clients.
     pub initial_corrupt_check: bool,
     /// The maximum number of learners in the cluster.

@@ -12,6 +12,9 @@
 //!     log/             WAL segments, unless --wal-dir names another directory
 //!     history/         history segments, which hold the revisions of the keys
 //!     index.db         the key index
+//!     quarantine       exists while the index and the history are damaged (see `engine::quarantine`)
+//!     index.new        the index that replaces a quarantined one, while it is being built
+//!     repaired.NUMBER  the record of a recent repair
 //!     reserve          preallocated space that is released when the disk is full
 //! ```
 //!

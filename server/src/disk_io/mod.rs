@@ -149,6 +149,11 @@ impl DiskIo {
     /// Runs `work` on a blocking thread and reports the result to the replica.
     async fn run_in_background(self: Rc<Self>, work: Work) {
         match work {
+            Work::Disk(token @ Token { owner: Owner::Scrub, .. }, Op::Read { file, offset, len, .. }) => {
+                let blocking = self.blocking.clone();
+                let outcome = self.run_cold_read(move || blocking.read_uncached(file, offset, len)).await;
+                self.complete(|replica| replica.on_disk(token, outcome));
+            }
             Work::Disk(token, op) => {
                 let outcome = self.run_disk_op(op).await;
                 self.complete(|replica| replica.on_disk(token, outcome));

@@ -48,6 +48,8 @@ pub(super) enum RunError {
     Disk(#[from] DiskError),
     #[error("{0}")]
     OpenReplica(open::Error),
+    #[error("{error}. {advice}")]
+    Damaged { error: open::Error, advice: String },
     #[error("--force-new-cluster: {0}")]
     ForceNewCluster(Cause),
     #[error("cannot start the WAL writer thread: {0}")]

@@ -11,7 +11,9 @@
 //! etcd does. After the member has been removed from the cluster, it exits with status 0. After it has
 //! received a Raft snapshot, which only startup can install, the process re-executes itself. After a peer
 //! handshake has shown that it is too old or has founded a second cluster, it exits with an error.
+//! A member that finds damage which its peers can repair also re-executes itself; see `crate::damage`.
 
+mod bus_error;
 mod error;
 mod host_limits;
 mod io_backend;
@@ -78,6 +80,7 @@ pub fn run(config: Config) -> ExitCode {
 
 fn run_member(config: &Config, log: &Logger) -> Result<ExitReason, RunError> {
     let signals = Signals::install().map_err(RunError::SignalHandlers)?;
+    bus_error::install(&config.data_dir).map_err(RunError::SignalHandlers)?;
     let prepared = startup::prepare(config, log, &signals)?;
     let (runtime, profile) = (prepared.backend.runtime, prepared.backend.profile.clone());
     let reason = runtime

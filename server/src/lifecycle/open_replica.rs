@@ -7,6 +7,7 @@
 
 use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use engine::disk::DiskError;
@@ -19,6 +20,7 @@ use engine::snapshot::transfer::install;
 use super::error::RunError;
 use super::reexec::was_reexeced;
 use super::signals::Signals;
+use crate::damage;
 use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
 use crate::runtime::random;
@@ -39,6 +41,8 @@ enum AttemptError {
 pub(super) struct ReplicaOpener<'a> {
     pub settings: replica::Config,
     pub dir: &'a DataDir,
+    /// The value of `--data-dir`, for messages.
+    pub data_dir: &'a Path,
     pub blocking_io: &'a BlockingIo,
     /// Whether the index file may be memory-mapped.
     pub use_mmap: bool,
@@ -117,13 +121,17 @@ impl ReplicaOpener<'_> {
         let open_index = || File::open(self.dir.index_file());
         let mapping = self.use_mmap.then_some(&open_index as &dyn Fn() -> io::Result<File>);
         let nonce = u64::from_le_bytes(random());
-        open::open(self.settings.clone(), &mut *disk, mapping, nonce, Instant::now()).map_err(|error| {
-            if error.is_full() {
-                AttemptError::DiskFull(error)
-            } else {
-                AttemptError::Fatal(RunError::OpenReplica(error))
-            }
-        })
+        open::open_or_repair(self.settings.clone(), &mut *disk, mapping, nonce, Instant::now()).map_err(
+            |error| {
+                if error.is_full() {
+                    AttemptError::DiskFull(error)
+                } else if error.is_damage() {
+                    AttemptError::Fatal(RunError::Damaged { error, advice: damage::advice(self.data_dir) })
+                } else {
+                    AttemptError::Fatal(RunError::OpenReplica(error))
+                }
+            },
+        )
     }
 }
 

@@ -14,6 +14,7 @@ use tuning::probe::limits::{DescriptorBudget, open_files};
 
 use super::error::RunError;
 use super::listeners::{BoundListener, ListenAddress, SocketFile};
+use super::reexec::reexec;
 use super::settings::{dispatcher_config, gateway_request_bytes_max, http_access, transport_config};
 use super::shutdown::{self, ExitReason};
 use super::signals::{Signal, Signals};
@@ -21,11 +22,13 @@ use super::startup::Prepared;
 use super::systemd;
 use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer};
+use crate::damage::DamageHandler;
 use crate::runtime::Runtime;
 use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::tasks::maintenance;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::repairs::{self, RepairKind};
 use crate::telemetry::slow_requests::SlowThresholds;
 use crate::threads::{FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready};
 use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
@@ -43,18 +46,33 @@ pub(super) async fn serve(
     // `dir` keeps the data directory locked until this function returns.
     let Prepared { credentials, listeners, existing_members, dir, backend, storage } = prepared;
     let (runtime, identity) = (backend.runtime, dir.identity());
-    let thread_count = backend.profile.executors.value;
+    // A quarantined member only rejects requests, and has no store for frontend threads to read.
+    let is_quarantined = storage.opened.replica.is_quarantined();
+    let thread_count = if is_quarantined { 1 } else { backend.profile.executors.value };
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
+    let blocking_io = storage.blocking_io.clone();
     let template = ThreadTemplate {
         config,
         log,
         runtime,
         jwt: credentials.jwt,
         metrics: Arc::new(Metrics::new(identity.member_id, gates)),
+        damage: Arc::new(DamageHandler::new(
+            config.data_dir.clone(),
+            Box::new(move || blocking_io.disk()),
+            reexec,
+        )),
         clients_max: descriptors.clients / thread_count as u64,
     };
+    template.damage.observe(&storage.opened.replica);
+    if storage.opened.was_repaired {
+        repairs::report_completion(log, &template.metrics, RepairKind::Store);
+    }
+    if let Some(damage) = &storage.opened.damage {
+        log.error("the index and the history are quarantined", &[("error", damage)]);
+    }
 
     // Start the event loop.
     let (client_acceptor, _) =
@@ -89,6 +107,7 @@ pub(super) async fn serve(
     }
     if config.initial_corrupt_check
         && !storage.opened.is_new
+        && !is_quarantined
         && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
     {
         return Ok(ExitReason::Signal(signal));
@@ -137,6 +156,7 @@ struct ThreadTemplate<'a> {
     runtime: Runtime,
     jwt: Option<Arc<Jwt>>,
     metrics: Arc<Metrics>,
+    damage: Arc<DamageHandler>,
     /// Maximum number of client connections per thread.
     clients_max: u64,
 }
@@ -149,6 +169,7 @@ impl ThreadTemplate<'_> {
             dispatcher: dispatcher_config(config, self.jwt.clone()),
             log: self.log.clone(),
             metrics: Arc::clone(&self.metrics),
+            damage: Arc::clone(&self.damage),
             has_extensive_metrics: matches!(config.metrics, MetricsDetail::Extensive),
             slow_thresholds: SlowThresholds {
                 apply: config.warning_apply_duration,

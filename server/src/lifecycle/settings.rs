@@ -40,6 +40,7 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings.learners_max = u16::try_from(config.max_learners.max(0)).unwrap_or(u16::MAX);
     settings.raft.pre_vote = config.pre_vote;
     settings.corruption_checks = config.corruption_checks;
+    settings.scrub_interval = config.scrub_interval;
     settings.token_ttl = config.auth_token_ttl;
     settings.heartbeat = config.heartbeat_interval;
     settings.request_timeout = config.request_timeout();

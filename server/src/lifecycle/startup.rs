@@ -184,7 +184,8 @@ fn open_storage(
         log_data_loss(log, settings.member, None);
         settings.has_lost_data = true;
     }
-    let opener = ReplicaOpener { settings, dir, blocking_io: &blocking_io, use_mmap, log };
+    let opener =
+        ReplicaOpener { settings, dir, data_dir: &config.data_dir, blocking_io: &blocking_io, use_mmap, log };
     let opened = opener.run(config.force_new_cluster && is_initialized, signals)?;
     if config.force_new_cluster {
         dir.set_refounded(false).map_err(RunError::data_dir)?;

@@ -36,6 +36,10 @@ impl Readiness {
     /// membership lists this member's client URLs, from which clients take their endpoints.
     pub async fn catch_up(&self, calls: &InternalCalls) {
         let runtime = self.context.runtime;
+        // A quarantined member is reopened when its snapshot has arrived, and catches up then.
+        if self.context.state.borrow().store.is_quarantined() {
+            std::future::pending::<()>().await;
+        }
         while calls.linearizable_read().await.is_err() {
             runtime.sleep(POLL_INTERVAL).await;
         }
@@ -46,9 +50,10 @@ impl Readiness {
         self.has_caught_up.set(true);
     }
 
-    /// Returns whether client connections may be accepted. A member that has been removed can never catch up,
-    /// but it accepts connections so that clients get an error instead of waiting.
+    /// Returns whether client connections may be accepted. A member that has been removed or is quarantined
+    /// cannot catch up, but it accepts connections so that clients get an error instead of waiting.
     pub fn may_serve_clients(&self) -> bool {
-        self.has_caught_up.get() || self.context.state.borrow().store.is_removed()
+        let replica = &self.context.state.borrow().store;
+        self.has_caught_up.get() || replica.is_removed() || replica.is_quarantined()
     }
 }

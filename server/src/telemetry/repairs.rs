@@ -1,10 +1,11 @@
-//! Logs and counts the repairs in which this member fetches lost data from the other members.
+//! Logs and counts the repairs in which this member fetches lost data from the other members, and the
+//! passes of the scrub that looks for such loss.
 //!
 //! Every kind of repair is reported in the same way: a warning when it starts, a reminder while it lasts, a
 //! message when it completes, and the metrics `kontiki_repair_in_progress` and `kontiki_repairs_total`.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use engine::replica::Replica;
 
@@ -19,20 +20,24 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) enum RepairKind {
     /// Acknowledged entries or votes in a corrupt WAL.
     Wal,
+    /// A damaged index or history.
+    Store,
 }
 
 impl RepairKind {
-    const ALL: [RepairKind; 1] = [RepairKind::Wal];
+    const ALL: [RepairKind; 2] = [RepairKind::Wal, RepairKind::Store];
 
     /// Returns the value of the label and of the log field `kind`.
     fn label(self) -> &'static str {
         match self {
             RepairKind::Wal => "wal",
+            RepairKind::Store => "store",
         }
     }
 
     fn is_in_progress(self, replica: &Replica) -> bool {
         match self {
+            RepairKind::Store => replica.is_quarantined(),
             RepairKind::Wal => replica.raft().is_recovering(),
         }
     }
@@ -40,6 +45,10 @@ impl RepairKind {
     /// Returns what was lost, and how the member behaves until the repair has completed.
     fn description(self) -> &'static str {
         match self {
+            RepairKind::Store => {
+                "the index or the history is damaged. This member rejects client requests until a snapshot \
+                 from the leader has replaced both"
+            }
             RepairKind::Wal => {
                 "the WAL has lost entries or votes that this member acknowledged. It does not vote or count \
                  toward a quorum until the leader has sent them again"
@@ -50,6 +59,12 @@ impl RepairKind {
     /// Returns what the operator should do if the repair does not complete.
     fn advice(self) -> &'static str {
         match self {
+            RepairKind::Store => {
+                "The repair needs a leader with intact data, and disk space for a second copy of the \
+                 database. Run `etcdctl endpoint status` for each member, and start those that are down. If \
+                 every member is damaged, stop them, run `kontiki utl verify` on each data directory, and \
+                 follow the disaster recovery guide"
+            }
             RepairKind::Wal => {
                 "The repair needs a leader, which the intact members must elect. Run `etcdctl endpoint \
                  status --cluster`, and start the members that are down. If no majority is intact, follow \
@@ -71,6 +86,7 @@ pub(crate) struct RepairLog {
     log: Logger,
     metrics: Arc<Metrics>,
     in_progress: [Option<Repair>; RepairKind::ALL.len()],
+    scrub_passes: u64,
 }
 
 impl RepairLog {
@@ -80,11 +96,12 @@ impl RepairLog {
             metrics.repairs.with_label_values(&[kind.label()]);
             metrics.repair_in_progress.with_label_values(&[kind.label()]);
         }
-        RepairLog { log, metrics, in_progress: Default::default() }
+        RepairLog { log, metrics, in_progress: Default::default(), scrub_passes: 0 }
     }
 
     /// Reports the repairs that have started or completed since the previous call.
     pub fn observe(&mut self, now: Instant, replica: &Replica) {
+        self.observe_scrub(replica);
         for kind in RepairKind::ALL {
             self.update(now, kind, kind.is_in_progress(replica));
         }
@@ -108,16 +125,26 @@ impl RepairLog {
             }
             (Some(_), false) => {
                 *repair = None;
-                self.on_completed(kind);
+                report_completion(&self.log, &self.metrics, kind);
             }
             (Some(_), true) | (None, false) => {}
         }
     }
 
-    /// Reports that a repair has completed.
-    pub fn on_completed(&self, kind: RepairKind) {
-        self.metrics.repair_in_progress.with_label_values(&[kind.label()]).set(0.0);
-        self.metrics.repairs.with_label_values(&[kind.label()]).inc();
-        self.log.info("repair from peers completed", &[("kind", &kind.label())]);
+    /// Reports a pass of the scrub that has completed since the previous call.
+    fn observe_scrub(&mut self, replica: &Replica) {
+        let passes = replica.scrub_passes();
+        if std::mem::replace(&mut self.scrub_passes, passes) != passes {
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            self.metrics.scrub_last_completed.set(now.as_secs() as f64);
+            self.log.info("scrub completed; the index and the history are intact", &[]);
+        }
     }
+}
+
+/// Logs and counts a completed repair.
+pub(crate) fn report_completion(log: &Logger, metrics: &Metrics, kind: RepairKind) {
+    metrics.repair_in_progress.with_label_values(&[kind.label()]).set(0.0);
+    metrics.repairs.with_label_values(&[kind.label()]).inc();
+    log.info("repair from peers completed", &[("kind", &kind.label())]);
 }

@@ -2,7 +2,7 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
-use engine::replica::Replica;
+use engine::replica::{Replica, ScrubStatus};
 use engine::request::AlarmKind;
 use engine::types::{Member, Revision};
 use net::service::Dispatcher;
@@ -54,6 +54,7 @@ pub(crate) struct ReplicaStatus {
     /// The storage quota, or `None` if there is none.
     pub quota_bytes: Option<i64>,
     pub is_disk_full: bool,
+    pub scrub: ScrubStatus,
     /// `Defragment` calls that are waiting for space to be reclaimed.
     pub defragments_in_flight: usize,
     pub leases_granted: u64,
@@ -96,6 +97,7 @@ impl ReplicaStatus {
             db_size_in_use_bytes: replica.db_size_in_use(),
             quota_bytes: Some(dispatcher.quota_bytes()).filter(|quota| *quota > 0),
             is_disk_full,
+            scrub: replica.scrub_status(),
             defragments_in_flight: dispatcher.pending_defragments(),
             leases_granted: leases.granted,
             leases_revoked: leases.revoked,

@@ -8,6 +8,7 @@ use futures_lite::future::yield_now;
 use net::service::{self, Dispatcher};
 
 use crate::context::{LoopState, ThreadContext};
+use crate::damage::DamageHandler;
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{Metrics, ThreadMetrics};
@@ -27,6 +28,7 @@ pub(crate) struct ThreadSettings {
     pub log: Logger,
     /// The metrics registry of the process.
     pub metrics: Arc<Metrics>,
+    pub damage: Arc<DamageHandler>,
     /// Whether to record a latency histogram for each gRPC method.
     pub has_extensive_metrics: bool,
     pub slow_thresholds: SlowThresholds,
@@ -49,8 +51,14 @@ impl<S> EventLoop<S> {
         dispatcher.call_stats().enable_recording();
         let metrics = ThreadMetrics::new(settings.metrics, settings.has_extensive_metrics);
         let state = LoopState { store, dispatcher };
-        let context =
-            ThreadContext::new(settings.runtime, state, settings.log, metrics, settings.slow_thresholds);
+        let context = ThreadContext::new(
+            settings.runtime,
+            state,
+            settings.log,
+            metrics,
+            settings.slow_thresholds,
+            settings.damage,
+        );
         EventLoop { context }
     }
 

@@ -65,8 +65,18 @@ coverage_points! {
     LogRepaired,
     /// A member exits or fails to start because a disk operation failed.
     DiskFailed,
-    /// A member exits or fails to start because its index or history is corrupt.
+    /// A member quarantines its damaged index and history.
     CorruptionDetected,
+    /// A running member finds damage in its index or history.
+    DamageFoundWhileRunning,
+    /// The member that finds damage is the leader.
+    LeaderDamaged,
+    /// A quarantined member restarts before its repair has completed.
+    RepairInterrupted,
+    /// A snapshot replaces a member's quarantined index and history.
+    StoreRepaired,
+    /// A repaired member keeps WAL entries that are newer than the snapshot.
+    RepairKeptEntries,
     /// A member's disk is full or nearly full.
     DiskFull,
     /// A client retries a request with an unknown outcome, on another member if one is running.
@@ -79,11 +89,16 @@ coverage_points! {
 
 impl CoveragePoint {
     /// The coverage points that are required only of runs with disk faults.
-    pub const DISK_FAULTS_ONLY: [CoveragePoint; 6] = [
+    pub const DISK_FAULTS_ONLY: [CoveragePoint; 11] = [
         CoveragePoint::SnapshotRestarted,
         CoveragePoint::LogRepaired,
         CoveragePoint::DiskFailed,
         CoveragePoint::CorruptionDetected,
+        CoveragePoint::DamageFoundWhileRunning,
+        CoveragePoint::LeaderDamaged,
+        CoveragePoint::RepairInterrupted,
+        CoveragePoint::StoreRepaired,
+        CoveragePoint::RepairKeptEntries,
         CoveragePoint::DiskFull,
         CoveragePoint::ClientRetried,
     ];

@@ -45,6 +45,8 @@ pub struct Settings {
     inflight_count_max: Option<usize>,
     kept_entries_max: Option<u64>,
     corruption_checks: CheckSchedule,
+    /// The time between two passes of the scrub, or `None` if it is disabled.
+    pub scrub_interval: Option<Duration>,
 }
 
 /// The maximum size of a request, in bytes.
@@ -89,6 +91,7 @@ impl Settings {
             inflight_count_max: None,
             kept_entries_max: None,
             corruption_checks: CheckSchedule::default(),
+            scrub_interval: None,
         }
     }
 
@@ -100,6 +103,8 @@ impl Settings {
         if disk_faults {
             settings.client_timeout =
                 [None, Some(30), Some(1_500)][rng.below(3) as usize].map(Duration::from_millis);
+            settings.scrub_interval =
+                [None, Some(20), Some(700)][rng.clone().below(3) as usize].map(Duration::from_millis);
         }
         settings.append_bytes_max = [Some(1), Some(400), None][rng.below(3) as usize];
         settings.inflight_count_max = [Some(1), Some(3), None, None][rng.below(4) as usize];
@@ -144,6 +149,11 @@ impl Settings {
         config.raft.inflight_count_max = self.inflight_count_max.unwrap_or(config.raft.inflight_count_max);
         config.raft.kept_entries_max = self.kept_entries_max.unwrap_or(config.raft.kept_entries_max);
         config.corruption_checks = self.corruption_checks;
+        config.scrub_interval = self.scrub_interval;
+        if self.disk_faults {
+            // A random run may damage one member many times within a few simulated seconds.
+            config.repairs_max = usize::MAX;
+        }
         config.history = self.history;
         config.apply_budget = self.apply_slice;
         config.reclaim = self.reclaim;

@@ -9,7 +9,7 @@ const LINES_MAX: usize = 900;
 const GENERATED: &str = "_generated.rs";
 
 /// The directories and files that may contain unsafe code.
-const UNSAFE_ALLOWED: [&str; 8] = [
+const UNSAFE_ALLOWED: [&str; 9] = [
     "engine/src/pager/",
     "engine/src/disk/writeback.rs",
     // The loom model shares cells between threads on purpose.
@@ -17,6 +17,7 @@ const UNSAFE_ALLOWED: [&str; 8] = [
     "net/src/listen.rs",
     "net/src/dial.rs",
     "server/src/config/flags/yaml/events.rs",
+    "server/src/lifecycle/bus_error.rs",
     "tuning/src/probe/allocator.rs",
     "tuning/src/probe/ring_driver.rs",
 ];

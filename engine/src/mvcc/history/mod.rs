@@ -49,6 +49,7 @@ pub mod record;
 mod records;
 mod rewrite;
 pub mod run;
+pub mod scrub;
 mod segments;
 
 use std::sync::Arc;
@@ -253,6 +254,12 @@ impl History {
             }
         }
         Ok(())
+    }
+
+    /// Makes new segments get numbers above `last`, because files up to that number exist although this
+    /// history does not use them.
+    pub fn reserve_segments(&mut self, last: u64) {
+        self.next_segment = self.next_segment.max(last.saturating_add(1));
     }
 
     /// Starts importing a history that will replace this one, for example from a Raft snapshot.

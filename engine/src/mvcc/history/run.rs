@@ -87,7 +87,7 @@ impl History {
 }
 
 /// Validates the table and every record of a chunk that was read from disk, and returns the table.
-fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
+pub(super) fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
     let tail = data.len() - RecordTable::tail_len(info.records).min(data.len());
     let table = parse_table(info, &data[tail..])?;
     for (position, row) in table.rows_from(info.first_seq).iter().enumerate() {

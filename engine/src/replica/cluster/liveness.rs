@@ -23,6 +23,8 @@ pub struct PeerLiveness {
     activity: BTreeMap<u64, Activity>,
     /// The peers that have an open connection to this member, and when they opened it.
     connected_since: BTreeMap<u64, Instant>,
+    /// When each peer last asked for a snapshot to replace its damaged store.
+    damaged_at: BTreeMap<u64, Instant>,
 }
 
 /// A period in which no gap between a peer's messages exceeded the election timeout.
@@ -41,6 +43,7 @@ impl PeerLiveness {
             election_timeout: config.election_timeout(),
             activity: BTreeMap::new(),
             connected_since: BTreeMap::new(),
+            damaged_at: BTreeMap::new(),
         }
     }
 
@@ -57,6 +60,12 @@ impl PeerLiveness {
     /// Makes `peer` count as down until its next message.
     pub fn mark_down(&mut self, peer: u64) {
         self.activity.remove(&peer);
+    }
+
+    /// Records that `peer` has no usable store. It repeats that once per election timeout, and counts as down
+    /// until it stops, because it can neither lead nor preserve the data if other members are removed.
+    pub fn on_damaged(&mut self, now: Instant, peer: u64) {
+        self.damaged_at.insert(peer, now);
     }
 
     pub fn on_connected(&mut self, now: Instant, peer: u64) {
@@ -78,7 +87,8 @@ impl PeerLiveness {
         let Some(activity) = self.activity.get(&peer) else { return PeerHealth::Down };
         let since =
             self.connected_since.get(&peer).map_or(activity.since, |since| activity.since.min(*since));
-        if now > activity.last + self.election_timeout {
+        let is_damaged = self.damaged_at.get(&peer).is_some_and(|at| now < *at + 2 * self.election_timeout);
+        if is_damaged || now > activity.last + self.election_timeout {
             PeerHealth::Down
         } else if now >= since + HEALTH_INTERVAL {
             PeerHealth::Healthy
@@ -135,6 +145,14 @@ mod tests {
         assert_eq!(liveness.health(at(13), 2), PeerHealth::Healthy);
         liveness.on_disconnected(2);
         assert_eq!(liveness.health(at(13), 2), PeerHealth::RecentlyUp);
+    }
+
+    #[test]
+    fn damaged_peer_counts_as_down_while_it_asks_for_a_snapshot() {
+        let clock = Clock::new();
+        let mut liveness = active_peers(clock.at(1500), &[2]);
+        liveness.on_damaged(clock.at(0), 2);
+        assert_eq!([1999, 2000].map(|millis| liveness.is_down(clock.at(millis), 2)), [true, false]);
     }
 
     #[test]

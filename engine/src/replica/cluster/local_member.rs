@@ -111,7 +111,8 @@ impl LocalMember {
     /// Probes all peers if this member cannot vote and has had no message from a leader for two election
     /// timeouts. It may have been removed without learning of it.
     pub fn probe_membership(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
-        let cannot_vote = !raft.conf_state().is_voter(MemberId(self.id)) || raft.is_recovering();
+        let cannot_vote =
+            !raft.conf_state().is_voter(MemberId(self.id)) || raft.is_recovering() || raft.has_lost_state();
         let probed_at = *self.probed_at.get_or_insert(now);
         let silent_since = self.leader_seen_at.map_or(probed_at, |seen_at| seen_at.max(probed_at));
         if !cannot_vote || now < silent_since + self.probe_interval || self.removed {

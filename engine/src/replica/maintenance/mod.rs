@@ -6,8 +6,9 @@
 //! | `reclaim` | free the data that compactions have made obsolete |
 //! | `compaction_hash`, [`corruption_check`] | compute hashes, and compare them between members |
 //! | `disk_space`, `disk_reserve`, `quota` | handle a full disk and an exceeded storage quota |
+//! | `scrub` | read the history and the index from the disk to find damage |
 //! | `trim_memory` | return unused memory to the operating system |
-//! | `priority` | decide which iterations may spend time on reclaim and compaction hashes |
+//! | `priority` | decide which iterations may spend time on reclaim, compaction hashes and the scrub |
 //!
 //! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in short slices between
 //! requests.
@@ -23,6 +24,7 @@ pub(super) mod disk_space;
 pub(super) mod priority;
 pub(super) mod quota;
 pub(super) mod reclaim;
+pub(super) mod scrub;
 pub(super) mod trim_memory;
 
 use std::time::Instant;
@@ -37,6 +39,7 @@ use disk_space::DiskSpaceMonitor;
 use priority::MaintenancePriority;
 use quota::StorageQuota;
 use reclaim::ReclaimTask;
+use scrub::Scrubber;
 use trim_memory::MemoryTrimmer;
 
 /// The maintenance components of one replica.
@@ -50,6 +53,7 @@ pub(super) struct Maintenance {
     pub reserve: DiskReserve,
     pub quota: StorageQuota,
     pub trimmer: MemoryTrimmer,
+    pub scrubber: Scrubber,
     pub priority: MaintenancePriority,
 }
 
@@ -72,6 +76,7 @@ impl Maintenance {
             reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, checkpointed.index > 0),
             quota: StorageQuota::new(config.quota_bytes),
             trimmer: MemoryTrimmer::new(now, config.trim_interval),
+            scrubber: Scrubber::new(config, now),
             priority: MaintenancePriority::default(),
         }
     }
@@ -94,8 +99,9 @@ impl Maintenance {
             && (self.hasher.has_work() || (is_fully_published && self.reclaim.can_continue(store)))
     }
 
-    /// Returns when unfinished reclaim or hashing needs an iteration even if no input arrives.
+    /// Returns when unfinished reclaim, hashing or scrubbing needs an iteration even if no input arrives.
     pub fn next_timeout(&self, now: Instant) -> Option<Instant> {
-        (self.hasher.has_work() || self.reclaim.has_work()).then(|| now + priority::POLL_INTERVAL)
+        let has_work = self.hasher.has_work() || self.reclaim.has_work();
+        has_work.then(|| now + priority::POLL_INTERVAL).or_else(|| self.scrubber.next_timeout(now))
     }
 }

@@ -9,6 +9,8 @@
 //! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
 //! normal builds (see `raft::seeded`).
 
+mod repair;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Instant;
@@ -30,13 +32,14 @@ use super::maintenance::checkpoint_meta::{self, CheckpointMeta, IndexedConfState
 use super::message::Outbox;
 use super::propose::Proposals;
 use super::read_index::Reads;
+use super::repair::Repair;
 use super::snapshot::receive::SnapshotReceiver;
 use super::snapshot::send::SnapshotSender;
 use super::view::ViewPublisher;
 use super::{Config, NoOtherVoter, Replica, WritableStore};
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
-use crate::disk::{Disk, FileName};
+use crate::disk::{Disk, DiskError, FileName};
 use crate::lease::record::{self, Lease};
 use crate::membership::record::{CLUSTER_KEY, Row};
 use crate::membership::version::TooOld;
@@ -48,12 +51,15 @@ use crate::mvcc::index::{self, Index, Root};
 use crate::mvcc::reclaim::{self, Reclaim, ReclaimCheckpoint};
 use crate::mvcc::store::{self, Store, StoreState};
 use crate::pager::{self, PagerError};
+use crate::quarantine;
 use crate::request::AlarmKind;
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::install;
 use crate::types::LeaseId;
 use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use crate::wal::{self, EntryId, Recovered};
+
+pub use repair::open_or_repair;
 
 /// The reason why a data directory cannot be opened. Each message is meant for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -80,6 +86,21 @@ pub enum Error {
     /// A Raft snapshot received from the leader cannot be installed.
     #[error("{0}")]
     Snapshot(install::Error),
+    /// The files that record a repair cannot be read or written.
+    #[error("cannot quarantine the damaged index and history: {0}")]
+    Quarantine(DiskError),
+    /// The data is damaged again after [`Config::repairs_max`] repairs.
+    #[error(
+        "{reason}. This member has been repaired {repairs} times without running for an hour in between, so \
+         its disk or its memory is probably failing. Move the member to other hardware with `etcdctl member \
+         remove` and `etcdctl member add`, or delete the files `member/repaired.*` to allow another repair"
+    )]
+    TooManyRepairs {
+        /// The error that revealed the latest damage.
+        reason: String,
+        /// The number of recent repairs.
+        repairs: usize,
+    },
     /// [`Config::has_lost_data`] is set for the only voter of a cluster.
     #[error("{0}")]
     NoOtherVoter(NoOtherVoter),
@@ -97,6 +118,7 @@ impl Error {
             Error::History(error) => error.is_damage(),
             // A gap means that the index has lost the checkpoint from which the WAL continues.
             Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. }) => true,
+            Error::Quarantine(_) | Error::TooManyRepairs { .. } => false,
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
             Error::NoOtherVoter(_) | Error::TooOld(_) => false,
         }
@@ -108,6 +130,7 @@ impl Error {
         match self {
             Error::Snapshot(install::Error::DiskFull) => true,
             Error::Wal(RecoverError::Disk(error))
+            | Error::Quarantine(error)
             | Error::Index(PagerError::Disk(error))
             | Error::History(history::HistoryError::Disk(error))
             | Error::Snapshot(install::Error::Disk(error)) => error.is_full(),
@@ -129,9 +152,14 @@ pub struct OpenedReplica {
     pub discarded: Option<install::Error>,
     /// The number of WAL entries after the checkpoint, which are applied again.
     pub replayed: u64,
+    /// The error that revealed the damage, if the member's data is quarantined.
+    pub damage: Option<String>,
+    /// Whether a Raft snapshot has just replaced quarantined data.
+    pub was_repaired: bool,
 }
 
-/// Opens the data directory on `disk`, or initializes it if it is empty.
+/// Opens the data directory on `disk`, or initializes it if it is empty. Quarantined data is opened like any
+/// other, so this is the function for offline tools. A server calls [`open_or_repair`].
 ///
 /// `mapping` opens the index file for memory mapping. Pass it only on file systems where writes are visible
 /// through a mapping. `nonce` is a random number that identifies this process run.
@@ -151,7 +179,7 @@ pub fn open(
     let mut discarded = None;
     config.raft.nonce = nonce;
     let installed = match install::install(disk, config.index_limits) {
-        Err(error @ install::Error::Corrupt(_)) => {
+        Err(error) if error.is_unusable_snapshot() => {
             install::discard(disk).map_err(Error::Snapshot)?;
             discarded = Some(error);
             None
@@ -174,8 +202,6 @@ pub fn open(
             .map(|error| format!("the newest checkpoint is unusable, so the previous one is used: {error}")),
     );
     let checkpoint = CheckpointMeta::from_index(&opened).map_err(Error::Mismatch)?;
-    let files = disk.list().map_err(|error| Error::History(history::HistoryError::Disk(error)))?;
-    let has_reserve = files.iter().any(|(file, _)| *file == FileName::Reserve);
     let OpenedStore { mut store, loader, leases, members } =
         open_store(&config, disk, opened.writer, checkpoint)?;
     let applied = checkpoint.map_or(EntryId::default(), |meta| meta.applied);
@@ -193,6 +219,10 @@ pub fn open(
             applied.index
         )));
     }
+    if seeded::is(Bug::RepairDropsEntries) && quarantine::records(disk).is_ok_and(|all| !all.is_empty()) {
+        recovered.entries.clear();
+        recovered.hard_state.commit = applied.index;
+    }
     warnings.extend(recovered.warnings.iter().cloned());
     let newest = newest_conf(&recovered, members)?;
     if let Some(newest) =
@@ -200,10 +230,40 @@ pub fn open(
     {
         store.set_members(ClusterMembers::from_ids(&newest.conf_state, &config.initial_members));
     }
-    let (mut raft, conf_index) = open_raft(&config, &recovered, applied, newest)?;
+    // The WAL alone must be enough to tell the configuration, in case the index is damaged later.
+    recovered.conf_state = newest.as_ref().map(IndexedConfState::encode);
+    let (raft, conf_index) = open_raft(&config, &recovered, applied, newest)?;
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
     // deleted or created before this point.
     store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
+    let state = RestoredState { recovered, raft, conf_index, store, loader, leases };
+    Ok(OpenedReplica { warnings, discarded, ..start(config, disk, state, nonce, now)? })
+}
+
+/// The parts of a replica that have been restored from the data directory.
+struct RestoredState {
+    recovered: Recovered,
+    raft: Raft,
+    /// The index of the newest change that Raft's configuration includes.
+    conf_index: u64,
+    store: WritableStore,
+    loader: pager::Loader,
+    leases: Vec<(LeaseId, Lease)>,
+}
+
+/// Opens the WAL for writing, and builds the replica.
+fn start(
+    config: Config,
+    disk: &mut dyn Disk,
+    state: RestoredState,
+    nonce: u64,
+    now: Instant,
+) -> Result<OpenedReplica, Error> {
+    let RestoredState { recovered, mut raft, conf_index, store, loader, leases } = state;
+    let applied = recovered.boundary;
+    let files = disk.list().map_err(|error| Error::History(history::HistoryError::Disk(error)))?;
+    let has_reserve = files.iter().any(|(file, _)| *file == FileName::Reserve);
+    let repairs = quarantine::records(disk).map_err(Error::Quarantine)?;
     let wal = wal::open(disk, &recovered, config.wal, nonce).map_err(Error::Wal)?;
     if raft.conf_state().voters == [MemberId(config.member)] {
         // No other member can be the leader, so there is no need to wait for an election timeout.
@@ -224,6 +284,7 @@ pub fn open(
         lease_forwarder: LeaseForwarder::new(&config, nonce),
         snapshot_sender: SnapshotSender::new(nonce),
         snapshot_receiver: SnapshotReceiver::new(config.member),
+        repair: Repair::new(&config, repairs, now),
         maintenance: Maintenance::new(&config, applied, has_reserve, nonce, now),
         views: ViewPublisher::default(),
         tokens: Tokens::new(config.token_ttl, recovered.last().index),
@@ -237,9 +298,11 @@ pub fn open(
     replica.queue_committed();
     Ok(OpenedReplica {
         replica,
-        warnings,
+        warnings: Vec::new(),
         is_new: recovered.fresh,
-        discarded,
+        discarded: None,
+        damage: None,
+        was_repaired: false,
         replayed: recovered.entries.len() as u64,
     })
 }

@@ -11,11 +11,14 @@
 //!
 //! A crash before step 3 leaves the old state in effect. After step 3, opening the directory finishes the
 //! installation.
+//!
+//! A quarantined member keeps its log if that contains the snapshot's last entry. In step 1, Raft then logs
+//! only the snapshot's configuration, and that write takes the place of the mark.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft::{LogIndex, LogPosition, Raft};
+use raft::{LogPosition, Raft};
 
 use crate::disk::{FileName, Op, Outcome, Owner, Token};
 use crate::mvcc::history::History;
@@ -120,7 +123,7 @@ impl SnapshotReceiver {
             let _ = raft.step(raft_message);
             return;
         }
-        if meta.index <= raft.commit_index() {
+        if raft.is_snapshot_obsolete(meta.index) {
             // This member already has everything in the snapshot. An earlier acknowledgement may have been
             // lost.
             let _ = raft.step(raft_message);
@@ -150,7 +153,7 @@ impl SnapshotReceiver {
     /// appends, and call [`SnapshotReceiver::on_offered_to_raft`].
     pub fn poll_complete(
         &mut self,
-        commit_index: LogIndex,
+        raft: &Raft,
         durable: LogPosition,
         conf_index: u64,
     ) -> Option<CompleteSnapshot> {
@@ -159,7 +162,7 @@ impl SnapshotReceiver {
             let raft::Payload::Snapshot { meta } = &spool.meta.payload else {
                 unreachable!("a spool is created only from a snapshot message")
             };
-            if spool.stage() == Stage::Receiving && meta.index <= commit_index {
+            if spool.stage() == Stage::Receiving && raft.is_snapshot_obsolete(meta.index) {
                 // Another leader has brought this member up to date from its log.
                 self.abandon();
             }

@@ -8,7 +8,7 @@
 //! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
 //! normal builds (see `raft::seeded`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
@@ -54,6 +54,8 @@ const TRANSFERS_MAX: usize = 2;
 pub struct SnapshotSender {
     /// The followers that need a snapshot and whose transfer has not begun.
     requested: Vec<MemberId>,
+    /// The members of `requested` that asked for the snapshot themselves, to replace a damaged store.
+    damaged: BTreeSet<MemberId>,
     transfers: BTreeMap<MemberId, OutgoingTransfer>,
     last_transfer_id: u64,
     /// The snapshots that were delivered and may still be being installed.
@@ -131,6 +133,15 @@ impl SnapshotSender {
         self.requested.extend(std::iter::from_fn(|| raft.poll_snapshot_request()));
     }
 
+    /// Handles the request of a follower whose store is damaged, unless it is already being served. Raft
+    /// keeps replicating to such a follower during the transfer.
+    pub fn on_request(&mut self, from: MemberId) {
+        if !self.transfers.contains_key(&from) && !self.requested.contains(&from) {
+            self.requested.push(from);
+            self.damaged.insert(from);
+        }
+    }
+
     /// Begins the requested transfers, as far as the limit allows.
     ///
     /// The store must be fully published up to the entry `published`, and that must include the configuration
@@ -174,16 +185,20 @@ impl SnapshotSender {
             term: Term(header.applied.term),
             conf_state: header.members.conf_state.clone(),
         };
-        if !raft.begin_snapshot(to, meta) {
-            return self.abort(to, raft);
-        }
-        // Raft has just queued its snapshot message, which must travel with the chunks instead of on its own.
-        let raft_message = loop {
-            let message = raft.poll_message().expect("Raft has queued a snapshot message");
-            if message.to == to && matches!(message.payload, raft::Payload::Snapshot { .. }) {
-                break message;
+        let is_damaged = self.damaged.remove(&to);
+        let raft_message = if raft.begin_snapshot(to, meta.clone()) {
+            // Raft has just queued its snapshot message, which must travel with the chunks, not on its own.
+            loop {
+                let message = raft.poll_message().expect("Raft has queued a snapshot message");
+                if message.to == to && matches!(message.payload, raft::Payload::Snapshot { .. }) {
+                    break message;
+                }
+                outbox.send_displaced(message);
             }
-            outbox.send_displaced(message);
+        } else if let Some(from) = raft.leader().filter(|_| is_damaged && raft.is_leader()) {
+            raft::Message { from, to, term: raft.term(), payload: raft::Payload::Snapshot { meta } }
+        } else {
+            return self.abort(to, raft);
         };
         self.last_transfer_id += 1;
         self.transfers.insert(to, OutgoingTransfer::new(now, self.last_transfer_id, raft_message, header));

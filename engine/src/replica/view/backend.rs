@@ -29,6 +29,8 @@ pub struct MemberStatus {
     pub is_learner: bool,
     /// Whether authentication is enabled. If so, frontend threads forward every call to the replica thread.
     pub auth_enabled: bool,
+    /// Whether the member's data is damaged. If so, every client request must be rejected.
+    pub is_quarantined: bool,
 }
 
 /// Read access to a member. [`Replica`] implements it on the replica thread, and [`ReadGuard`] on frontend

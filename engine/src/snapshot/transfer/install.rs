@@ -3,6 +3,9 @@
 //! The spool has already written the new history to its own files. Installation builds the index from the
 //! hints in the spool file and writes it to free pages. A meta page is written only after those pages are
 //! durable, and the old state remains intact until then.
+//!
+//! A quarantined index cannot be opened, so the new index is then built in a file of its own, which replaces
+//! the old file once it is durable.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,6 +15,7 @@ use super::chunk::{PREFIX_LEN, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
 use crate::disk::{self, Disk, DiskError, FileName, Op};
 use crate::pager::{self, PagerError};
+use crate::quarantine::{self, StagedIndex};
 use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 
 /// An error installing a Raft snapshot.
@@ -34,8 +38,19 @@ pub enum Error {
     Corrupt(String),
 }
 
-/// Installs the snapshot in the spool file if it is committed and newer than the index, and then removes the
-/// spool file.
+impl Error {
+    /// Returns whether the received files are corrupt or unreadable, so that the snapshot must be discarded.
+    pub fn is_unusable_snapshot(&self) -> bool {
+        match self {
+            Error::Corrupt(_) => true,
+            Error::Disk(error) => error.is_damage(),
+            Error::Index(_) | Error::DiskFull | Error::Store(_) => false,
+        }
+    }
+}
+
+/// Installs the snapshot in the spool file if it is committed and the index is older or quarantined, and then
+/// removes the spool file.
 ///
 /// This function blocks on the disk and must be called before the index is opened. Returns the snapshot's
 /// applied index if it was installed.
@@ -50,6 +65,13 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
     };
     let installed = match committed_header(disk, len)? {
         None => None,
+        Some((header, next_offset)) if quarantine::is_active(disk)? => {
+            let mut staged = StagedIndex::new(disk)?;
+            let opened = pager::open_for_rebuild(&mut staged, limits).map_err(Error::Index)?;
+            build_store(&mut staged, next_offset..len, &header, opened.writer)?;
+            quarantine::finish(disk)?;
+            Some(header.applied.index)
+        }
         Some((header, next_offset)) => {
             let opened = pager::open_for_rebuild(disk, limits).map_err(Error::Index)?;
             let found = CheckpointMeta::from_index(&opened).map_err(Error::Store)?;

@@ -406,6 +406,9 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Method that makes WAL writes durable: dsync writes with O_DSYNC, fdatasync calls fdatasync \
              after each write, and auto chooses by measuring the disk at startup. On file systems other \
              than ext4 and XFS, the server always uses fdatasync."),
+        define("kontiki-scrub-interval", Duration, "24h0m0s", Supported,
+            "Time between two passes of the scrub, which reads the index and the history from disk to find \
+             damage. The first pass starts at most five minutes after startup. 0 disables the scrub."),
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),

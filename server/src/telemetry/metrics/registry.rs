@@ -273,6 +273,14 @@ metrics! {
             "Number of repairs from other members that have completed, by the kind of data that was lost.";
         repair_in_progress: GaugeVec(labels: &["kind"]), "kontiki_repair_in_progress",
             "1 while this member is fetching lost data of this kind from the other members, otherwise 0.";
+        scrub_verified_bytes: IntCounter, "kontiki_scrub_verified_bytes_total",
+            "Number of bytes of the index and the history that the scrub has read from disk and verified.";
+        scrub_progress: OptionalGauge, "kontiki_scrub_progress_ratio",
+            "Estimated part of the current pass of the scrub that is done, from 0 to 1. Omitted between \
+             passes.";
+        scrub_last_completed: OptionalGauge, "kontiki_scrub_last_completed_timestamp_seconds",
+            "Unix time at which a pass of the scrub last completed. Omitted until the first pass since the \
+             member started has completed.";
     }
     "Key-value store" {
         ranges: IntCounter, "etcd_mvcc_range_total",
@@ -387,6 +395,8 @@ impl Metrics {
         self.keys.set(status.keys as f64);
         self.current_revision.set(status.revision.0 as f64);
         self.compact_revision.set(status.compact_revision.0 as f64);
+        self.scrub_progress.set_or_omit(status.scrub.progress_permille.map(|done| f64::from(done) / 1000.0));
+        set_total(&self.scrub_verified_bytes, status.scrub.verified_bytes);
         set_total(&self.compacted_keys, status.compacted_keys);
         set_total(&self.heartbeat_send_failures, status.heartbeats_late);
         self.recovering.set_flag(status.is_recovering);

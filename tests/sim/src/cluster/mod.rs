@@ -93,7 +93,7 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
         world.heal_all()?;
         world.inspect_all()?;
         changes::after_recovery(world);
-        world.decommission_corrupt_nodes();
+        world.forget_corrupt_wals();
     }
     world.checker.stats.membership_changes = world.membership.counts();
     world.checker.stats.leaders = world.consensus.leaders();
@@ -122,7 +122,7 @@ fn inject_fault(world: &mut World) -> Result<(), RunError> {
     if world.is_decommissioned() {
         return Ok(());
     }
-    match world.rng.below(if world.settings().disk_faults { 13 } else { 9 }) {
+    match world.rng.below(if world.settings().disk_faults { 15 } else { 9 }) {
         0 | 1 if world.is_running() => world.kill(),
         2 | 3 if world.is_running() => world.cut_power(),
         0..=4 if !world.is_running() => world.start()?,
@@ -154,6 +154,7 @@ fn inject_fault(world: &mut World) -> Result<(), RunError> {
         11 if !world.is_running() && !world.membership.enabled && !world.has_corrupt_node() => {
             world.corrupt_wal()
         }
+        13 | 14 if !world.membership.enabled && !world.has_corrupt_node() => world.damage_store(),
         _ => world.network.heal(),
     }
     Ok(())

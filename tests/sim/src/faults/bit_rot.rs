@@ -45,7 +45,7 @@ impl Region {
             FileName::Wal(_) => self == Region::Wal,
             FileName::History(_) => self == Region::History,
             FileName::Index => matches!(self, Region::Index | Region::Meta),
-            FileName::WalSpare(_) | FileName::Reserve | FileName::Incoming => false,
+            _ => false,
         }
     }
 }

@@ -194,7 +194,7 @@ impl World {
 
     /// Returns whether every member has published the leader's whole log and has no work left.
     fn is_converged(&self) -> bool {
-        let Some(leader) = self.leader() else { return false };
+        let Some(leader) = self.leader().filter(|leader| !self.is_quarantined(*leader)) else { return false };
         let leader = self.nodes[leader].process.as_ref().expect("the leader is running").replica.raft();
         let agrees = |node: &super::Node| {
             node.process.as_ref().is_some_and(|process| {
@@ -203,6 +203,7 @@ impl World {
                     && raft.last_index() == leader.last_index()
                     && process.replica.published().index == leader.last_index().0
                     && !raft.is_recovering()
+                    && !process.replica.is_quarantined()
                     && !process.replica.has_more_work()
             })
         };
@@ -220,18 +221,25 @@ impl World {
         self.converge()?;
         self.clear_disk_full_alarms()?;
         for node in self.cluster_nodes() {
-            self.select_node(node);
-            // The node may have detected its corruption while other nodes were being inspected.
-            if self.is_decommissioned() {
-                continue;
-            }
-            match self.inspect_node() {
-                // The node detected its corruption and exited during its own inspection.
-                Err(_) if self.nodes[node].decommissioned => {}
-                Err(error) => self.accept_if_injected(error)?,
-                Ok(()) => {}
+            while !self.inspect_unless_damaged(node)? {
+                self.converge()?;
             }
         }
         self.converge()
+    }
+
+    /// Inspects `node`. Returns `false` if it has found damage, so that it must be inspected after its repair.
+    fn inspect_unless_damaged(&mut self, node: usize) -> Result<bool, RunError> {
+        self.select_node(node);
+        if self.is_decommissioned() {
+            return Ok(true);
+        }
+        if !self.is_quarantined(node)
+            && let Err(error) = self.inspect_node()
+            && !self.is_quarantined(node)
+        {
+            self.accept_if_injected(error)?;
+        }
+        Ok(!self.is_quarantined(node))
     }
 }

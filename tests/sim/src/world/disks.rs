@@ -1,9 +1,7 @@
 //! Disk faults of cluster members: stalls, a full disk, I/O errors, and bit rot while the member is stopped.
 //!
 //! A process may exit because of an injected I/O error, and is restarted later. A corrupt WAL must be
-//! repaired from the leader. A member with a corrupt index or history must report the corruption, either at
-//! startup or when it reads the data. The simulator then acts as the operator and decommissions the node, so
-//! that it can be replaced.
+//! repaired from the leader. The `store_damage` module corrupts the index and the history.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -13,6 +11,7 @@ use engine::disk::{Disk, FileName, Op};
 use engine::replica::CallId;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
 
+use super::store_damage::StoreDamage;
 use super::{RunError, World};
 use crate::call::FIRST_MEMBER_ID;
 use crate::coverage::CoveragePoint;
@@ -48,8 +47,6 @@ enum Corruption {
     None,
     /// The WAL is corrupt. The leader repairs it.
     Wal,
-    /// The index or history is corrupt. The member must be replaced.
-    Store,
 }
 
 impl World {
@@ -95,41 +92,17 @@ impl World {
         }
     }
 
-    /// Destroys the disk of `node`. In runs with disk faults, half of the calls instead stop the node and
-    /// flip up to four bits in its index and history.
+    /// Destroys the disk of `node`. In runs with disk faults, half of the calls only damage its store.
     ///
     /// # Panics
     ///
     /// Panics if the disk is destroyed while another lost member has not been removed yet.
     pub fn lose_disk(&mut self, node: usize) {
         self.select_node(node);
-        if !self.settings.disk_faults || self.rng.one_in(2) {
-            return self.mark_lost();
-        }
-        if self.is_running() {
-            self.kill();
-        }
-        for index in 0..1 + self.rng.below(4) {
-            let region = [Region::Index, Region::History][self.rng.below(2) as usize];
-            self.corrupt_store(region, index);
-        }
+        if !self.settings.disk_faults || self.rng.one_in(2) { self.mark_lost() } else { self.damage_store() }
     }
 
-    /// Flips a bit in the index or history of the selected node. If `index` is even, the bit is in or near a
-    /// header.
-    ///
-    /// # Panics
-    ///
-    /// Panics if a process is running on the node.
-    pub fn corrupt_store(&mut self, region: Region, index: u64) {
-        assert!(!self.is_running(), "the process must be stopped before its files are corrupted");
-        self.nodes[self.selected].disk_state.corruption = Corruption::Store;
-        if let Some(location) = bit_rot::pick_bit(self, region, index) {
-            self.flip(location);
-        }
-    }
-
-    fn flip(&mut self, (file, offset, bit): (FileName, u64, u8)) {
+    pub(super) fn flip(&mut self, (file, offset, bit): (FileName, u64, u8)) {
         let (now, node) = (self.now.as_micros(), self.selected);
         self.trace.record(format_args!("{now} node {node} bit {bit} of byte {offset} of {file} flipped\n"));
         self.disk_mut().flip_bit(file, offset, bit);
@@ -137,7 +110,9 @@ impl World {
 
     /// Returns whether any node that is still in service has corrupt files.
     pub fn has_corrupt_node(&self) -> bool {
-        self.nodes.iter().any(|node| node.disk_state.corruption != Corruption::None && !node.decommissioned)
+        self.nodes.iter().filter(|node| !node.decommissioned).any(|node| {
+            node.disk_state.corruption != Corruption::None || node.store_damage != StoreDamage::None
+        })
     }
 
     /// Decides whether `op`, which is about to be submitted, fails.
@@ -156,12 +131,14 @@ impl World {
     /// otherwise.
     ///
     /// A full disk explains a failure to start but not an exit, because a running process must survive a full
-    /// disk. After an accepted error the process is killed, and a node with a corrupt store is
-    /// decommissioned.
+    /// disk. After an accepted error the process is killed. A node with a damaged store is restarted at once.
     pub(super) fn accept_if_injected(&mut self, error: RunError) -> Result<(), RunError> {
         let disk_state = self.nodes[self.selected].disk_state;
-        let has_disk_fault = disk_state.fails_one_in > 0 || disk_state.corruption == Corruption::Store;
-        let is_expected = match error {
+        let has_disk_fault = disk_state.fails_one_in > 0;
+        let is_expected = match &error {
+            RunError::Fatal(fatal) if self.is_injected_damage(fatal) => {
+                return self.restart_for_repair(fatal);
+            }
             RunError::Violation(_) => false,
             RunError::Fatal(_) => has_disk_fault,
             RunError::Open(_) => has_disk_fault || disk_state.is_full,
@@ -173,15 +150,7 @@ impl World {
         if self.is_running() {
             self.kill();
         }
-        let is_corrupt = disk_state.corruption == Corruption::Store;
-        self.record_coverage(if is_corrupt {
-            CoveragePoint::CorruptionDetected
-        } else {
-            CoveragePoint::DiskFailed
-        });
-        if is_corrupt {
-            self.mark_lost();
-        }
+        self.record_coverage(CoveragePoint::DiskFailed);
         Ok(())
     }
 
@@ -207,16 +176,10 @@ impl World {
         }
     }
 
-    /// Decommissions nodes whose index or history was corrupted, even if they have not noticed. Call this
-    /// after the cluster has converged, when corrupt WALs have been repaired.
-    pub fn decommission_corrupt_nodes(&mut self) {
-        for node in 0..self.nodes.len() {
-            let corruption = std::mem::take(&mut self.nodes[node].disk_state.corruption);
-            if corruption == Corruption::Store && !self.nodes[node].decommissioned {
-                self.select_node(node);
-                self.mark_lost();
-            }
-        }
+    /// Forgets which WALs were corrupted. Call this after the cluster has converged, when they have been
+    /// repaired.
+    pub fn forget_corrupt_wals(&mut self) {
+        self.nodes.iter_mut().for_each(|node| node.disk_state.corruption = Corruption::None);
     }
 
     /// Removes the alarms that members raised because their disks were full. The checker only tracks the

@@ -71,7 +71,7 @@ impl World {
         let node = self.selected;
         let stepped = self.step();
         self.select_node(node);
-        if !self.is_running() {
+        if !self.is_running() || self.is_quarantined(node) {
             return Err(RunError::Violation(format!(
                 "the process on node {node} exited during its inspection"
             )));

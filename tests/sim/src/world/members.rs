@@ -169,6 +169,7 @@ impl World {
         self.nodes[node].process.as_ref().is_some_and(|member| {
             let replica = &member.replica;
             !replica.is_removed()
+                && !replica.is_quarantined()
                 && (!self.membership.enabled || replica.members().get(replica.member()).is_some())
         })
     }

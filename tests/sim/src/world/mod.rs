@@ -18,6 +18,7 @@
 //! - `cluster` delivers messages and runs the recovery phase (see [`crate::cluster`]).
 //! - [`members`] handles membership changes.
 //! - `disks` injects disk faults into cluster members.
+//! - `store_damage` corrupts the index and the history, and follows their repair.
 //! - `inspect` reads a member's store and verifies it.
 //! - `coverage_probes` detects coverage points.
 //!
@@ -33,6 +34,7 @@ mod disks;
 mod frontend;
 mod inspect;
 pub mod members;
+mod store_damage;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -145,6 +147,7 @@ struct Node {
     /// pause.
     paused_until: Duration,
     disk_state: disks::DiskState,
+    store_damage: store_damage::StoreDamage,
     /// The last create or rename, which a power cut undoes. Only the seeded bug `SkipDirectorySync` sets it.
     unsynced_name: Option<Op>,
 }
@@ -165,6 +168,7 @@ impl Node {
             decommissioned,
             paused_until,
             disk_state,
+            store_damage: store_damage::StoreDamage::None,
             unsynced_name,
         }
     }
@@ -346,8 +350,9 @@ impl World {
         // Request IDs count up from the nonce. A random value keeps the IDs of different processes apart.
         let nonce = self.rng.next_u64() >> 1;
         let now = self.now();
-        let opened =
-            replica::open::open(config, self.disk_mut(), None, nonce, now).map_err(RunError::Open)?;
+        let opened = replica::open::open_or_repair(config, self.disk_mut(), None, nonce, now)
+            .map_err(RunError::Open)?;
+        self.observe_repair(&opened)?;
         if let Some(error) = opened.discarded {
             // A real server would request the snapshot again. In the simulator a discarded snapshot indicates
             // a bug.
@@ -359,7 +364,9 @@ impl World {
         let has_frontend = self.settings.has_frontend;
         let node = &mut self.nodes[self.selected];
         node.incarnation += 1;
-        let (watches, frontend) = if has_frontend {
+        let (watches, frontend) = if replica.is_quarantined() {
+            (None, None)
+        } else if has_frontend {
             let mut read_view = replica.add_read_view()?.expect("a new replica has no apply in progress");
             let watches = node.watch_clients.connect(now, &read_view.pin());
             (None, Some(Frontend::new(read_view, watches)))

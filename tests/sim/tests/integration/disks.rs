@@ -1,16 +1,14 @@
-//! Scripted cases in which the disks of a three-member cluster stall, fill up or are corrupted.
+//! Scripted cases in which the disks of a three-member cluster stall or fill up.
 //!
-//! Corrupt WALs are covered in `recovering.rs`, and `sim --disk-faults` injects the same faults at random.
+//! Corrupt files are covered in `recovering.rs` and `repair.rs`. `sim --disk-faults` injects the same faults
+//! at random.
 
 use std::time::Duration;
 
-use engine::membership::MemberChange;
 use sim::call::FIRST_MEMBER_ID;
 use sim::cluster;
 use sim::coverage::CoveragePoint;
-use sim::faults::bit_rot::Region;
 use sim::world::World;
-use sim::world::members::member_of;
 
 /// Returns a converged three-member cluster that has served 80 calls.
 fn populated_cluster(seed: u64) -> World {
@@ -129,54 +127,6 @@ fn leadership_is_stable_when_all_disks_are_full() {
         world.heal_all().unwrap();
         world.inspect_all().unwrap();
     }
-}
-
-#[test]
-fn member_with_a_corrupt_index_or_history_reports_it_and_can_be_replaced() {
-    let (mut detected, mut harmless) = (0, 0);
-    for (index, region) in
-        (0..12).flat_map(|index| [(index, Region::Index), (index, Region::History), (index, Region::Meta)])
-    {
-        let mut world = populated_cluster(index);
-        let node = (world.leader().unwrap() + 1) % 3;
-        world.select_node(node);
-        world.kill();
-        // One intact meta page is enough to recover, so flip enough bits to hit both.
-        let flips = if region == Region::Meta { 40 } else { 1 };
-        (0..flips).for_each(|flip| world.corrupt_store(region, index + flip));
-        let case = format!("{region:?} {index}");
-        world.start().unwrap_or_else(|error| panic!("{case}: {error}"));
-        world.allow_calls(20);
-        world.inspect_all().unwrap_or_else(|error| panic!("{case}: {error}"));
-        world.select_node(node);
-        if !world.is_decommissioned() {
-            harmless += 1;
-            continue;
-        }
-        detected += 1;
-        replace(&mut world, node);
-        world.inspect_all().unwrap_or_else(|error| panic!("{case}, replaced: {error}"));
-    }
-    assert!(
-        detected > 5 && harmless > 5,
-        "corruption was detected {detected} times and harmless {harmless} times"
-    );
-}
-
-/// Removes the decommissioned `node` from the cluster, and adds and starts a new member.
-fn replace(world: &mut World, node: usize) {
-    let leader = world.leader().unwrap();
-    let new = world.add_node();
-    for change in [MemberChange::Remove(member_of(node, false).id), MemberChange::Add(member_of(new, false))]
-    {
-        world.select_node(leader);
-        let number = world.request_change(change).unwrap();
-        world.run_until(|world| world.change_response(number).is_some()).unwrap();
-        assert!(world.change_response(number).unwrap().is_ok(), "{:?}", world.change_response(number));
-    }
-    world.membership.lost = None;
-    world.select_node(new);
-    world.start().unwrap();
 }
 
 #[test]

@@ -7,4 +7,5 @@ mod disks;
 mod members;
 mod random_runs;
 mod recovering;
+mod repair;
 mod search;

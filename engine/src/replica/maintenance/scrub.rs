@@ -1,0 +1,175 @@
+//! Reads the history and the index from the disk in the background, to find damage before a client does.
+//!
+//! A *pass* reads every written history chunk and then every index page of the newest checkpoint, one read at
+//! a time. It runs only in iterations that may spend time on maintenance, and at a fraction of reclaim's
+//! rate. Damage is reported as the same [`Fatal`] error that a client's read would have caused. Data that is
+//! written or moved during a pass may be left to the next one.
+
+use std::time::{Duration, Instant};
+
+use super::priority::POLL_INTERVAL;
+use crate::disk::{Op, Outcome, Output, Owner, Token};
+use crate::mvcc::history::HistoryError;
+use crate::mvcc::history::scrub::ScrubExtent;
+use crate::pager::page::PAGE_SIZE;
+use crate::pager::{PagerError, ScrubWindow};
+use crate::replica::{Config, Fatal, WritableStore};
+use crate::types::Seq;
+
+/// The first pass begins this long after the start, unless the interval is shorter. A member that restarts
+/// more often than the interval would otherwise never be scrubbed.
+const FIRST_PASS_DELAY: Duration = Duration::from_secs(300);
+
+/// The scrub reads at reclaim's base rate divided by this, which is 8 MiB per second by default.
+const RATE_DIVISOR: u64 = 8;
+
+/// The delay before a read is repeated that failed for a reason other than damage.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The progress of the scrub since the process started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubStatus {
+    /// The number of bytes that all passes have verified.
+    pub verified_bytes: u64,
+    /// The estimated part of the current pass that is done, from 0 to 1000, or `None` between passes.
+    pub progress_permille: Option<u16>,
+}
+
+/// The place at which a pass continues.
+#[derive(Clone, Copy, Debug)]
+enum Cursor {
+    /// The history chunks that start after this record.
+    History(Seq),
+    /// The index pages from this slot on.
+    Index(u32),
+}
+
+#[derive(Debug)]
+enum Target {
+    History(ScrubExtent),
+    Index(ScrubWindow),
+}
+
+/// The state machine of the scrub.
+#[derive(Debug)]
+pub struct Scrubber {
+    interval: Duration,
+    bytes_per_second: u64,
+    /// When the next pass or the next read of the current pass is due. `None` if the scrub is disabled.
+    due_at: Option<Instant>,
+    /// `None` between passes.
+    cursor: Option<Cursor>,
+    /// The data of the read that is queued or in flight.
+    target: Option<Target>,
+    queued: Option<Op>,
+    last_token_id: u64,
+    passes: u64,
+    verified_bytes: u64,
+    /// The value of `verified_bytes` when the current pass began.
+    verified_before_pass: u64,
+}
+
+impl Scrubber {
+    pub fn new(config: &Config, now: Instant) -> Scrubber {
+        Scrubber {
+            interval: config.scrub_interval.unwrap_or_default(),
+            bytes_per_second: (config.reclaim.bytes_per_second / RATE_DIVISOR).max(1),
+            due_at: config.scrub_interval.map(|interval| now + interval.min(FIRST_PASS_DELAY)),
+            cursor: None,
+            target: None,
+            queued: None,
+            last_token_id: 0,
+            passes: 0,
+            verified_bytes: 0,
+            verified_before_pass: 0,
+        }
+    }
+
+    pub fn passes(&self) -> u64 {
+        self.passes
+    }
+
+    pub fn status(&self, store: &WritableStore) -> ScrubStatus {
+        let progress_permille = self.cursor.map(|_| {
+            let total = store.history().size() + u64::from(store.pages().usage().file) * PAGE_SIZE as u64;
+            ((self.verified_bytes - self.verified_before_pass) * 1000 / total.max(1)).min(1000) as u16
+        });
+        ScrubStatus { verified_bytes: self.verified_bytes, progress_permille }
+    }
+
+    /// Returns when the current pass needs an iteration. Raft's ticks are frequent enough to begin a pass.
+    pub fn next_timeout(&self, now: Instant) -> Option<Instant> {
+        self.cursor.and(self.due_at).map(|due_at| due_at.max(now + POLL_INTERVAL))
+    }
+
+    /// Queues the next read if it is due. Index pages are chosen only while no checkpoint is in progress.
+    pub fn poll(&mut self, now: Instant, store: &WritableStore, is_checkpointing: bool) {
+        if self.target.is_some() || self.due_at.is_none_or(|due_at| now < due_at) {
+            return;
+        }
+        if self.cursor.is_none() {
+            self.verified_before_pass = self.verified_bytes;
+        }
+        let (op, target) = match *self.cursor.get_or_insert(Cursor::History(Seq(0))) {
+            Cursor::History(after) => match store.history().next_scrub_extent(after) {
+                Some(extent) => (extent.read(), Target::History(extent)),
+                None => return self.cursor = Some(Cursor::Index(0)),
+            },
+            Cursor::Index(_) if is_checkpointing => return,
+            Cursor::Index(from) => match store.pages().next_scrub_window(from) {
+                Some(window) => (window.read(), Target::Index(window)),
+                None => {
+                    self.passes += 1;
+                    (self.cursor, self.due_at) = (None, now.checked_add(self.interval));
+                    return;
+                }
+            },
+        };
+        if let Op::Read { len, .. } = op {
+            self.due_at = Some(now + Duration::from_micros(len as u64 * 1_000_000 / self.bytes_per_second));
+        }
+        (self.queued, self.target) = (Some(op), Some(target));
+    }
+
+    pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
+        let op = self.queued.take()?;
+        self.last_token_id += 1;
+        Some((Token { owner: Owner::Scrub, id: self.last_token_id }, op))
+    }
+
+    /// Verifies the result of the read in flight. If the data has moved in the meantime, the result is
+    /// ignored and the pass continues from the same place.
+    pub fn on_disk(&mut self, outcome: Outcome, store: &WritableStore) -> Result<(), Fatal> {
+        let target = self.target.take().expect("a read of the scrub was in flight");
+        let is_current = match &target {
+            Target::History(extent) => store.history().contains_extent(extent),
+            Target::Index(window) => window.is_current(store.pages()),
+        };
+        let data = match (outcome, &target) {
+            _ if !is_current => return Ok(()),
+            (Ok(Output::Data(data)), _) => data,
+            (Ok(Output::Done), _) => unreachable!("a read returned no data"),
+            (Err(error), _) if !error.is_damage() => {
+                self.due_at = self.due_at.map(|due_at| due_at + RETRY_DELAY);
+                return Ok(());
+            }
+            (Err(error), Target::History(_)) => return Err(Fatal::History(HistoryError::Disk(error))),
+            (Err(error), Target::Index(_)) => return Err(Fatal::Index(PagerError::Disk(error))),
+        };
+        self.cursor = Some(match target {
+            Target::History(extent) => {
+                store.history().verify_extent(&extent, &data).map_err(Fatal::History)?;
+                match extent {
+                    ScrubExtent::Finished(info) => Cursor::History(info.first_seq),
+                    ScrubExtent::Active { .. } => Cursor::Index(0),
+                }
+            }
+            Target::Index(window) => {
+                window.verify(&data).map_err(Fatal::Index)?;
+                Cursor::Index(window.end())
+            }
+        });
+        self.verified_bytes += data.len() as u64;
+        Ok(())
+    }
+}

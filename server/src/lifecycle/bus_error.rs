@@ -1,0 +1,29 @@
+//! Turns `SIGBUS` into a message and a failure status.
+//!
+//! The index is read through a memory mapping. If another process truncates the file, the kernel raises
+//! `SIGBUS` at the next access to a lost page, and that access cannot be made to return an error. The next
+//! start finds the file too short, and treats that like any other damage.
+
+use std::io;
+use std::path::Path;
+
+use signal_hook::consts::SIGBUS;
+use signal_hook::low_level;
+
+/// Installs the handler for the rest of the process's life. Its message names `data_dir`.
+pub(super) fn install(data_dir: &Path) -> io::Result<()> {
+    let dir = data_dir.display();
+    let message = format!(
+        "kontiki: exiting after SIGBUS: index.db in {dir} was truncated or became unreadable while it was in \
+         use. Start the member again: a member of a cluster repairs itself from its peers. For a single \
+         member, run `kontiki utl verify {dir}`\n"
+    );
+    let handler = move || {
+        // SAFETY: `message` is valid for its whole length.
+        unsafe { libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len()) };
+        low_level::exit(1)
+    };
+    // SAFETY: The handler calls only `write` and `_exit`, which are async-signal-safe. It does not allocate,
+    // lock or panic.
+    unsafe { low_level::register(SIGBUS, handler) }.map(drop)
+}
