@@ -565,7 +565,7 @@ mod tests {
                 LeaseCheckpoint { id: LeaseId(7), remaining: 600 },
                 LeaseCheckpoint { id: LeaseId(-7), remaining: 0 },
             ]),
-            Write::Auth(AuthRequest::UserAdd("ann", b"hash", false)),
+            Write::Auth(AuthRequest::UserAdd(b"ann", b"hash", false)),
         ]
     }
 

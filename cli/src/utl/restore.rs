@@ -12,7 +12,7 @@ use clap::{ArgAction, Args, value_parser};
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
 use engine::snapshot::bbolt::read::{self, Database};
-use engine::snapshot::bbolt::restore::{self, RestoreTarget};
+use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
 use engine::wal;
 use server::bootstrap;
 use server::config::flags::{Invocation, StartupError};
@@ -117,16 +117,19 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RestoreError> {
     let len = file.metadata().map_err(read_error)?.len();
     let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
     let database = Database::open(&read_at, len, args.skip_hash_check)?;
+    let plan = RestorePlan::new(&database, args.bump_revision)?;
+    for warning in plan.warnings() {
+        eprintln!("warning: {warning}");
+    }
 
     let target = RestoreTarget {
         identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
         initial_members: identity.initial_members.clone(),
-        bump: args.bump_revision,
     };
     let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
     let mut disk = FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?;
     let nonce = u64::from_le_bytes(server::lifecycle::random());
-    let state = restore::restore(&database, &target, &mut disk, nonce)
+    let state = restore::restore(&plan, &target, &mut disk, nonce)
         .map_err(|error| RestoreError::Incomplete { data_dir: config.data_dir.clone(), error })?;
     dir.end_restoring()?;
     Ok(format!(

@@ -16,7 +16,7 @@ pub enum AuthResponse {
     /// The random prefix of a new token, and the name of the authenticated user.
     Token(String, String),
     /// A list of user names or role names.
-    Names(Vec<String>),
+    Names(Vec<Vec<u8>>),
     /// The permissions of a role.
     Permissions(Vec<Permission>),
 }
@@ -28,7 +28,7 @@ pub enum InvalidatedTokens {
     #[default]
     None,
     /// All tokens of the named user are invalidated.
-    User(String),
+    User(Vec<u8>),
     /// All tokens are invalidated.
     All,
 }
@@ -56,7 +56,7 @@ impl Auth {
         use AuthRequest::*;
         match request {
             Authenticate(..) => {}
-            UserGet(name) if matches!(principal, Principal::User(caller, _) if caller == *name) => {}
+            UserGet(name) if matches!(principal, Principal::User(user, _) if user.as_bytes() == *name) => {}
             RoleGet(role) if self.principal_has_role(principal, role) => {}
             _ => self.check_admin(principal)?,
         }
@@ -99,16 +99,16 @@ impl Auth {
         if !self.enabled {
             return Err(ApiError::AuthNotEnabled);
         }
-        let user = self.users.get(name).ok_or(ApiError::AuthFailed)?;
+        let user = self.users.get(name.as_bytes()).ok_or(ApiError::AuthFailed)?;
         if user.no_password { Err(ApiError::NoPasswordUser) } else { Ok(&user.password) }
     }
 
-    fn principal_has_role(&self, principal: Principal<'_>, role: &str) -> bool {
+    fn principal_has_role(&self, principal: Principal<'_>, role: &[u8]) -> bool {
         let Principal::User(name, _) = principal else { return false };
-        self.users.get(name).is_some_and(|user| user.has_role(role))
+        self.users.get(name.as_bytes()).is_some_and(|user| user.has_role(role))
     }
 
-    fn user(&self, name: &str) -> Result<&User, ApiError> {
+    fn user(&self, name: &[u8]) -> Result<&User, ApiError> {
         self.users.get(name).ok_or(ApiError::UserNotFound)
     }
 
@@ -132,7 +132,7 @@ impl Auth {
                 }
                 return Ok(invalidated);
             }
-            UserAdd("", ..) => return Err(ApiError::UserEmpty),
+            UserAdd([], ..) => return Err(ApiError::UserEmpty),
             UserAdd(name, ..) if self.users.contains_key(name) => return Err(ApiError::UserExists),
             UserAdd(name, password, no_password) => {
                 let password = if no_password { Vec::new() } else { password.to_vec() };
@@ -154,7 +154,7 @@ impl Auth {
                 if !role_exists {
                     return Err(ApiError::RoleNotFound);
                 }
-                if let Err(position) = user.roles.binary_search_by(|held| held.as_str().cmp(role)) {
+                if let Err(position) = user.roles.binary_search_by(|held| held.as_slice().cmp(role)) {
                     user.roles.insert(position, role.to_owned());
                 }
             }
@@ -164,7 +164,7 @@ impl Auth {
                 let held = user.roles.iter().position(|held| held == role);
                 user.roles.remove(held.ok_or(ApiError::RoleNotGranted)?);
             }
-            RoleAdd("") => return Err(ApiError::RoleEmpty),
+            RoleAdd([]) => return Err(ApiError::RoleEmpty),
             RoleAdd(name) if self.roles.contains_key(name) => return Err(ApiError::RoleExists),
             RoleAdd(name) => drop(self.roles.insert(name.to_owned(), Role::default())),
             RoleDelete(name) => {
@@ -204,11 +204,11 @@ impl Auth {
         if self.enabled && is_root { Err(ApiError::InvalidAuthManagement) } else { Ok(()) }
     }
 
-    fn user_mut(&mut self, name: &str) -> Result<&mut User, ApiError> {
+    fn user_mut(&mut self, name: &[u8]) -> Result<&mut User, ApiError> {
         self.users.get_mut(name).ok_or(ApiError::UserNotFound)
     }
 
-    fn role_mut(&mut self, name: &str) -> Result<&mut Role, ApiError> {
+    fn role_mut(&mut self, name: &[u8]) -> Result<&mut Role, ApiError> {
         self.roles.get_mut(name).ok_or(ApiError::RoleNotFound)
     }
 }

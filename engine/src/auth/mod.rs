@@ -6,6 +6,9 @@
 //! Reads are authorized by the member that serves them. Password hashing and verification happen outside this
 //! crate, and each member keeps its own table of [`tokens`].
 //!
+//! The names of users and roles are byte strings, because etcd 3.6 does not require them to be UTF-8. A user
+//! needs a UTF-8 name only in order to authenticate.
+//!
 //! Every change to users or roles increments the *auth revision*. A [`Principal`] carries the auth revision
 //! at which it was authenticated. If that is older than the current one, access to keys fails with
 //! [`ApiError::AuthOldRevision`] and the client retries.
@@ -26,7 +29,7 @@ pub use change::{AuthResponse, InvalidatedTokens};
 pub use request::AuthRequest;
 
 /// The name of the administrative user and of the role that grants all permissions.
-pub const ROOT: &str = "root";
+pub const ROOT: &[u8] = b"root";
 
 /// A user account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,7 +39,7 @@ pub struct User {
     /// Whether the user was created without a password and can only authenticate with a client certificate.
     pub no_password: bool,
     /// The names of the user's roles, sorted.
-    pub roles: Vec<String>,
+    pub roles: Vec<Vec<u8>>,
 }
 
 /// A set of permissions that can be granted to users.
@@ -66,9 +69,9 @@ pub struct Auth {
     /// authentication is disabled.
     pub revision: u64,
     /// The users, by name.
-    pub users: BTreeMap<String, User>,
+    pub users: BTreeMap<Vec<u8>, User>,
     /// The roles, by name.
-    pub roles: BTreeMap<String, Role>,
+    pub roles: BTreeMap<Vec<u8>, Role>,
 }
 
 impl Default for Auth {
@@ -93,7 +96,7 @@ impl Auth {
         match principal {
             Principal::Member => Ok(()),
             Principal::Anonymous => Err(ApiError::UserEmpty),
-            Principal::User(name, _) => match self.users.get(name) {
+            Principal::User(name, _) => match self.users.get(name.as_bytes()) {
                 Some(user) if user.has_role(ROOT) => Ok(()),
                 Some(_) => Err(ApiError::PermissionDenied),
                 None => Err(ApiError::UserNotFound),
@@ -145,7 +148,7 @@ impl Auth {
             Principal::User(name, _) => name,
         };
         self.check_revision(principal)?;
-        let user = self.users.get(name).ok_or(ApiError::PermissionDenied)?;
+        let user = self.users.get(name.as_bytes()).ok_or(ApiError::PermissionDenied)?;
         if user.has_role(ROOT) {
             return Ok(());
         }
@@ -167,8 +170,8 @@ impl Auth {
 
 impl User {
     /// Returns whether the user has been granted `role`.
-    pub fn has_role(&self, role: &str) -> bool {
-        self.roles.binary_search_by(|held| held.as_str().cmp(role)).is_ok()
+    pub fn has_role(&self, role: &[u8]) -> bool {
+        self.roles.binary_search_by(|held| held.as_slice().cmp(role)).is_ok()
     }
 }
 

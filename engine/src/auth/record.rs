@@ -17,10 +17,10 @@ use crate::mvcc::wire::{put_bytes_field, put_int_field, put_varint, read_varint}
 const STATE: u8 = b's';
 
 /// The first byte of the key of a user's row.
-pub const USER: u8 = b'u';
+const USER: u8 = b'u';
 
 /// The first byte of the key of a role's row.
-pub const ROLE: u8 = b'r';
+const ROLE: u8 = b'r';
 
 /// An encoded row: its key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
@@ -31,9 +31,9 @@ pub enum AuthRow {
     /// Whether authentication is enabled, and the auth revision.
     State(bool, u64),
     /// A user and its name.
-    User(String, User),
+    User(Vec<u8>, User),
     /// A role and its name.
-    Role(String, Role),
+    Role(Vec<u8>, Role),
 }
 
 impl Auth {
@@ -57,7 +57,7 @@ impl Auth {
             let state = [&[u8::from(self.enabled)][..], &self.revision.to_be_bytes()].concat();
             rows.push((vec![STATE], state));
         }
-        let key = |table, name: &str| [&[table], name.as_bytes()].concat();
+        let key = |table, name: &[u8]| [&[table], name].concat();
         rows.extend(self.users.iter().map(|(name, user)| (key(USER, name), encode_user(name, user))));
         rows.extend(self.roles.iter().map(|(name, role)| (key(ROLE, name), encode_role(name, role))));
         rows
@@ -67,25 +67,25 @@ impl Auth {
 /// Decodes a row of the auth table. Returns `None` if it is malformed.
 pub fn parse_row(key: &[u8], value: &[u8]) -> Option<AuthRow> {
     let (&table, name) = key.split_first()?;
-    let name = std::str::from_utf8(name).ok()?.to_owned();
+    let name = name.to_vec();
     Some(match table {
         STATE => {
             let (&enabled, revision) = value.split_first()?;
             AuthRow::State(enabled == 1, u64::from_be_bytes(revision.try_into().ok()?))
         }
         USER => AuthRow::User(name, parse_user(value)?),
-        ROLE => AuthRow::Role(name, parse_role(value)?),
+        ROLE => AuthRow::Role(name, parse_role(value).filter(|(_, unknown)| *unknown == 0)?.0),
         _ => return None,
     })
 }
 
 /// Encodes an `authpb.User`. Its field numbers are name 1, password 2, roles 3 and options 4, in which
 /// `no_password` is field 1.
-pub fn encode_user(name: &str, user: &User) -> Vec<u8> {
+pub fn encode_user(name: &[u8], user: &User) -> Vec<u8> {
     let mut out = Vec::new();
-    put_bytes_field(&mut out, 1, name.as_bytes());
+    put_bytes_field(&mut out, 1, name);
     put_bytes_field(&mut out, 2, &user.password);
-    user.roles.iter().for_each(|role| put_message(&mut out, 3, role.as_bytes()));
+    user.roles.iter().for_each(|role| put_message(&mut out, 3, role));
     let mut options = Vec::new();
     put_int_field(&mut options, 1, i64::from(user.no_password));
     put_message(&mut out, 4, &options);
@@ -94,9 +94,9 @@ pub fn encode_user(name: &str, user: &User) -> Vec<u8> {
 
 /// Encodes an `authpb.Role`. Its field numbers are name 1 and permissions 2. A permission has type 1, key 2
 /// and `range_end` 3.
-pub fn encode_role(name: &str, role: &Role) -> Vec<u8> {
+pub fn encode_role(name: &[u8], role: &Role) -> Vec<u8> {
     let mut out = Vec::new();
-    put_bytes_field(&mut out, 1, name.as_bytes());
+    put_bytes_field(&mut out, 1, name);
     for Permission { access, key, range_end } in &role.permissions {
         let mut permission = Vec::new();
         put_int_field(&mut permission, 1, *access as i64);
@@ -139,41 +139,56 @@ fn for_each_field<'a>(mut bytes: &'a [u8], mut visit: impl FnMut(u8, Field<'a>) 
     Some(())
 }
 
-fn parse_user(bytes: &[u8]) -> Option<User> {
+/// Decodes an `authpb.User`. Returns `None` if it is malformed.
+pub fn parse_user(bytes: &[u8]) -> Option<User> {
     let mut user = User::default();
     for_each_field(bytes, |number, field| {
         match (number, field) {
             (1, Field::Bytes(_)) => {}
             (2, Field::Bytes(password)) => user.password = password.to_vec(),
-            (3, Field::Bytes(role)) => user.roles.push(std::str::from_utf8(role).ok()?.to_owned()),
-            (4, Field::Bytes(options)) => user.no_password = !options.is_empty(),
+            (3, Field::Bytes(role)) => user.roles.push(role.to_vec()),
+            // etcd keeps the unknown fields that a client sent in the options, and stores them last.
+            (4, Field::Bytes(options)) => user.no_password = options.starts_with(&[1 << 3, 1]),
             _ => return None,
         }
         Some(())
     })?;
+    user.roles.sort();
+    user.roles.dedup();
     Some(user)
 }
 
-fn parse_role(bytes: &[u8]) -> Option<Role> {
-    let mut role = Role::default();
+/// Decodes an `authpb.Role`. Returns `None` if it is malformed.
+///
+/// etcd also stores permissions of an unknown type, which allow nothing. They are left out, and the second
+/// value is their number.
+pub fn parse_role(bytes: &[u8]) -> Option<(Role, usize)> {
+    let (mut role, mut unknown) = (Role::default(), 0);
     for_each_field(bytes, |number, field| {
         match (number, field) {
             (1, Field::Bytes(_)) => {}
-            (2, Field::Bytes(permission)) => role.permissions.push(parse_permission(permission)?),
+            (2, Field::Bytes(permission)) => {
+                let (access, key, range_end) = parse_permission(permission)?;
+                match u8::try_from(access).ok().and_then(Access::from_number) {
+                    Some(access) => role.permissions.push(Permission { access, key, range_end }),
+                    None => unknown += 1,
+                }
+            }
             _ => return None,
         }
         Some(())
     })?;
-    Some(role)
+    Some((role, unknown))
 }
 
-fn parse_permission(bytes: &[u8]) -> Option<Permission> {
-    let mut permission = Permission { access: Access::Read, key: Vec::new(), range_end: Vec::new() };
+/// Decodes an `authpb.Permission` into its type, key and range end.
+fn parse_permission(bytes: &[u8]) -> Option<(u64, Vec<u8>, Vec<u8>)> {
+    let mut permission = (0, Vec::new(), Vec::new());
     for_each_field(bytes, |number, field| {
         match (number, field) {
-            (1, Field::Int(access)) => permission.access = Access::from_number(u8::try_from(access).ok()?)?,
-            (2, Field::Bytes(key)) => permission.key = key.to_vec(),
-            (3, Field::Bytes(range_end)) => permission.range_end = range_end.to_vec(),
+            (1, Field::Int(access)) => permission.0 = access,
+            (2, Field::Bytes(key)) => permission.1 = key.to_vec(),
+            (3, Field::Bytes(range_end)) => permission.2 = range_end.to_vec(),
             _ => return None,
         }
         Some(())

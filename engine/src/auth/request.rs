@@ -15,31 +15,31 @@ pub enum AuthRequest<'a> {
     /// which the password was verified. The request fails if the user's hash has changed since then.
     Authenticate(&'a str, &'a str, &'a [u8]),
     /// Adds a user. The fields are the name, the password hash and the `no_password` option.
-    UserAdd(&'a str, &'a [u8], bool),
+    UserAdd(&'a [u8], &'a [u8], bool),
     /// Returns the roles of the named user.
-    UserGet(&'a str),
+    UserGet(&'a [u8]),
     /// Lists the names of all users.
     UserList,
     /// Deletes the named user.
-    UserDelete(&'a str),
+    UserDelete(&'a [u8]),
     /// Changes a password. The fields are the user name and the new password hash.
-    UserChangePassword(&'a str, &'a [u8]),
+    UserChangePassword(&'a [u8], &'a [u8]),
     /// Grants a role to a user. The fields are the user name and the role name.
-    UserGrantRole(&'a str, &'a str),
+    UserGrantRole(&'a [u8], &'a [u8]),
     /// Revokes a role from a user. The fields are the user name and the role name.
-    UserRevokeRole(&'a str, &'a str),
+    UserRevokeRole(&'a [u8], &'a [u8]),
     /// Adds a role with this name.
-    RoleAdd(&'a str),
+    RoleAdd(&'a [u8]),
     /// Returns the permissions of the named role.
-    RoleGet(&'a str),
+    RoleGet(&'a [u8]),
     /// Lists the names of all roles.
     RoleList,
     /// Deletes the named role and revokes it from all users.
-    RoleDelete(&'a str),
+    RoleDelete(&'a [u8]),
     /// Grants a permission to the named role. The permission is `None` if the client omitted it.
-    RoleGrant(&'a str, Option<Permission>),
+    RoleGrant(&'a [u8], Option<Permission>),
     /// Revokes a permission. The fields are the role name and the permission's exact `key` and `range_end`.
-    RoleRevoke(&'a str, &'a [u8], &'a [u8]),
+    RoleRevoke(&'a [u8], &'a [u8], &'a [u8]),
 }
 
 /// The uniform shape in which a [`command`](crate::command) stores a request: a tag for the variant, three
@@ -61,24 +61,22 @@ impl<'a> AuthRequest<'a> {
             Authenticate(name, token_prefix, hash) => {
                 (3, [name.as_bytes(), token_prefix.as_bytes(), hash], 0)
             }
-            UserAdd(name, password, no_password) => {
-                (4, [name.as_bytes(), password, empty], u8::from(*no_password))
-            }
-            UserGet(name) => (5, [name.as_bytes(), empty, empty], 0),
+            UserAdd(name, password, no_password) => (4, [name, password, empty], u8::from(*no_password)),
+            UserGet(name) => (5, [name, empty, empty], 0),
             UserList => (6, [empty; 3], 0),
-            UserDelete(name) => (7, [name.as_bytes(), empty, empty], 0),
-            UserChangePassword(name, password) => (8, [name.as_bytes(), password, empty], 0),
-            UserGrantRole(name, role) => (9, [name.as_bytes(), role.as_bytes(), empty], 0),
-            UserRevokeRole(name, role) => (10, [name.as_bytes(), role.as_bytes(), empty], 0),
-            RoleAdd(name) => (11, [name.as_bytes(), empty, empty], 0),
-            RoleGet(name) => (12, [name.as_bytes(), empty, empty], 0),
+            UserDelete(name) => (7, [name, empty, empty], 0),
+            UserChangePassword(name, password) => (8, [name, password, empty], 0),
+            UserGrantRole(name, role) => (9, [name, role, empty], 0),
+            UserRevokeRole(name, role) => (10, [name, role, empty], 0),
+            RoleAdd(name) => (11, [name, empty, empty], 0),
+            RoleGet(name) => (12, [name, empty, empty], 0),
             RoleList => (13, [empty; 3], 0),
-            RoleDelete(name) => (14, [name.as_bytes(), empty, empty], 0),
-            RoleGrant(name, None) => (15, [name.as_bytes(), empty, empty], NO_PERMISSION),
+            RoleDelete(name) => (14, [name, empty, empty], 0),
+            RoleGrant(name, None) => (15, [name, empty, empty], NO_PERMISSION),
             RoleGrant(name, Some(Permission { access, key, range_end })) => {
-                (15, [name.as_bytes(), key, range_end], *access as u8)
+                (15, [name, key, range_end], *access as u8)
             }
-            RoleRevoke(name, key, range_end) => (16, [name.as_bytes(), key, range_end], 0),
+            RoleRevoke(name, key, range_end) => (16, [name, key, range_end], 0),
         }
     }
 
@@ -86,20 +84,18 @@ impl<'a> AuthRequest<'a> {
     pub fn from_parts((kind, fields, number): AuthRequestParts<'a>) -> Option<AuthRequest<'a>> {
         use AuthRequest::*;
         let [name, second, third] = fields;
-        let name = std::str::from_utf8(name).ok()?;
-        let second_as_str = || std::str::from_utf8(second).ok();
         let request = match kind {
             0 => Enable,
             1 => Disable,
             2 => Status,
-            3 => Authenticate(name, second_as_str()?, third),
+            3 => Authenticate(str::from_utf8(name).ok()?, str::from_utf8(second).ok()?, third),
             4 => UserAdd(name, second, number == 1),
             5 => UserGet(name),
             6 => UserList,
             7 => UserDelete(name),
             8 => UserChangePassword(name, second),
-            9 => UserGrantRole(name, second_as_str()?),
-            10 => UserRevokeRole(name, second_as_str()?),
+            9 => UserGrantRole(name, second),
+            10 => UserRevokeRole(name, second),
             11 => RoleAdd(name),
             12 => RoleGet(name),
             13 => RoleList,

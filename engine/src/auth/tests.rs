@@ -27,15 +27,15 @@ pub(crate) fn enabled() -> Auth {
     state_after(&[
         UserAdd(ROOT, b"hash", false),
         UserGrantRole(ROOT, ROOT),
-        UserAdd("ann", b"", true),
-        RoleAdd("some"),
-        RoleAdd("rest"),
-        RoleGrant("some", permission(Access::Read, "a", "b")),
-        RoleGrant("some", permission(Access::ReadWrite, "b", "")),
-        RoleGrant("some", permission(Access::Read, "b\0", "c")),
-        RoleGrant("rest", permission(Access::ReadWrite, "x", "\0")),
-        UserGrantRole("ann", "some"),
-        UserGrantRole("ann", "rest"),
+        UserAdd(b"ann", b"", true),
+        RoleAdd(b"some"),
+        RoleAdd(b"rest"),
+        RoleGrant(b"some", permission(Access::Read, "a", "b")),
+        RoleGrant(b"some", permission(Access::ReadWrite, "b", "")),
+        RoleGrant(b"some", permission(Access::Read, "b\0", "c")),
+        RoleGrant(b"rest", permission(Access::ReadWrite, "x", "\0")),
+        UserGrantRole(b"ann", b"some"),
+        UserGrantRole(b"ann", b"rest"),
         Enable,
     ])
 }
@@ -52,7 +52,7 @@ fn permissions_of_all_roles_are_combined() {
             expected,
             "{access:?} {key:?} {end:?}"
         );
-        assert_eq!(auth.check(Principal::User(ROOT, 12), access, keys), Ok(()));
+        assert_eq!(auth.check(Principal::User("root", 12), access, keys), Ok(()));
     };
     check(Access::Read, "a", "c", true);
     check(Access::Read, "a", "c\0", false);
@@ -90,55 +90,58 @@ fn invalid_requests_get_etcds_errors() {
     let check = |auth: &Auth, principal, request: AuthRequest<'_>, expected: ApiError| {
         assert_eq!(auth.execute(principal, &request).unwrap_err(), expected, "{request:?}");
     };
-    let (off, on) = (state_after(&[UserAdd(ROOT, b"", false), RoleAdd("r")]), enabled());
+    let (off, on) = (state_after(&[UserAdd(ROOT, b"", false), RoleAdd(b"r")]), enabled());
     check(&Auth::default(), Principal::Anonymous, Enable, ApiError::RootUserNotExist);
     check(&off, Principal::Anonymous, Enable, ApiError::RootRoleNotExist);
     check(&off, Principal::Anonymous, UserAdd(ROOT, b"", false), ApiError::UserExists);
-    check(&off, Principal::Anonymous, UserAdd("", b"", false), ApiError::UserEmpty);
-    check(&off, Principal::Anonymous, UserGrantRole("x", "r"), ApiError::UserNotFound);
-    check(&off, Principal::Anonymous, UserGrantRole(ROOT, "x"), ApiError::RoleNotFound);
-    check(&off, Principal::Anonymous, UserRevokeRole(ROOT, "r"), ApiError::RoleNotGranted);
-    check(&off, Principal::Anonymous, RoleGrant("r", None), ApiError::PermissionNotGiven);
+    check(&off, Principal::Anonymous, UserAdd(b"", b"", false), ApiError::UserEmpty);
+    check(&off, Principal::Anonymous, UserGrantRole(b"x", b"r"), ApiError::UserNotFound);
+    check(&off, Principal::Anonymous, UserGrantRole(ROOT, b"x"), ApiError::RoleNotFound);
+    check(&off, Principal::Anonymous, UserRevokeRole(ROOT, b"r"), ApiError::RoleNotGranted);
+    check(&off, Principal::Anonymous, RoleGrant(b"r", None), ApiError::PermissionNotGiven);
     check(
         &off,
         Principal::Anonymous,
-        RoleGrant("r", permission(Access::Read, "b", "a")),
+        RoleGrant(b"r", permission(Access::Read, "b", "a")),
         ApiError::InvalidAuthManagement,
     );
     check(
         &off,
         Principal::Anonymous,
-        RoleGrant("r", permission(Access::Read, "", "")),
+        RoleGrant(b"r", permission(Access::Read, "", "")),
         ApiError::InvalidAuthManagement,
     );
-    check(&off, Principal::Anonymous, RoleRevoke("r", b"a", b""), ApiError::PermissionNotGranted);
+    check(&off, Principal::Anonymous, RoleRevoke(b"r", b"a", b""), ApiError::PermissionNotGranted);
     check(&off, Principal::Anonymous, RoleGet(ROOT), ApiError::RoleNotFound);
-    check(&off, Principal::Anonymous, Authenticate(ROOT, "", b""), ApiError::AuthNotEnabled);
+    check(&off, Principal::Anonymous, Authenticate("root", "", b""), ApiError::AuthNotEnabled);
     check(&on, Principal::Anonymous, Status, ApiError::UserEmpty);
     check(&on, Principal::User("ann", 12), UserList, ApiError::PermissionDenied);
     check(&on, Principal::User("ann", 12), UserGet(ROOT), ApiError::PermissionDenied);
-    check(&on, Principal::User("ann", 12), RoleGet("other"), ApiError::PermissionDenied);
+    check(&on, Principal::User("ann", 12), RoleGet(b"other"), ApiError::PermissionDenied);
     check(&on, Principal::Member, UserDelete(ROOT), ApiError::InvalidAuthManagement);
     check(&on, Principal::Member, RoleDelete(ROOT), ApiError::InvalidAuthManagement);
     check(&on, Principal::Member, UserRevokeRole(ROOT, ROOT), ApiError::InvalidAuthManagement);
     check(&on, Principal::Anonymous, Authenticate("ann", "", b""), ApiError::NoPasswordUser);
     check(&on, Principal::Anonymous, Authenticate("eve", "", b""), ApiError::AuthFailed);
-    check(&on, Principal::Anonymous, Authenticate(ROOT, "", b"an older hash"), ApiError::AuthFailed);
-    assert!(on.execute(Principal::Anonymous, &Authenticate(ROOT, "letters", b"hash")).is_ok());
-    assert!(on.execute(Principal::User("ann", 12), &UserGet("ann")).is_ok());
-    assert!(on.execute(Principal::User("ann", 12), &RoleGet("some")).is_ok());
+    check(&on, Principal::Anonymous, Authenticate("root", "", b"an older hash"), ApiError::AuthFailed);
+    assert!(on.execute(Principal::Anonymous, &Authenticate("root", "letters", b"hash")).is_ok());
+    assert!(on.execute(Principal::User("ann", 12), &UserGet(b"ann")).is_ok());
+    assert!(on.execute(Principal::User("ann", 12), &RoleGet(b"some")).is_ok());
 }
 
 #[test]
 fn only_changes_increment_the_auth_revision() {
     use AuthRequest::*;
     let auth = enabled();
-    let same = [Enable, Status, UserList, UserGrantRole("ann", "some"), RoleGet("some")];
+    let same = [Enable, Status, UserList, UserGrantRole(b"ann", b"some"), RoleGet(b"some")];
     assert!(same.iter().all(|request| auth.execute(Principal::Member, request).unwrap().1.is_none()));
     let (_, new_state, invalidated) = auth.execute(Principal::Member, &Disable).unwrap();
     assert_eq!((new_state.unwrap().revision, invalidated), (13, InvalidatedTokens::All));
-    let (_, new_state, invalidated) = auth.execute(Principal::Member, &RoleDelete("some")).unwrap();
-    assert_eq!((new_state.unwrap().users["ann"].roles.len(), invalidated), (1, InvalidatedTokens::None));
+    let (_, new_state, invalidated) = auth.execute(Principal::Member, &RoleDelete(b"some")).unwrap();
+    assert_eq!(
+        (new_state.unwrap().users[&b"ann"[..]].roles.len(), invalidated),
+        (1, InvalidatedTokens::None)
+    );
 }
 
 #[test]
@@ -148,9 +151,9 @@ fn rows_and_requests_round_trip() {
     assert_eq!(Auth::from_rows(rows.collect()), auth);
     assert_eq!(Auth::default().rows(), []);
     for request in [
-        AuthRequest::UserAdd("ann", b"hash", true),
-        AuthRequest::RoleGrant("some", permission(Access::Write, "a", "b")),
-        AuthRequest::RoleGrant("some", None),
+        AuthRequest::UserAdd(b"ann", b"hash", true),
+        AuthRequest::RoleGrant(b"some", permission(Access::Write, "a", "b")),
+        AuthRequest::RoleGrant(b"some", None),
         AuthRequest::Enable,
     ] {
         assert_eq!(AuthRequest::from_parts(request.to_parts()), Some(request.clone()));
@@ -182,9 +185,9 @@ fn token_expires_unless_it_is_used() {
 #[test]
 fn role_cannot_exceed_the_row_size_limit() {
     let long = "k".repeat(1 << 20);
-    let mut auth = state_after(&[AuthRequest::RoleAdd("all")]);
+    let mut auth = state_after(&[AuthRequest::RoleAdd(b"all")]);
     let rejected = (0..20).find_map(|number| {
-        let grant = AuthRequest::RoleGrant("all", permission(Access::Read, &format!("{number}{long}"), ""));
+        let grant = AuthRequest::RoleGrant(b"all", permission(Access::Read, &format!("{number}{long}"), ""));
         match auth.execute(Principal::Member, &grant) {
             Ok((_, changed, _)) => auth = changed.expect("a new permission changes the state"),
             Err(error) => return Some((number, error)),
@@ -193,6 +196,6 @@ fn role_cannot_exceed_the_row_size_limit() {
     });
     assert_eq!(rejected, Some((15, ApiError::RequestTooLarge)));
     let first = format!("0{long}");
-    let revoke = AuthRequest::RoleRevoke("all", first.as_bytes(), b"");
+    let revoke = AuthRequest::RoleRevoke(b"all", first.as_bytes(), b"");
     assert!(auth.execute(Principal::Member, &revoke).is_ok(), "a full role must still allow revocation");
 }

@@ -61,7 +61,7 @@ impl Tokens {
     pub fn invalidate(&mut self, invalidated: &InvalidatedTokens) {
         match invalidated {
             InvalidatedTokens::None => {}
-            InvalidatedTokens::User(name) => self.by_text.retain(|_, token| token.user != *name),
+            InvalidatedTokens::User(name) => self.by_text.retain(|_, token| token.user.as_bytes() != name),
             InvalidatedTokens::All => self.by_text.clear(),
         }
     }

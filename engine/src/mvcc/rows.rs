@@ -6,6 +6,10 @@
 //! to C that are still the newest of their key. The exact rule for the versions up to C depends on the
 //! [`RowPurpose`]. etcd's rules are in `server/storage/mvcc/hash.go` and `kvstore_compaction.go`.
 //!
+//! A restore with `--bump-revision` adds one more row, the *bump row*, which has the new revision and an empty
+//! value. etcd treats it as a version of a key with an empty name, which no request can read or delete, so it
+//! stays until the next bump replaces it. Kontiki stores only its revision, and the scan inserts the row.
+//!
 //! The scan is incremental, and is unaffected by concurrent writes, compactions and evictions. It requires
 //! only that the reclaim watermark stays at or below [`BucketScan::pin`].
 
@@ -86,6 +90,10 @@ impl std::ops::Deref for RowKey {
 }
 
 impl<'a> BucketRow<'a> {
+    fn bump(revision: Revision) -> BucketRow<'a> {
+        BucketRow { key: RowKey::new(revision, 0, false), value: &[] }
+    }
+
     fn of(record: &Record<'a>) -> BucketRow<'a> {
         let tombstone = record.is_tombstone();
         let value = match tombstone {
@@ -108,6 +116,8 @@ pub struct BucketScan {
     bounds: Option<Bounds>,
     /// The first record that has not been visited.
     next: Seq,
+    /// Whether the bump row has been visited.
+    is_past_bump: bool,
 }
 
 /// The positions of C and R in the history, and the versions up to C that become rows.
@@ -118,12 +128,14 @@ struct Bounds {
     /// The last record of revision R.
     last: Seq,
     live_set: LiveSet,
+    /// The revision of the bump row, if there is one up to R.
+    bumped: Option<Revision>,
 }
 
 impl BucketScan {
     /// Starts a scan of the rows up to `revision` in a store that was compacted at `compacted`.
     pub fn new(purpose: RowPurpose, compacted: Revision, revision: Revision) -> BucketScan {
-        BucketScan { purpose, compacted, revision, bounds: None, next: Seq(1) }
+        BucketScan { purpose, compacted, revision, bounds: None, next: Seq(1), is_past_bump: false }
     }
 
     /// Returns the revision that the reclaim watermark must not exceed while the scan runs.
@@ -139,7 +151,7 @@ impl BucketScan {
     /// Restarts the scan at the first row. The set of old versions is kept, so the index is not scanned
     /// again.
     pub fn rewind(&mut self) {
-        self.next = Seq(1);
+        (self.next, self.is_past_bump) = (Seq(1), false);
     }
 
     /// Calls `each` for the next rows in order, until it returns `false`, the budget is used up, or the rows
@@ -170,6 +182,12 @@ impl BucketScan {
                 if !budget.spend() {
                     return Ok(Progress::More);
                 }
+                if let Some(bumped) = bounds.bumped.filter(|at| !self.is_past_bump && *at < record.main()) {
+                    self.is_past_bump = true;
+                    if !each(BucketRow::bump(bumped)) {
+                        return Ok(Progress::More);
+                    }
+                }
                 self.next = Seq(record.seq().0 + 1);
                 if bounds.skips(self.purpose, &record) {
                     continue;
@@ -182,6 +200,10 @@ impl BucketScan {
             }
             self.next = end_seq;
         }
+        if let Some(bumped) = bounds.bumped.filter(|_| !self.is_past_bump) {
+            self.is_past_bump = true;
+            each(BucketRow::bump(bumped));
+        }
         Ok(Progress::Done(()))
     }
 
@@ -189,7 +211,8 @@ impl BucketScan {
         let at = |revision| view.history.last_seq_at(revision).map(|last| ReadPoint { revision, last });
         let (low, high) = (at(self.compacted)?, at(self.revision)?);
         let live_at = if self.purpose == RowPurpose::Image { low } else { high };
-        Ok(Bounds { compacted: low, last: high.last, live_set: LiveSet::new(live_at, low.last) })
+        let bumped = view.bumped_revision()?.filter(|bumped| *bumped <= self.revision);
+        Ok(Bounds { compacted: low, last: high.last, live_set: LiveSet::new(live_at, low.last), bumped })
     }
 }
 
@@ -205,8 +228,8 @@ impl Bounds {
             return Ok(false);
         }
         // If no key exists at R, etcd's set of rows to keep is empty, and it then hashes every row that is
-        // still stored. Those are the rows that the compaction at C kept.
-        let no_live_keys = purpose == RowPurpose::Hash && !self.live_set.any_live();
+        // still stored. Those are the rows that the compaction at C kept. The bump row counts as a key.
+        let no_live_keys = purpose == RowPurpose::Hash && !self.live_set.any_live() && self.bumped.is_none();
         if no_live_keys && self.compacted.last > Seq(0) && self.live_set.at() != self.compacted {
             self.live_set = LiveSet::new(self.compacted, self.compacted.last);
             return self.live_set.advance(view, budget);

@@ -162,6 +162,18 @@ impl<'a, R: ReadPages> View<'a, R> {
         Ok(parsed.transpose()?.map(|(_, lease)| lease))
     }
 
+    /// Returns the revision to which a restore last bumped the store, or `None` if it was never bumped.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first, or if the row is malformed.
+    pub fn bumped_revision(&self) -> Result<Option<Revision>, CacheMiss> {
+        let mut rows = self.index.rows(Table::Bump, &[]);
+        let Some((key, _)) = rows.next()? else { return Ok(None) };
+        let malformed = |_| CacheMiss::Corrupt("the index row of the bumped revision is corrupt".into());
+        Ok(Some(Revision(i64::from_be_bytes(key.try_into().map_err(malformed)?))))
+    }
+
     /// Calls `each` for the keys attached to a lease, in order, until it returns `false`. Starts after the
     /// key `after`, if given.
     ///

@@ -16,10 +16,57 @@ use super::route::Method;
 use crate::pb;
 use crate::pb::authpb;
 use crate::pb::etcdserverpb::{
-    AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthStatusResponse,
-    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserListResponse,
-    AuthenticateRequest, AuthenticateResponse,
+    AuthRoleGetResponse, AuthStatusResponse, AuthenticateResponse, ResponseHeader,
 };
+
+// The messages below have the same encoding as those in `pb`, but hold names and passwords as bytes. The
+// generated types require UTF-8, and etcd 3.6 does not.
+
+/// A request whose fields are all strings or bytes. Their meaning depends on the method.
+#[derive(Message)]
+struct TextRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    second: Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    third: Vec<u8>,
+}
+
+#[derive(Message)]
+struct AuthenticateRequest {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(bytes = "vec", tag = "2")]
+    password: Vec<u8>,
+}
+
+#[derive(Message)]
+struct AuthUserAddRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    password: Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    options: Option<authpb::UserAddOptions>,
+}
+
+#[derive(Message)]
+struct AuthRoleGrantPermissionRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    perm: Option<authpb::Permission>,
+}
+
+/// The response to `UserGet`, `UserList` or `RoleList`.
+#[derive(Message)]
+struct NamesResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    names: Vec<Vec<u8>>,
+}
 
 /// A decoded Auth request. It owns the data that an [`AuthRequest`] borrows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +74,7 @@ pub struct OwnedAuthRequest {
     /// The method that was called.
     pub method: Method,
     /// The name of the user or role.
-    pub name: String,
+    pub name: Vec<u8>,
     /// The second argument, whose meaning depends on the method: a role name, a password hash, the random
     /// letters of a simple token, or the first key of a range.
     argument: Vec<u8>,
@@ -37,7 +84,7 @@ pub struct OwnedAuthRequest {
     no_password: bool,
     permission: Option<Permission>,
     /// The plain-text password, if it must be hashed or verified before the request is proposed.
-    pub password: Option<String>,
+    pub password: Option<Vec<u8>>,
 }
 
 /// Returns whether a method belongs to the Auth service.
@@ -74,7 +121,7 @@ pub fn is_auth(method: Method) -> bool {
 pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcError> {
     let mut decoded = OwnedAuthRequest {
         method,
-        name: String::new(),
+        name: Vec::new(),
         argument: Vec::new(),
         range_end: Vec::new(),
         hash: Vec::new(),
@@ -85,7 +132,7 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
     match method {
         Method::Authenticate => {
             let request: AuthenticateRequest = pb::decode(message)?;
-            (decoded.name, decoded.password) = (request.name, Some(request.password));
+            (decoded.name, decoded.password) = (request.name.into_bytes(), Some(request.password));
         }
         Method::AuthUserAdd => {
             let request: AuthUserAddRequest = pb::decode(message)?;
@@ -94,17 +141,17 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
                 (request.name, Some(request.password).filter(|_| !decoded.no_password));
         }
         Method::AuthUserChangePassword => {
-            let request: AuthUserChangePasswordRequest = pb::decode(message)?;
+            let request: TextRequest = pb::decode(message)?;
             // As in etcd, a hash supplied by the client is used if the password is empty.
-            let hash = BASE64_STANDARD.decode(request.hashed_password);
+            let hash = BASE64_STANDARD.decode(request.third);
             decoded.argument = hash.map_err(|_| ApiError::NoPasswordUser)?;
             (decoded.name, decoded.password) =
-                (request.name, Some(request.password).filter(|password| !password.is_empty()));
+                (request.name, Some(request.second).filter(|password| !password.is_empty()));
         }
         // Both messages have the same layout: a user name and a role name.
         Method::AuthUserGrantRole | Method::AuthUserRevokeRole => {
-            let request: AuthUserGrantRoleRequest = pb::decode(message)?;
-            (decoded.name, decoded.argument) = (request.user, request.role.into_bytes());
+            let request: TextRequest = pb::decode(message)?;
+            (decoded.name, decoded.argument) = (request.name, request.second);
         }
         Method::AuthRoleGrantPermission => {
             let request: AuthRoleGrantPermissionRequest = pb::decode(message)?;
@@ -112,17 +159,17 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
             decoded.permission = request.perm.and_then(permission_of);
         }
         Method::AuthRoleRevokePermission => {
-            let request: AuthRoleRevokePermissionRequest = pb::decode(message)?;
+            let request: TextRequest = pb::decode(message)?;
             (decoded.name, decoded.argument, decoded.range_end) =
-                (request.role, request.key.into(), request.range_end.into());
+                (request.name, request.second, request.third);
         }
         Method::AuthEnable
         | Method::AuthDisable
         | Method::AuthStatus
         | Method::AuthUserList
         | Method::AuthRoleList => {}
-        // Every remaining request has one name in field 1, as `AuthenticateRequest` does.
-        _ => decoded.name = pb::decode::<AuthenticateRequest>(message)?.name,
+        // Every remaining request has one name in field 1.
+        _ => decoded.name = pb::decode::<TextRequest>(message)?.name,
     }
     Ok(decoded)
 }
@@ -133,6 +180,11 @@ fn permission_of(permission: authpb::Permission) -> Option<Permission> {
 }
 
 impl OwnedAuthRequest {
+    /// Returns the user name of an `Authenticate` request, which [`decode`] has checked to be UTF-8.
+    pub fn login_name(&self) -> &str {
+        str::from_utf8(&self.name).unwrap_or_default()
+    }
+
     /// Records the hash that the password is verified against.
     pub fn with_hash(self, hash: &[u8]) -> OwnedAuthRequest {
         OwnedAuthRequest { hash: hash.to_vec(), ..self }
@@ -151,19 +203,19 @@ impl OwnedAuthRequest {
     /// Panics if `self.method` does not belong to the Auth service.
     pub fn request(&self) -> AuthRequest<'_> {
         let (name, argument) = (&self.name[..], &self.argument[..]);
-        let text = std::str::from_utf8(argument).unwrap_or_default();
+        let token_prefix = str::from_utf8(argument).unwrap_or_default();
         match self.method {
             Method::AuthEnable => AuthRequest::Enable,
             Method::AuthDisable => AuthRequest::Disable,
             Method::AuthStatus => AuthRequest::Status,
-            Method::Authenticate => AuthRequest::Authenticate(name, text, &self.hash),
+            Method::Authenticate => AuthRequest::Authenticate(self.login_name(), token_prefix, &self.hash),
             Method::AuthUserAdd => AuthRequest::UserAdd(name, argument, self.no_password),
             Method::AuthUserGet => AuthRequest::UserGet(name),
             Method::AuthUserList => AuthRequest::UserList,
             Method::AuthUserDelete => AuthRequest::UserDelete(name),
             Method::AuthUserChangePassword => AuthRequest::UserChangePassword(name, argument),
-            Method::AuthUserGrantRole => AuthRequest::UserGrantRole(name, text),
-            Method::AuthUserRevokeRole => AuthRequest::UserRevokeRole(name, text),
+            Method::AuthUserGrantRole => AuthRequest::UserGrantRole(name, argument),
+            Method::AuthUserRevokeRole => AuthRequest::UserRevokeRole(name, argument),
             Method::AuthRoleAdd => AuthRequest::RoleAdd(name),
             Method::AuthRoleGet => AuthRequest::RoleGet(name),
             Method::AuthRoleList => AuthRequest::RoleList,
@@ -179,7 +231,7 @@ impl OwnedAuthRequest {
 pub fn encode_response(header: Header, response: &AuthResponse) -> Vec<u8> {
     let header = header.message();
     match response {
-        AuthResponse::Done => AuthUserListResponse { header, users: Vec::new() }.encode_to_vec(),
+        AuthResponse::Done => NamesResponse { header, names: Vec::new() }.encode_to_vec(),
         AuthResponse::Status(enabled, auth_revision) => {
             AuthStatusResponse { header, enabled: *enabled, auth_revision: *auth_revision }.encode_to_vec()
         }
@@ -187,7 +239,7 @@ pub fn encode_response(header: Header, response: &AuthResponse) -> Vec<u8> {
             AuthenticateResponse { header, token: token.clone() }.encode_to_vec()
         }
         // Lists of user names and of role names use the same field number.
-        AuthResponse::Names(names) => AuthUserListResponse { header, users: names.clone() }.encode_to_vec(),
+        AuthResponse::Names(names) => NamesResponse { header, names: names.clone() }.encode_to_vec(),
         AuthResponse::Permissions(permissions) => {
             let perm = permissions.iter().map(|permission| authpb::Permission {
                 perm_type: permission.access as i32,
@@ -196,5 +248,38 @@ pub fn encode_response(header: Header, response: &AuthResponse) -> Vec<u8> {
             });
             AuthRoleGetResponse { header, perm: perm.collect() }.encode_to_vec()
         }
+    }
+}
+
+/// Replaces the bytes that are not UTF-8 in a response that lists user names or role names with U+FFFD, so
+/// that it can be converted to JSON. Returns `None` if `response` is not such a list.
+pub fn with_utf8_names(response: &[u8]) -> Option<Vec<u8>> {
+    let mut response = NamesResponse::decode(response).ok()?;
+    for name in &mut response.names {
+        *name = String::from_utf8_lossy(name).into_owned().into_bytes();
+    }
+    Some(response.encode_to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pb::etcdserverpb::AuthRoleListResponse;
+
+    const LATIN_1: &[u8] = b"caf\xe9";
+
+    #[test]
+    fn names_in_requests_need_not_be_utf8() {
+        let message = TextRequest { name: LATIN_1.into(), second: LATIN_1.into(), third: Vec::new() };
+        let decoded = decode(Method::AuthUserGrantRole, &message.encode_to_vec()).unwrap();
+        assert_eq!(decoded.request(), AuthRequest::UserGrantRole(LATIN_1, LATIN_1));
+        assert!(decode(Method::Authenticate, &message.encode_to_vec()).is_err());
+    }
+
+    #[test]
+    fn names_are_made_valid_for_json() {
+        let response = NamesResponse { header: None, names: vec![LATIN_1.into()] }.encode_to_vec();
+        let converted = AuthRoleListResponse::decode(&with_utf8_names(&response).unwrap()[..]).unwrap();
+        assert_eq!(converted.roles, ["caf\u{fffd}"]);
     }
 }

@@ -134,7 +134,7 @@ impl AuthChecker {
 pub fn random_request(rng: &mut Pcg) -> AuthRequest<'static> {
     let mut pick = |choices: &[&'static str]| choices[rng.below(choices.len() as u64) as usize];
     let (user, role, key, password) =
-        (pick(&USERS), pick(&ROLES), pick(&KEYS), pick(&["hash", "other hash"]));
+        (pick(&USERS).as_bytes(), pick(&ROLES).as_bytes(), pick(&KEYS), pick(&["hash", "other hash"]));
     let range_end = pick(&["", "\0", "d"]);
     match rng.below(16) {
         0 => AuthRequest::Enable,
@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    const ANN: AuthRequest<'static> = AuthRequest::UserAdd("ann", b"hash", false);
+    const ANN: AuthRequest<'static> = AuthRequest::UserAdd(b"ann", b"hash", false);
 
     fn done() -> ApplyResult {
         Ok(Response::Auth {
@@ -197,7 +197,7 @@ mod tests {
         checker.end(first, &Err(ApiError::Timeout)).unwrap();
         checker.clone().verify(&Auth::default()).unwrap();
         checker.clone().verify(&with_ann()).unwrap();
-        let second = checker.begin(AuthRequest::UserDelete("ann"));
+        let second = checker.begin(AuthRequest::UserDelete(b"ann"));
         // The delete succeeds, so the add must have taken effect before it.
         checker.end(second, &done()).unwrap();
         assert!(checker.verify(&with_ann()).is_err(), "the add must not take effect a second time");

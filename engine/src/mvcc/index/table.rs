@@ -14,6 +14,9 @@ pub enum Table {
     Alarm = b'a',
     /// Users, roles and the revision of the auth store.
     Auth = b'A',
+    /// The revision to which a restore last bumped the store, as the big-endian key of the only row. See
+    /// [`rows`](crate::mvcc::rows).
+    Bump = b'b',
     /// The finished chunks of the history, keyed by first sequence number.
     HistoryChunk = b'h',
     /// The newest version of every key. This is the only table whose entries can count as live.
@@ -30,10 +33,11 @@ pub enum Table {
 
 impl Table {
     /// All tables, in ascending order of prefix byte.
-    pub const ALL: [Table; 8] = [
+    pub const ALL: [Table; 9] = [
         Table::Auth,
         Table::LeaseKeys,
         Table::Alarm,
+        Table::Bump,
         Table::HistoryChunk,
         Table::Keys,
         Table::Lease,

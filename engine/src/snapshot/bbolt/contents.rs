@@ -86,9 +86,8 @@ fn put_auth(auth: &Auth, rows: &mut BTreeMap<&'static str, BucketRows>) {
         (b"authEnabled".to_vec(), vec![u8::from(auth.enabled)]),
         (b"authRevision".to_vec(), auth.revision.to_be_bytes().to_vec()),
     ];
-    let key = |name: &String| name.clone().into_bytes();
-    let users = auth.users.iter().map(|(name, user)| (key(name), encode_user(name, user)));
-    let roles = auth.roles.iter().map(|(name, role)| (key(name), encode_role(name, role)));
+    let users = auth.users.iter().map(|(name, user)| (name.clone(), encode_user(name, user)));
+    let roles = auth.roles.iter().map(|(name, role)| (name.clone(), encode_role(name, role)));
     rows.insert("auth", state.into());
     rows.insert("authUsers", users.collect());
     rows.insert("authRoles", roles.collect());

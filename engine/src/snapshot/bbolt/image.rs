@@ -224,6 +224,7 @@ mod tests {
                 rows.push((bytes[at..at + key].to_vec(), bytes[at + key..at + key + value].to_vec()));
             } else {
                 let (at, key) = (element + read_u32(element), read_u32(element + 4));
+                assert!(read_u16(10) >= 2, "branch {page} has only one child");
                 let before = rows.len();
                 read(file, read_u64(element + 8), rows, seen);
                 assert_eq!(rows[before].0, bytes[at..at + key], "a branch key must be the child's first key");
@@ -335,15 +336,27 @@ mod tests {
         }
     }
 
-    #[test]
-    fn multi_level_tree_round_trips() {
+    fn check_round_trip(count: u32, key_len: usize, value_len: usize) {
         let mut pages = PageOutput { out: Vec::new(), next: 0 };
         let mut tree = TreeWriter::new();
-        let rows: Vec<_> = (0..40_000u32).map(|n| (n.to_be_bytes().to_vec(), vec![7; 300])).collect();
+        let row = |n: u32| (n.to_be_bytes().repeat(key_len / 4), vec![7; value_len]);
+        let rows: Vec<_> = (0..count).map(row).collect();
         rows.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
         let root = tree.finish(&mut pages);
         let mut found = Vec::new();
         read(&pages.out, root, &mut found, &mut vec![false; pages.next as usize]);
         assert_eq!(found, rows);
+    }
+
+    #[test]
+    fn multi_level_tree_round_trips() {
+        check_round_trip(40_000, 4, 300);
+    }
+
+    #[test]
+    fn tree_is_well_formed_for_any_key_length_and_row_count() {
+        for key_len in [400, 1300, 2100, PAGE_SIZE, 3 * PAGE_SIZE] {
+            (0..40).for_each(|count| check_round_trip(count, key_len, 3000));
+        }
     }
 }

@@ -8,6 +8,7 @@
 //! - [`contents`] produces etcd's buckets other than `key`.
 //! - [`image`] combines them into a complete file.
 //! - [`read`] parses a file written by etcd or Kontiki, and [`restore`] creates a data directory from it.
+//! - [`status`] computes the numbers that `etcdutl snapshot status` prints.
 //!
 //! The gRPC messages are in the `net` crate. The format and its names come from go.etcd.io/bbolt (`page.go`,
 //! `meta.go`) and etcd's `server/storage/schema`.
@@ -17,4 +18,5 @@ pub mod image;
 pub mod layout;
 pub mod read;
 pub mod restore;
+pub mod status;
 pub mod tree;

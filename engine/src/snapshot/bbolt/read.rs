@@ -45,9 +45,20 @@ pub enum Error {
         /// The digest computed from the contents.
         found: [u8; DIGEST_LEN],
     },
+    /// The file is a valid bbolt database, but etcd cannot have written its rows. The string describes the
+    /// contradiction.
+    #[error("the snapshot is inconsistent: {0}. Use a snapshot of another member, or an older one")]
+    Inconsistent(String),
     /// The contents are malformed. The string describes the fault.
     #[error("the snapshot file is corrupt: {0}")]
     Corrupt(String),
+}
+
+impl Error {
+    /// Creates the error for the row `key` of `bucket`, which cannot be decoded.
+    pub(super) fn malformed_row(bucket: &str, key: &[u8]) -> Error {
+        Error::Corrupt(format!("row {} of bucket {bucket} is malformed", key.escape_ascii()))
+    }
 }
 
 /// Formats a digest as Go prints the elements of a byte slice: decimal numbers separated by spaces.
@@ -102,6 +113,16 @@ impl<'a> Database<'a> {
         Ok(database)
     }
 
+    /// Returns the names of all buckets in sorted order.
+    pub fn bucket_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.buckets.keys().map(Vec::as_slice)
+    }
+
+    /// Returns the size of the pages in use, in bytes.
+    pub fn size_bytes(&self) -> u64 {
+        self.meta.pages * self.meta.page_bytes
+    }
+
     /// Calls `visit` with the key and value of each row of `bucket`, in order. A missing bucket has no rows.
     ///
     /// # Errors
@@ -109,14 +130,19 @@ impl<'a> Database<'a> {
     /// Returns the first error from `visit`, or an [`Error`] if a page cannot be read or is corrupt.
     pub fn for_each_row<E: From<Error>>(
         &self,
-        bucket: &str,
+        bucket: impl AsRef<[u8]>,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Some(value) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
-        let corrupt = || Error::Corrupt(format!("bucket {bucket} contains a malformed row"));
-        let mut row = |item: Item<'_>| match item.is_bucket {
-            true => Err(corrupt().into()),
-            false => visit(item.key, item.value),
+        let Some(value) = self.buckets.get(bucket.as_ref()) else { return Ok(()) };
+        let name = bucket.as_ref().escape_ascii();
+        let corrupt = || Error::Corrupt(format!("bucket {name} contains a malformed or misplaced row"));
+        let mut last_key = Vec::new();
+        let mut row = |item: Item<'_>| {
+            if item.is_bucket || item.key <= &last_key[..] {
+                return Err(corrupt().into());
+            }
+            item.key.clone_into(&mut last_key);
+            visit(item.key, item.value)
         };
         match u64_at(value, 0) {
             // Root page 0 marks an inline bucket, whose single leaf is stored in the bucket's value.

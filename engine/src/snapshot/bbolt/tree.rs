@@ -1,9 +1,14 @@
 //! Writes a bbolt B+tree bottom-up from sorted rows, emitting each page as soon as it is full.
 //!
 //! Memory use is one unfinished page per level; a row that is larger than a page is held whole. A branch page
-//! follows its children in the file, which bbolt permits.
+//! follows its children in the file, which bbolt permits. As in the files that bbolt writes, every branch has
+//! at least two children, and it extends into overflow pages if their keys are long.
 
 use super::layout::{self, ELEMENT_LEN, HEADER_LEN, PAGE_SIZE, PageKind};
+
+/// Minimum number of children of a branch. It makes each level smaller than the one below, however long the
+/// keys are.
+const BRANCH_CHILDREN_MIN: usize = 2;
 
 /// The output of one or more trees, with sequentially numbered pages.
 #[derive(Debug)]
@@ -74,8 +79,12 @@ impl TreeWriter {
         if level == self.branches.len() {
             self.branches.push(Node::new(PageKind::Branch));
         }
-        if !self.branches[level].fits(child.first_key.len()) {
-            let full = self.branches[level].write(pages);
+        let branch = &mut self.branches[level];
+        if branch.elements.len() > BRANCH_CHILDREN_MIN && !branch.fits(child.first_key.len()) {
+            // Move the last child to the next branch, which then has two children even if no more follow.
+            let moved = branch.pop_child();
+            let full = branch.write(pages);
+            branch.push(&moved.first_key, &[], moved.id);
             self.add_child(pages, level + 1, full);
         }
         self.branches[level].push(&child.first_key, &[], child.id);
@@ -87,9 +96,8 @@ impl TreeWriter {
         let mut level = 0;
         while level < self.branches.len() {
             self.add_child(pages, level, child);
-            // A level is created for a full page and then also receives that page's successor, so the root
-            // has at least two children.
-            assert!(level + 1 < self.branches.len() || self.branches[level].elements.len() > 1);
+            // A level is created for a full page and then also receives that page's successor.
+            assert!(self.branches[level].elements.len() >= BRANCH_CHILDREN_MIN);
             child = self.branches[level].write(pages);
             level += 1;
         }
@@ -122,6 +130,12 @@ impl Node {
         self.elements.push(Element { key_len: key.len(), value_len: value.len(), flags_or_child });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
+    }
+
+    /// Removes the last child of a branch.
+    fn pop_child(&mut self) -> Child {
+        let last = self.elements.pop().expect("the branch has a child");
+        Child { first_key: self.data.split_off(self.data.len() - last.key_len), id: last.flags_or_child }
     }
 
     /// Appends the page to the output and resets the node for the next page.

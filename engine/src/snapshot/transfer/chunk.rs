@@ -50,7 +50,7 @@ pub struct SnapshotHeader {
 }
 
 /// The metadata tables that are sent in the header. The receiver rebuilds the other tables itself.
-pub const METADATA_TABLES: [Table; 4] = [Table::Alarm, Table::Auth, Table::Lease, Table::Member];
+pub const METADATA_TABLES: [Table; 5] = [Table::Alarm, Table::Auth, Table::Bump, Table::Lease, Table::Member];
 
 /// One unit of a Raft snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]

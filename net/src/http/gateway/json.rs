@@ -90,7 +90,11 @@ impl Method {
 
 fn to_json(descriptor: MessageDescriptor, message: &[u8]) -> String {
     let options = SerializeOptions::new().use_proto_field_name(true);
-    let message = DynamicMessage::decode(descriptor, message).expect("the server's responses are valid");
+    // The names of users and roles are the only strings in a response that may not be UTF-8.
+    let message = DynamicMessage::decode(descriptor.clone(), message)
+        .ok()
+        .or_else(|| DynamicMessage::decode(descriptor, &crate::api::auth::with_utf8_names(message)?[..]).ok())
+        .expect("the server's responses are valid");
     let mut text = Vec::new();
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)

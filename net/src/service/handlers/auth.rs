@@ -38,7 +38,7 @@ const PASSWORD_JOBS_MAX: usize = 4096;
 #[derive(Debug)]
 pub struct PasswordJob {
     id: Key,
-    password: String,
+    password: Vec<u8>,
     /// The hash to verify the password against, or `None` if the password is to be hashed.
     hash: Option<Vec<u8>>,
     /// The JWT to sign if the password is correct. `None` if simple tokens are used.
@@ -165,14 +165,14 @@ impl Dispatcher {
     ) -> HandlerResult {
         let request = auth::decode(Method::Authenticate, message)
             .expect("the request was decoded successfully when it arrived");
-        let hash = match replica.auth().password_hash(&request.name) {
+        let hash = match replica.auth().password_hash(request.login_name()) {
             Ok(hash) => hash.to_vec(),
             Err(error) => return error.into(),
         };
         let password = request.password.clone().expect("an Authenticate request always has a password");
         let token = self.jwt_checker.as_ref().map(|checker| UnsignedJwt {
             jwt: Arc::clone(checker.jwt()),
-            user: request.name.clone(),
+            user: request.login_name().to_owned(),
             revision: replica.auth().revision,
             unix_seconds: self.config.clock.unix_seconds(now),
         });
@@ -239,7 +239,7 @@ impl Dispatcher {
                     let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
                     HandlerResult::Message(auth::encode_response(
                         header,
-                        &AuthResponse::Token(token, request.name),
+                        &AuthResponse::Token(token, request.login_name().to_owned()),
                     ))
                 }
                 (PasswordOutcome::Jwt(None), _) => HandlerResult::Error(RpcError {

@@ -5,25 +5,24 @@
 //! keys, the compaction revision, leases, users, roles and alarms. The membership and the Raft log are new.
 //! Every member restores the same file, and the entries that add the initial members count as already
 //! applied, so all members start at the same log position.
+//!
+//! The file is read twice. [`RestorePlan::new`] checks all of it and writes nothing. [`restore`] then imports
+//! the rows that the plan selects.
 
 mod founding;
+mod plan;
 
 use raft::{ConfState, MemberId};
 
-use super::read::{self, Database};
-use crate::auth::Auth;
-use crate::auth::record::{self as auth, AuthRow};
+use super::read;
 use crate::disk::{Disk, Durability};
-use crate::lease::record::{self as lease, Lease, TTL_MAX};
 use crate::membership::attributes::ClusterAttributes;
 use crate::membership::record::Row;
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::history::{self, jump::JumpTable};
 use crate::mvcc::index::table::Table;
-use crate::mvcc::rows::RowKey;
-use crate::mvcc::store::{self, StoreState};
-use crate::mvcc::wire;
+use crate::mvcc::store::StoreState;
 use crate::pager;
 use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::snapshot::transfer::build::StoreBuilder;
@@ -32,9 +31,8 @@ use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Member, Revision, Seq};
 use crate::wal::recover::{RecoverError, Voters};
 use crate::wal::{self, EntryId, Identity};
-
-/// The highest revision that a restored store may have. It leaves enough revisions for future writes.
-const REVISION_MAX: i64 = i64::MAX / 2;
+use plan::KeyRow;
+pub use plan::RestorePlan;
 
 /// The term of the entries that add the initial members.
 const BOOTSTRAP_TERM: u64 = 1;
@@ -46,9 +44,6 @@ pub struct RestoreTarget {
     pub identity: Identity,
     /// The initial members of the new cluster, including this member.
     pub initial_members: Vec<Member>,
-    /// The number of revisions to skip (`--bump-revision`), for clients that have seen revisions newer than
-    /// the snapshot. If it is positive, all earlier revisions are marked as compacted. Zero changes nothing.
-    pub bump: i64,
 }
 
 /// An error restoring a snapshot file.
@@ -74,39 +69,35 @@ fn store_error_message(error: &install::Error) -> String {
     }
 }
 
-/// Restores `database` into the empty data directory `disk`. Returns the current and compaction revisions.
+/// Carries out `plan` in the empty data directory `disk`. Returns the current and compaction revisions.
 ///
 /// This function blocks on the disk. `nonce` is a random number for the new WAL.
 ///
 /// # Errors
 ///
-/// Returns an [`Error`] if the snapshot is corrupt or a disk operation fails. The contents of the directory
-/// are unusable in that case.
+/// Returns an [`Error`] if the snapshot cannot be read or a disk operation fails. The contents of the
+/// directory are unusable in that case.
 pub fn restore(
-    database: &Database<'_>,
+    plan: &RestorePlan<'_>,
     target: &RestoreTarget,
     disk: &mut dyn Disk,
     nonce: u64,
 ) -> Result<StoreState, Error> {
     let opened = pager::open_for_rebuild(disk, pager::Limits::default()).map_err(install::Error::Index)?;
-    // The file may still contain some compacted versions. Import them all and let reclaim remove them, as it
-    // does after any compaction.
-    let watermark = Revision::NEVER_COMPACTED;
-    let mut importer = KeyImporter::new(StoreBuilder::begin(opened.writer, watermark));
-    database.for_each_row("key", |key, value| {
-        importer.add(key, value)?;
+    let state = plan.state;
+    let mut importer = KeyImporter::new(StoreBuilder::begin(opened.writer, state.compacted));
+    plan.for_each_version(|row| {
+        importer.add(row)?;
         importer.flush(disk)
     })?;
-    let state = restored_state(database, importer.last.0, target.bump)?;
-    importer.finish(state.revision)?;
+    importer.seal(true)?;
+    importer.history.end();
     importer.flush(disk)?;
     let KeyImporter { mut builder, history, .. } = importer;
-    restore_leases(database, &mut builder)?;
-    restore_alarms(database, &mut builder)?;
-    for (key, value) in read_auth(database)?.rows() {
-        builder.put_row(Table::Auth, &key, &value);
+    for (table, key, value) in &plan.table_rows {
+        builder.put_row(*table, key, value);
     }
-    let founding = Some(founding::derive(database, target.identity.cluster, state)?);
+    let founding = Some(founding::derive(plan.database, target.identity.cluster, state)?);
     let cluster = Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() });
     builder.put_row(Table::Member, &cluster.key(), &cluster.encode());
     for row in target.initial_members.iter().cloned().map(Row::Member) {
@@ -131,8 +122,8 @@ struct KeyImporter {
     /// The most recent record. It is held back because only the next row shows whether it ends its
     /// transaction.
     unsealed: Vec<u8>,
-    /// The main revision and sub-revision of the last row.
-    last: (Revision, u32),
+    /// The revision of that record.
+    last_main: Revision,
 }
 
 impl KeyImporter {
@@ -145,38 +136,22 @@ impl KeyImporter {
             history,
             jumps: JumpTable::default(),
             unsealed: Vec::new(),
-            last: (Revision(0), 0),
+            last_main: Revision(0),
         }
     }
 
-    /// Validates and imports one row of the `key` bucket.
-    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let corrupt = || malformed_row("key", key);
-        let (main, sub, tombstone) = RowKey::parse(key).ok_or_else(corrupt)?;
-        if (main, sub) <= self.last || main > Revision(REVISION_MAX) {
-            return Err(corrupt());
-        }
-        let before = std::mem::replace(&mut self.last, (main, sub));
-        if value.is_empty() && !tombstone {
-            // `etcdutl snapshot restore --bump-revision` writes such a row only to mark the current revision.
-            // Leave the previous record unsealed, because `finish` may have to repeat it.
-            return Ok(());
-        }
-        self.seal(main != before.0)?;
-        let kv = wire::KeyValue::parse(value).filter(|kv| !kv.key.is_empty()).ok_or_else(corrupt)?;
-        // The version cannot exceed the number of revisions since the key was created.
-        let is_valid = kv.mod_revision == main.0
-            && (1..=main.0).contains(&kv.create_revision)
-            && (1..=main.0 - kv.create_revision + 1).contains(&kv.version);
-        let change = match tombstone {
+    /// Imports one version of a key.
+    fn add(&mut self, KeyRow { main, sub, is_tombstone, kv }: KeyRow<'_>) -> Result<(), Error> {
+        self.seal(main != self.last_main)?;
+        self.last_main = main;
+        let change = match is_tombstone {
             true => Change::Delete,
-            false if is_valid => Change::Put {
+            false => Change::Put {
                 value: kv.value,
                 created: Revision(kv.create_revision),
                 version: kv.version,
                 lease: LeaseId(kv.lease),
             },
-            false => return Err(corrupt()),
         };
         let prev = self.builder.newest_seq(kv.key);
         let seq = Seq(self.builder.last().0.0 + 1);
@@ -190,7 +165,8 @@ impl KeyImporter {
         if !self.unsealed.is_empty() {
             record::seal(&mut self.unsealed, ends_transaction);
             let record = Record::trusted(&self.unsealed);
-            self.builder.add(Hint::from_record(&record).expect("the row was validated when it was added"))?;
+            self.builder
+                .add(Hint::from_record(&record).expect("the row was validated when it was parsed"))?;
             assert!(
                 self.history.add(&record),
                 "the history rejected record {}, which is indexed",
@@ -209,104 +185,6 @@ impl KeyImporter {
         }
         Ok(())
     }
-
-    /// Completes the history. `revision` is the current revision of the restored store.
-    ///
-    /// The history must end with a record that reclaim keeps. If it ends with a tombstone older than
-    /// `revision`, a compaction at `revision` makes that record obsolete. A tombstone exactly at the
-    /// compaction revision is kept, so the last deletion is repeated at `revision`.
-    fn finish(&mut self, revision: Revision) -> Result<(), Error> {
-        let last = (!self.unsealed.is_empty()).then(|| Record::trusted(&self.unsealed));
-        if let Some(last) = last.filter(|last| last.is_tombstone() && last.main() < revision) {
-            let deleted = last.wire().to_vec();
-            // A revision marker row may have advanced `self.last`. Reset it so that the new row is in order.
-            self.last = (last.main(), last.sub());
-            self.add(&RowKey::new(revision, 0, true), &deleted)?;
-        }
-        self.seal(true)?;
-        self.history.end();
-        Ok(())
-    }
-}
-
-/// Computes the current and compaction revisions of the restored store.
-///
-/// `newest` is the revision of the last row. The compaction revision can be higher, if the compaction removed
-/// the newest rows.
-fn restored_state(database: &Database<'_>, newest: Revision, bump: i64) -> Result<StoreState, Error> {
-    let meta = database.rows("meta")?;
-    let mut compacted = Revision::NEVER_COMPACTED;
-    // A compaction that etcd had scheduled but not finished takes effect as well.
-    for name in ["finishedCompactRev", "scheduledCompactRev"] {
-        if let Some(key) = meta.get(name.as_bytes()) {
-            let (main, _, _) = RowKey::parse(key).ok_or_else(|| malformed_row("meta", name.as_bytes()))?;
-            compacted = compacted.max(main);
-        }
-    }
-    let newest = newest.max(compacted).max(Revision::INITIAL);
-    let revision = newest.0.checked_add(bump).filter(|revision| *revision <= REVISION_MAX);
-    let revision = revision.map(Revision).ok_or_else(|| {
-        read::Error::Corrupt(format!("revision {newest} plus a bump of {bump} exceeds the maximum"))
-    })?;
-    Ok(StoreState { revision, compacted: if bump > 0 { revision } else { compacted } })
-}
-
-fn restore_leases(database: &Database<'_>, builder: &mut StoreBuilder) -> Result<(), Error> {
-    for (key, value) in database.rows("lease")? {
-        let valid_ttls = 0..=TTL_MAX;
-        let [id, ttl, remaining] = decode_varint_fields::<3>(&value)
-            .filter(|[id, ttl, remaining]| {
-                *id != 0 && valid_ttls.contains(ttl) && valid_ttls.contains(remaining)
-            })
-            .ok_or_else(|| malformed_row("lease", &key))?;
-        builder.put_row(Table::Lease, &lease::row(LeaseId(id)), &Lease { ttl, remaining }.encode());
-    }
-    Ok(())
-}
-
-fn restore_alarms(database: &Database<'_>, builder: &mut StoreBuilder) -> Result<(), Error> {
-    for key in database.rows("alarm")?.into_keys() {
-        let alarm = decode_varint_fields::<2>(&key).and_then(|[member, kind]| {
-            let row = [&member.to_be_bytes()[..], &[u8::try_from(kind).ok()?]].concat();
-            store::parse_alarm_row(&row).map(|_| row)
-        });
-        builder.put_row(Table::Alarm, &alarm.ok_or_else(|| malformed_row("alarm", &key))?, &[]);
-    }
-    Ok(())
-}
-
-/// Reads the auth buckets. Users and roles have the same encoding there as in Kontiki's auth table.
-fn read_auth(database: &Database<'_>) -> Result<Auth, Error> {
-    let state = database.rows("auth")?;
-    let enabled = state.get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1]);
-    let revision: [u8; 8] = match state.get(&b"authRevision"[..]) {
-        Some(value) => value[..].try_into().map_err(|_| malformed_row("auth", b"authRevision"))?,
-        None => [0; 8],
-    };
-    // As in etcd, the auth revision is 1 if authentication has never been configured.
-    let mut rows = vec![AuthRow::State(enabled, u64::from_be_bytes(revision).max(1))];
-    for (bucket, table) in [("authUsers", auth::USER), ("authRoles", auth::ROLE)] {
-        for (name, value) in database.rows(bucket)? {
-            let row = auth::parse_row(&[&[table][..], &name].concat(), &value);
-            rows.push(row.ok_or_else(|| malformed_row(bucket, &name))?);
-        }
-    }
-    Ok(Auth::from_rows(rows))
-}
-
-/// Decodes a protobuf message that has only varint fields numbered 1 to `N`. Missing fields are zero.
-fn decode_varint_fields<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> {
-    let mut fields = [0; N];
-    while let Some((&tag, rest)) = message.split_first() {
-        let field = fields.get_mut(usize::from(tag >> 3).checked_sub(1)?)?;
-        let (number, rest) = wire::read_varint(rest).filter(|_| tag & 7 == 0)?;
-        (*field, message) = (number as i64, rest);
-    }
-    Some(fields)
-}
-
-fn malformed_row(bucket: &str, key: &[u8]) -> Error {
-    Error::Image(read::Error::Corrupt(format!("row {} of bucket {bucket} is malformed", key.escape_ascii())))
 }
 
 #[cfg(test)]

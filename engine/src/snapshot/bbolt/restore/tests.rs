@@ -7,13 +7,16 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::apply::tests::world::World;
-use crate::auth::User;
+use crate::auth::{Auth, User};
 use crate::disk::mem::MemDisk;
+use crate::disk::pcg::Pcg;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::range::Progress;
+use crate::mvcc::rows::RowKey;
 use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
+use crate::mvcc::wire::{self, KeyValue};
 use crate::pager::page::ReadPages;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{CallId, Config, Event, Replica, Work};
@@ -21,6 +24,7 @@ use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op a
 use crate::snapshot::bbolt::contents::{self, SnapshotMetadata};
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
+use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 
 const CLUSTER: u64 = 0xc1;
@@ -28,11 +32,15 @@ const CLUSTER: u64 = 0xc1;
 fn restore_target(count: u64) -> RestoreTarget {
     let initial_members =
         (1..=count).map(|id| Member { id, name: format!("m{id}"), ..Member::default() }).collect();
-    RestoreTarget { identity: Identity { cluster: CLUSTER, member: 1 }, initial_members, bump: 0 }
+    RestoreTarget { identity: Identity { cluster: CLUSTER, member: 1 }, initial_members }
 }
 
 /// Restores a file to an in-memory disk, without checking its hash.
 fn restore_file(file: &[u8], target: &RestoreTarget) -> Result<(MemDisk, StoreState), Error> {
+    restore_bumped(file, target, 0)
+}
+
+fn restore_bumped(file: &[u8], target: &RestoreTarget, bump: i64) -> Result<(MemDisk, StoreState), Error> {
     let read = |buffer: &mut [u8], at: u64| -> io::Result<()> {
         let bytes = file.get(at as usize..).and_then(|rest| rest.get(..buffer.len()));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
@@ -40,7 +48,7 @@ fn restore_file(file: &[u8], target: &RestoreTarget) -> Result<(MemDisk, StoreSt
     };
     let database = Database::open(&read, file.len() as u64, true)?;
     let mut disk = MemDisk::new();
-    let state = restore(&database, target, &mut disk, 1 << 40)?;
+    let state = restore(&RestorePlan::new(&database, bump)?, target, &mut disk, 1 << 40)?;
     Ok((disk, state))
 }
 
@@ -200,9 +208,9 @@ fn sample_store() -> World {
 fn image(world: &World) -> (Vec<u8>, SnapshotMetadata) {
     let view = world.store.view();
     let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
-    let ann = User { password: b"hash".to_vec(), no_password: false, roles: vec!["some".into()] };
-    auth.users.insert("ann".into(), ann);
-    auth.roles.insert("some".into(), Default::default());
+    let ann = User { password: b"hash".to_vec(), no_password: false, roles: vec![b"caf\xe9".into()] };
+    auth.users.insert(b"ren\xe9".into(), ann);
+    auth.roles.insert(b"caf\xe9".into(), Default::default());
     let metadata = SnapshotMetadata {
         compacted: view.compacted,
         alarms: vec![(300, AlarmKind::NoSpace)],
@@ -211,16 +219,20 @@ fn image(world: &World) -> (Vec<u8>, SnapshotMetadata) {
         auth,
         ..SnapshotMetadata::default()
     };
+    (write_image(&view, &metadata).unwrap(), metadata)
+}
+
+fn write_image<R: ReadPages>(view: &View<'_, R>, metadata: &SnapshotMetadata) -> Result<Vec<u8>, CacheMiss> {
     let mut image = Image::new(metadata.clone(), view.revision);
     let mut budget = Budget(u32::MAX);
-    assert!(matches!(image.count(&view, &mut budget), Ok(Progress::Done(()))));
+    assert!(matches!(image.count(view, &mut budget)?, Progress::Done(())));
     let mut file = Vec::new();
     while (file.len() as u64) < image.encoded_len() {
-        image.write(&view, &mut budget, 1 << 20).unwrap();
+        image.write(view, &mut budget, 1)?;
         file.extend_from_slice(image.buffered());
         image.consume(image.buffered().len());
     }
-    (file, metadata)
+    Ok(file)
 }
 
 #[test]
@@ -257,10 +269,10 @@ fn restored_member_starts_after_the_bootstrap_entries() {
 
 #[test]
 fn restored_members_share_a_founding_only_if_snapshot_and_flags_are_equal() {
-    let founding = |value: &[u8], target: &RestoreTarget| {
+    let founding = |value: &[u8], target: &RestoreTarget, bump| {
         let mut world = sample_store();
         world.run(&Write::Put(Put { key: b"last", value, ..Put::default() })).unwrap();
-        let (mut disk, _) = restore_file(&image(&world).0, target).unwrap();
+        let (mut disk, _) = restore_bumped(&image(&world).0, target, bump).unwrap();
         let config = Config::new(target.identity.cluster, target.identity.member, 7);
         #[allow(clippy::disallowed_methods, reason = "the replica is never run")]
         let opened = open::open(config, &mut disk, None, 1 << 41, Instant::now()).unwrap();
@@ -268,11 +280,11 @@ fn restored_members_share_a_founding_only_if_snapshot_and_flags_are_equal() {
     };
     let target =
         |cluster, member| RestoreTarget { identity: Identity { cluster, member }, ..restore_target(3) };
-    let first = founding(b"a", &target(CLUSTER, 1));
-    assert_eq!(first, founding(b"a", &target(CLUSTER, 2)));
-    assert_ne!(first, founding(b"b", &target(CLUSTER, 1)), "another snapshot with the same revision");
-    assert_ne!(first, founding(b"a", &target(CLUSTER + 1, 1)));
-    assert_ne!(first, founding(b"a", &RestoreTarget { bump: 10, ..target(CLUSTER, 1) }));
+    let first = founding(b"a", &target(CLUSTER, 1), 0);
+    assert_eq!(first, founding(b"a", &target(CLUSTER, 2), 0));
+    assert_ne!(first, founding(b"b", &target(CLUSTER, 1), 0), "another snapshot with the same revision");
+    assert_ne!(first, founding(b"a", &target(CLUSTER + 1, 1), 0));
+    assert_ne!(first, founding(b"a", &target(CLUSTER, 1), 10));
 }
 
 /// The key and value of a row.
@@ -304,13 +316,13 @@ const K: &[u8] = b"\x0a\x01k\x10\x02\x18\x02\x20\x01";
 #[test]
 fn revision_bump_skips_revisions() {
     let (first, last) = (RowKey::new(Revision(2), 0, false), RowKey::new(Revision(1002), 0, false));
-    let file = file_of(&[("key", &[(&first, K), (&last, b"")])]);
+    let file =
+        file_of(&[("key", &[(&first, K), (&last, b"")]), ("meta", &[(b"scheduledCompactRev", &last)])]);
     for bump in [0, 1 << 33] {
-        let target = RestoreTarget { bump, ..restore_target(1) };
-        let (disk, state) = restore_file(&file, &target).unwrap();
+        let target = restore_target(1);
+        let (disk, state) = restore_bumped(&file, &target, bump).unwrap();
         let revision = 1002 + bump;
-        let compacted = if bump > 0 { revision } else { -1 };
-        assert_eq!(state, StoreState { revision: Revision(revision), compacted: Revision(compacted) });
+        assert_eq!(state, StoreState { revision: Revision(revision), compacted: Revision(revision) });
         let mut member = RestoredMember::open(disk, &target);
         assert_eq!(member.put(b"a"), revision + 1);
         assert_eq!(member.read(|view| keys(view, revision)), [K]);
@@ -335,8 +347,8 @@ fn bumped_store_that_ends_with_a_tombstone_restarts_after_reclaim() {
 }
 
 fn check_restart_after_final_tombstone(file: &[u8], bump: i64) {
-    let target = RestoreTarget { bump, ..restore_target(1) };
-    let (disk, state) = restore_file(file, &target).unwrap();
+    let target = restore_target(1);
+    let (disk, state) = restore_bumped(file, &target, bump).unwrap();
     assert_eq!(state, StoreState { revision: Revision(1003), compacted: Revision(1003) });
     let mut member = RestoredMember::open(disk, &target);
     member.run_until(|replica| replica.is_reclaimed(Revision(1003)));
@@ -344,6 +356,7 @@ fn check_restart_after_final_tombstone(file: &[u8], bump: i64) {
     member.run_until(Replica::is_stopped);
     let mut restarted = RestoredMember::open(member.disk, &target);
     assert_eq!(restarted.read(|view| keys(view, 1003)), [K; 0]);
+    assert_eq!(restarted.replica.view().history.last_seq(), Seq(0), "no event may be invented");
     assert_eq!(restarted.put(b"a"), 1004);
     // Read at the old revision again, as the next page of a paginated list would.
     assert_eq!(restarted.read(|view| keys(view, 1003)), [K; 0]);
@@ -387,4 +400,174 @@ fn restoring_a_corrupt_file_does_not_panic() {
         corrupt[at] ^= 1 << (at % 8);
         let _ = restore_file(&corrupt, &target);
     }
+}
+
+/// A row of the `key` bucket. A version of 0 makes it a tombstone.
+#[derive(Clone, Copy, Debug)]
+struct TestRow {
+    main: i64,
+    sub: u32,
+    kv: KeyValue<'static>,
+}
+
+fn row(main: i64, key: &'static [u8], create_revision: i64, version: i64) -> TestRow {
+    let kv = KeyValue { key, create_revision, mod_revision: main, version, ..KeyValue::default() };
+    TestRow { main, sub: 0, kv }
+}
+
+impl TestRow {
+    fn encode(&self) -> (Vec<u8>, Vec<u8>) {
+        let (kv, mut value) = (self.kv, Vec::new());
+        wire::put_bytes_field(&mut value, 1, kv.key);
+        if kv.version != 0 {
+            for (field, number) in
+                [(2, kv.create_revision), (3, kv.mod_revision), (4, kv.version), (6, kv.lease)]
+            {
+                wire::put_int_field(&mut value, field, number);
+            }
+        }
+        (RowKey::new(Revision(self.main), self.sub, kv.version == 0).to_vec(), value)
+    }
+}
+
+/// Builds a file with `rows` and lease 7. A `compacted` of 0 means that there was no compaction.
+fn file_of_rows(rows: &[TestRow], compacted: i64) -> Vec<u8> {
+    let rows: Vec<_> = rows.iter().map(TestRow::encode).collect();
+    let rows: Vec<Pair<'_>> = rows.iter().map(|(key, value)| (&key[..], &value[..])).collect();
+    let mark = RowKey::new(Revision(compacted), 0, false);
+    let meta: &[Pair<'_>] = if compacted > 0 { &[(b"scheduledCompactRev", &mark)] } else { &[] };
+    file_of(&[("key", &rows), ("lease", &[(&7i64.to_be_bytes(), b"\x08\x07\x10\x3c")]), ("meta", meta)])
+}
+
+#[test]
+fn contradictions_are_named_in_the_error() {
+    let mut orphan = row(3, b"b", 3, 1);
+    orphan.kv.lease = 8;
+    for (second, expected) in [
+        (row(3, b"a", 3, 1), "key \"a\" at revision 3 has create revision 3 and version 1, but"),
+        (row(3, b"b", 2, 2), "its earlier rows imply 3 and 1"),
+        (row(3, b"a", 2, 3), "cannot have create revision 2, mod revision 3 and version 3"),
+        (row(3, b"b", 0, 0), "is deleted but does not exist"),
+        (row(4, b"a", 2, 2), "changes are missing between revisions 2 and 4"),
+        (orphan, "attached to lease 8, which does not exist"),
+    ] {
+        let file = file_of_rows(&[row(2, b"a", 2, 1), second], 0);
+        for bump in [0, 100] {
+            let error = restore_bumped(&file, &restore_target(1), bump).unwrap_err().to_string();
+            assert!(error.starts_with("the snapshot is inconsistent") && error.contains(expected), "{error}");
+        }
+    }
+    assert!(restore_file(&file_of(&[("meta", &[])]), &restore_target(1)).is_err());
+}
+
+#[test]
+fn bump_row_is_hashed_and_saved_until_the_next_bump() {
+    let target = restore_target(1);
+    let hash_of = |rows: &[(Vec<u8>, Vec<u8>)]| {
+        let parts = rows.iter().flat_map(|(key, value)| [key, value]);
+        parts.fold(crc32c::crc32c(b"key"), |hash, part| crc32c::crc32c_append(hash, part))
+    };
+    let bump_row = |revision| (RowKey::new(Revision(revision), 0, false).to_vec(), Vec::new());
+    let (a, c) = (row(2, b"a", 2, 1).encode(), row(105, b"c", 105, 1).encode());
+    let file = file_of_rows(&[row(2, b"a", 2, 1), row(3, b"b", 3, 1), row(4, b"b", 0, 0)], 0);
+    let mut member = RestoredMember::open(restore_bumped(&file, &target, 100).unwrap().0, &target);
+    assert_eq!(member.read(|view| hash(view, 0)).hash, hash_of(&[a.clone(), bump_row(104)]));
+    member.put(b"c");
+    let expected = hash_of(&[a.clone(), bump_row(104), c.clone()]);
+    assert_eq!(member.read(|view| hash(view, 0)).hash, expected);
+    let metadata = SnapshotMetadata { compacted: Revision(105), ..SnapshotMetadata::default() };
+    let saved = member.read(|view| write_image(view, &metadata));
+    for (bump, expected) in [(0, expected), (100, hash_of(&[a, c, bump_row(205)]))] {
+        let mut member = RestoredMember::open(restore_bumped(&saved, &target, bump).unwrap().0, &target);
+        assert_eq!(member.read(|view| hash(view, 0)).hash, expected);
+    }
+    // As in etcd, a store without rows is bumped from revision 0.
+    let (_, state) = restore_bumped(&file_of_rows(&[], 0), &target, 100).unwrap();
+    assert_eq!(state.revision, Revision(100));
+}
+
+#[test]
+fn unusual_auth_rows_and_alarms_that_etcd_stores_are_accepted() {
+    // The user's options have only an unknown field. The first permission and the alarm have type 9.
+    let user: Pair<'_> = (b"u", b"\x0a\x01u\x12\x01h\x22\x02\x10\x01");
+    let role: Pair<'_> = (b"r", b"\x0a\x01r\x12\x05\x08\x09\x12\x01a\x12\x03\x12\x01b");
+    let alarm: Pair<'_> = (b"\x08\x01\x10\x09", b"");
+    let file = file_of(&[("alarm", &[alarm]), ("authRoles", &[role]), ("authUsers", &[user]), ("key", &[])]);
+    let target = restore_target(1);
+    let member = RestoredMember::open(restore_file(&file, &target).unwrap().0, &target);
+    let auth = member.replica.auth();
+    assert!(!auth.users[&b"u"[..]].no_password);
+    assert_eq!(
+        auth.roles[&b"r"[..]].permissions.iter().map(|held| &held.key[..]).collect::<Vec<_>>(),
+        [b"b"]
+    );
+    assert_eq!(member.replica.store().alarms().count(), 0);
+}
+
+/// Returns a valid history of three keys with one change per revision.
+fn random_rows(rng: &mut Pcg) -> Vec<TestRow> {
+    let mut rows: Vec<TestRow> = Vec::new();
+    for main in 2..3 + rng.below(10) as i64 {
+        let key = [b"a", b"b", b"c"][rng.below(3) as usize];
+        let live = rows.iter().rfind(|row| row.kv.key == key).filter(|row| row.kv.version > 0);
+        let mut next = match live {
+            Some(_) if rng.below(3) == 0 => row(main, key, 0, 0),
+            Some(live) => row(main, key, live.kv.create_revision, live.kv.version + 1),
+            None => row(main, key, main, 1),
+        };
+        next.kv.lease = 7 * rng.below(2) as i64;
+        rows.push(next);
+    }
+    rows
+}
+
+fn mutate(rows: &mut Vec<TestRow>, rng: &mut Pcg) {
+    let (at, number) = (rng.below(rows.len() as u64) as usize, rng.below(13) as i64);
+    match rng.below(6) {
+        0 => drop(rows.remove(at)),
+        1 => rows[at].kv.version = number / 3,
+        2 => rows[at].kv.create_revision = number,
+        3 => rows[at].kv.key = b"a",
+        4 => rows[at].kv.lease = number,
+        _ => {
+            let main = rows[at].main - 1;
+            (rows[at].main, rows[at].kv.mod_revision, rows[at].sub) = (main, main, 1);
+        }
+    }
+}
+
+#[test]
+fn mutated_snapshot_is_either_rejected_or_served() {
+    let target = restore_target(1);
+    let mut accepted = 0;
+    for seed in 0..150 {
+        let mut rng = Pcg::new(seed);
+        let mut rows = random_rows(&mut rng);
+        let (compacted, bump) = (rng.below(rows.len() as u64 + 2) as i64, 50 * (rng.below(4) / 3) as i64);
+        let is_mutated = seed % 10 != 0;
+        if is_mutated {
+            mutate(&mut rows, &mut rng);
+        }
+        let (disk, state) = match restore_bumped(&file_of_rows(&rows, compacted), &target, bump) {
+            Ok(restored) => restored,
+            Err(Error::Image(_)) if is_mutated => continue,
+            Err(error) => panic!("seed {seed}: {error}"),
+        };
+        accepted += 1;
+        let mut member = RestoredMember::open(disk, &target);
+        for revision in state.compacted.0.max(1)..=state.revision.0 {
+            member.read(|view| keys(view, revision).and(hash(view, revision)));
+        }
+        let revision = member.put(b"a");
+        let writes = [Write::LeaseRevoke(LeaseId(7)), Write::Compact(Compact { revision, physical: false })];
+        for write in &writes {
+            member.replica.propose(member.now, CallId(3), write, 1).unwrap();
+        }
+        member.run_until(|replica| replica.is_reclaimed(Revision(revision)));
+        member.replica.stop();
+        member.run_until(Replica::is_stopped);
+        let mut restarted = RestoredMember::open(member.disk, &target);
+        restarted.read(|view| hash(view, 0));
+    }
+    assert!((30..130).contains(&accepted), "{accepted} files were accepted");
 }

@@ -1,0 +1,349 @@
+//! Checks a snapshot file before anything is written, and decides what to restore from it.
+//!
+//! The store relies on properties that its own writes guarantee, such as unbroken version chains. A file must
+//! have the same properties, so the rules here describe what etcd can write. They apply in full to the rows
+//! after the compaction revision. An older row only has to be valid by itself, because a compaction has
+//! removed some or all of its neighbours.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fixedbitset::FixedBitSet;
+
+use crate::auth::Auth;
+use crate::auth::record::{self as auth, AuthRow};
+use crate::lease::record::{self as lease, Lease, TTL_MAX};
+use crate::mvcc::index::table::Table;
+use crate::mvcc::rows::RowKey;
+use crate::mvcc::store::{self, StoreState};
+use crate::mvcc::wire::{self, KeyValue};
+use crate::snapshot::bbolt::read::{Database, Error};
+use crate::types::{LeaseId, Revision};
+
+/// The highest revision or auth revision that a restored store may have. It leaves room for future writes.
+const REVISION_MAX: i64 = i64::MAX / 2;
+
+/// A snapshot file that has passed all checks, and the state that restoring it creates.
+pub struct RestorePlan<'a> {
+    pub(super) database: &'a Database<'a>,
+    pub(super) state: StoreState,
+    /// The positions of the rows of the `key` bucket that the compaction has made obsolete.
+    obsolete: FixedBitSet,
+    /// The rows of the metadata tables, except for the members.
+    pub(super) table_rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
+    warnings: Vec<String>,
+}
+
+impl<'a> RestorePlan<'a> {
+    /// Reads and checks all of `database`. The names of all keys are held in memory meanwhile.
+    ///
+    /// `bump` is the number of revisions to skip (`--bump-revision`), for clients that have seen revisions
+    /// newer than the snapshot. If it is positive, all earlier revisions are compacted. Zero changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] if a page or row cannot be decoded, [`Error::Inconsistent`] if rows
+    /// contradict each other, and [`Error::Disk`] if reading fails.
+    pub fn new(database: &'a Database<'a>, bump: i64) -> Result<RestorePlan<'a>, Error> {
+        if !database.bucket_names().any(|name| name == b"key") {
+            return Err(Error::Inconsistent("it has no bucket named key".into()));
+        }
+        let compacted = read_compaction_revision(database)?;
+        let mut keys = KeyChecker::new(compacted, bump > 0);
+        database.for_each_row("key", |key, value| keys.add(KeyRow::parse(key, value)?))?;
+        // The compaction revision is the higher one if the compaction has removed the newest rows.
+        let revision = keys.last.0.max(compacted).max(Revision::INITIAL);
+        let (mut state, mut bumped) = (StoreState { revision, compacted }, keys.bumped);
+        if bump > 0 {
+            // etcdutl counts from the last row, and the resulting revision is part of every later hash.
+            let revision = Revision(keys.last.0.0.saturating_add(bump)).max(revision);
+            (state, bumped) = (StoreState { revision, compacted: revision }, Some(revision));
+        }
+        if state.revision.0 > REVISION_MAX {
+            return Err(Error::Corrupt(format!(
+                "revision {revision} plus a bump of {bump} exceeds the maximum"
+            )));
+        }
+        let leases = read_leases(database)?;
+        keys.check_leases(&leases.keys().copied().collect())?;
+        let mut warnings = Vec::new();
+        let mut table_rows = Vec::new();
+        table_rows.extend(bumped.map(|at| (Table::Bump, at.0.to_be_bytes().to_vec(), Vec::new())));
+        for (id, lease) in leases {
+            table_rows.push((Table::Lease, lease::row(id).to_vec(), lease.encode().to_vec()));
+        }
+        for row in read_alarms(database, &mut warnings)? {
+            table_rows.push((Table::Alarm, row, Vec::new()));
+        }
+        for (key, value) in read_auth(database, &mut warnings)?.rows() {
+            table_rows.push((Table::Auth, key, value));
+        }
+        Ok(RestorePlan { database, state, obsolete: keys.obsolete, table_rows, warnings })
+    }
+
+    /// Returns a message for each item of the file that is left out because it has no effect in etcd.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// Calls `visit` for each version of a key that is to be restored, in revision order.
+    pub(super) fn for_each_version<E: From<Error>>(
+        &self,
+        mut visit: impl FnMut(KeyRow<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut position = 0;
+        self.database.for_each_row("key", |key, value| {
+            position += 1;
+            if self.obsolete.contains(position - 1) { Ok(()) } else { visit(KeyRow::parse(key, value)?) }
+        })
+    }
+}
+
+/// A row of the `key` bucket that is valid by itself.
+pub(super) struct KeyRow<'a> {
+    pub main: Revision,
+    pub sub: u32,
+    pub is_tombstone: bool,
+    /// The value of the row. All its fields are empty in the row that `--bump-revision` writes.
+    pub kv: KeyValue<'a>,
+}
+
+impl<'a> KeyRow<'a> {
+    fn parse(key: &[u8], value: &'a [u8]) -> Result<KeyRow<'a>, Error> {
+        let row = RowKey::parse(key).zip(KeyValue::parse(value));
+        let ((main, sub, is_tombstone), kv) = row.ok_or_else(|| Error::malformed_row("key", key))?;
+        let row = KeyRow { main, sub, is_tombstone, kv };
+        let is_well_formed = match row.is_bump() {
+            true => value.is_empty() && !is_tombstone && sub == 0 && main >= Revision::INITIAL,
+            false => {
+                main > Revision::INITIAL
+                    && (!is_tombstone || kv == KeyValue { key: kv.key, ..KeyValue::default() })
+            }
+        };
+        if !is_well_formed || main.0 > REVISION_MAX {
+            return Err(Error::malformed_row("key", key));
+        }
+        let KeyValue { create_revision, mod_revision, version, .. } = kv;
+        // Each put of a key takes a revision of its own, and only the first has version 1.
+        let numbers_fit = || {
+            mod_revision == main.0
+                && (2..=main.0).contains(&create_revision)
+                && (1..=main.0 - create_revision + 1).contains(&version)
+                && (version == 1) == (create_revision == main.0)
+        };
+        if !is_tombstone && !row.is_bump() && !numbers_fit() {
+            return Err(row.inconsistent(&format!(
+                "cannot have create revision {create_revision}, mod revision {mod_revision} and version \
+                 {version}"
+            )));
+        }
+        Ok(row)
+    }
+
+    fn is_bump(&self) -> bool {
+        self.kv.key.is_empty()
+    }
+
+    fn inconsistent(&self, problem: &str) -> Error {
+        Error::Inconsistent(format!(
+            "key \"{}\" at revision {} {problem}",
+            self.kv.key.escape_ascii(),
+            self.main
+        ))
+    }
+}
+
+/// The newest put of a key that exists.
+struct LiveKey {
+    /// The position of the row in the `key` bucket.
+    position: usize,
+    create_revision: i64,
+    version: i64,
+    lease: LeaseId,
+}
+
+/// Checks the rows of the `key` bucket against each other, and finds the obsolete ones.
+struct KeyChecker {
+    /// The compaction revision of the file.
+    compacted: Revision,
+    /// Whether the restore compacts at a revision after all rows.
+    compacts_all: bool,
+    live: BTreeMap<Box<[u8]>, LiveKey>,
+    obsolete: FixedBitSet,
+    row_count: usize,
+    /// The main revision and sub revision of the last row.
+    last: (Revision, u32),
+    /// The revision of the last row that `--bump-revision` wrote.
+    bumped: Option<Revision>,
+}
+
+impl KeyChecker {
+    fn new(compacted: Revision, compacts_all: bool) -> KeyChecker {
+        KeyChecker {
+            compacted,
+            compacts_all,
+            live: BTreeMap::new(),
+            obsolete: FixedBitSet::new(),
+            row_count: 0,
+            last: (Revision(0), 0),
+            bumped: None,
+        }
+    }
+
+    fn add(&mut self, row: KeyRow<'_>) -> Result<(), Error> {
+        let KeyRow { main, sub, is_tombstone, kv } = row;
+        if (main, sub) <= self.last || Some(main) == self.bumped {
+            return Err(row.inconsistent("has the same revision as the row before it"));
+        }
+        if main > self.compacted {
+            self.check_uncompacted(&row)?;
+        }
+        let position = self.row_count;
+        (self.row_count, self.last) = (position + 1, (main, sub));
+        if row.is_bump() {
+            self.bumped = Some(main);
+            self.obsolete.grow_and_insert(position);
+            return Ok(());
+        }
+        let KeyValue { create_revision, version, .. } = kv;
+        let put = LiveKey { position, create_revision, version, lease: LeaseId(kv.lease) };
+        let replaced =
+            if is_tombstone { self.live.remove(kv.key) } else { self.live.insert(kv.key.into(), put) };
+        if let Some(replaced) = replaced.filter(|_| self.compacts_all || main <= self.compacted) {
+            self.obsolete.grow_and_insert(replaced.position);
+        }
+        // A tombstone exactly at the compaction revision stays, because a watch from there delivers it.
+        if is_tombstone && (self.compacts_all || main < self.compacted) {
+            self.obsolete.grow_and_insert(position);
+        }
+        Ok(())
+    }
+
+    /// Checks that a row after the compaction revision directly follows the previous row, and the previous
+    /// version of its key.
+    fn check_uncompacted(&self, row: &KeyRow<'_>) -> Result<(), Error> {
+        if row.is_bump() {
+            return Err(Error::Inconsistent(format!("revision {} is empty but not compacted", row.main)));
+        }
+        let previous = self.last.0.max(self.compacted).max(Revision::INITIAL);
+        let continues_transaction = row.sub.checked_sub(1).is_some_and(|sub| (row.main, sub) == self.last);
+        if !continues_transaction && (row.main, row.sub) != (previous.next(), 0) {
+            return Err(Error::Inconsistent(format!(
+                "changes are missing between revisions {previous} and {}, which are not compacted",
+                row.main
+            )));
+        }
+        let found = (row.kv.create_revision, row.kv.version);
+        let expected = match self.live.get(row.kv.key) {
+            None if row.is_tombstone => return Err(row.inconsistent("is deleted but does not exist")),
+            Some(_) if row.is_tombstone => return Ok(()),
+            Some(live) => (live.create_revision, live.version + 1),
+            None => (row.main.0, 1),
+        };
+        if found != expected {
+            return Err(row.inconsistent(&format!(
+                "has create revision {} and version {}, but its earlier rows imply {} and {}",
+                found.0, found.1, expected.0, expected.1
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that the lease of every key exists. etcd removes a lease and its keys in one transaction.
+    fn check_leases(&self, leases: &BTreeSet<LeaseId>) -> Result<(), Error> {
+        let is_missing = |id: LeaseId| id != LeaseId::NONE && !leases.contains(&id);
+        match self.live.iter().find(|(_, live)| is_missing(live.lease)) {
+            None => Ok(()),
+            Some((key, live)) => Err(Error::Inconsistent(format!(
+                "key \"{}\" is attached to lease {:x}, which does not exist",
+                key.escape_ascii(),
+                live.lease.0
+            ))),
+        }
+    }
+}
+
+/// Returns the compaction revision. A compaction that etcd had scheduled but not finished counts as well.
+fn read_compaction_revision(database: &Database<'_>) -> Result<Revision, Error> {
+    let meta = database.rows("meta")?;
+    let mut compacted = Revision::NEVER_COMPACTED;
+    for name in ["finishedCompactRev", "scheduledCompactRev"].map(str::as_bytes) {
+        if let Some(key) = meta.get(name) {
+            let main = RowKey::parse(key).map(|(main, ..)| main).filter(|main| main.0 <= REVISION_MAX);
+            compacted = compacted.max(main.ok_or_else(|| Error::malformed_row("meta", name))?);
+        }
+    }
+    Ok(compacted)
+}
+
+fn read_leases(database: &Database<'_>) -> Result<BTreeMap<LeaseId, Lease>, Error> {
+    let mut leases = BTreeMap::new();
+    database.for_each_row("lease", |key, value| {
+        let is_valid = |[id, ttl, remaining]: &[i64; 3]| {
+            *id != 0
+                && key == id.to_be_bytes()
+                && [ttl, remaining].iter().all(|ttl| (0..=TTL_MAX).contains(*ttl))
+        };
+        let fields = decode_varint_fields(value).filter(is_valid);
+        let [id, ttl, remaining] = fields.ok_or_else(|| Error::malformed_row("lease", key))?;
+        leases.insert(LeaseId(id), Lease { ttl, remaining });
+        Ok::<_, Error>(())
+    })?;
+    Ok(leases)
+}
+
+/// Returns the keys of the rows of the alarm table.
+fn read_alarms(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Vec<Vec<u8>>, Error> {
+    let mut rows = Vec::new();
+    for key in database.rows("alarm")?.into_keys() {
+        let [member, kind] = decode_varint_fields(&key).ok_or_else(|| Error::malformed_row("alarm", &key))?;
+        let row = u8::try_from(kind).ok().map(|kind| [&member.to_be_bytes()[..], &[kind]].concat());
+        match row.filter(|row| store::parse_alarm_row(row).is_some()) {
+            Some(row) => rows.push(row),
+            None => {
+                warnings.push(format!("left out an alarm of member {member:x} with the unknown type {kind}"))
+            }
+        }
+    }
+    Ok(rows)
+}
+
+/// Reads the auth buckets. Users and roles have the same encoding there as in Kontiki's auth table.
+fn read_auth(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Auth, Error> {
+    let state = database.rows("auth")?;
+    let enabled = state.get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1]);
+    let revision = match state.get(&b"authRevision"[..]) {
+        Some(value) => value[..].try_into().ok().map(u64::from_be_bytes),
+        None => Some(0),
+    };
+    let revision = revision.filter(|revision| *revision <= REVISION_MAX as u64);
+    // As in etcd, the auth revision is 1 if authentication has never been configured.
+    let revision = revision.ok_or_else(|| Error::malformed_row("auth", b"authRevision"))?.max(1);
+    let mut rows = vec![AuthRow::State(enabled, revision)];
+    for (name, value) in database.rows("authUsers")? {
+        let user = auth::parse_user(&value).ok_or_else(|| Error::malformed_row("authUsers", &name))?;
+        rows.push(AuthRow::User(name, user));
+    }
+    for (name, value) in database.rows("authRoles")? {
+        let (role, unknown) =
+            auth::parse_role(&value).ok_or_else(|| Error::malformed_row("authRoles", &name))?;
+        if unknown > 0 {
+            warnings.push(format!(
+                "left out {unknown} permissions of role \"{}\", which have an unknown type and allow nothing",
+                name.escape_ascii()
+            ));
+        }
+        rows.push(AuthRow::Role(name, role));
+    }
+    Ok(Auth::from_rows(rows))
+}
+
+/// Decodes a protobuf message that has only varint fields numbered 1 to `N`. Missing fields are zero.
+fn decode_varint_fields<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> {
+    let mut fields = [0; N];
+    while let Some((&tag, rest)) = message.split_first() {
+        let field = fields.get_mut(usize::from(tag >> 3).checked_sub(1)?)?;
+        let (number, rest) = wire::read_varint(rest).filter(|_| tag & 7 == 0)?;
+        (*field, message) = (number as i64, rest);
+    }
+    Some(fields)
+}
