@@ -78,6 +78,7 @@
 //! - [`lease`], [`auth`] and [`membership`] hold the replicated state other than keys. It is stored in the
 //!   *metadata tables* of the index.
 //! - [`snapshot`] exports and imports the whole store, both as an etcd snapshot file and as a Raft snapshot.
+//! - [`offline`] verifies and exports the data directory of a stopped member.
 //! - [`types`] defines revisions, sequence numbers and other identifiers.
 //! - [`seeded`] lists deliberate bugs that test the simulator.
 //!
@@ -91,6 +92,7 @@ pub mod error;
 pub mod lease;
 pub mod membership;
 pub mod mvcc;
+pub mod offline;
 pub mod pager;
 pub mod quarantine;
 pub mod replica;

@@ -1,7 +1,11 @@
 //! `kontiki utl`: offline tools that work on a data directory while no server is running on it. The name
 //! follows etcd's `etcdutl`.
 
+mod export;
+mod member;
 mod restore;
+mod status;
+mod verify;
 mod wal;
 
 use std::process::ExitCode;
@@ -10,11 +14,20 @@ use clap::Subcommand;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  kontiki utl wal check /var/lib/kontiki/data
+  kontiki utl verify /var/lib/kontiki/data
+  kontiki utl snapshot export /var/lib/kontiki/data backup.db
   kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Check all files of a stopped member for damage.
+    ///
+    /// The command reads the WAL, the index and the history in full, and compares them with each
+    /// other. It lists each problem with its file, and ends with the next command to run. It does
+    /// not modify the data directory. The exit status is 0 if the directory is intact, otherwise 1.
+    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl verify /var/lib/kontiki/data")]
+    Verify(member::DirArgs),
+
     /// Check or repair the write-ahead log (WAL) of a stopped member.
     ///
     /// The name "log" is an alias of this command.
@@ -35,6 +48,23 @@ pub(crate) enum SnapshotCommand {
     /// --initial-cluster-token. Existing data is never overwritten.
     #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Restore(Box<restore::RestoreArgs>),
+
+    /// Write a snapshot file from the data directory of a stopped member.
+    ///
+    /// Both etcd and Kontiki can restore the file. It includes every entry of the WAL, also those
+    /// that the member did not know to be committed. The data directory is not modified.
+    #[command(verbatim_doc_comment, after_help = export::EXAMPLES)]
+    Export(export::ExportArgs),
+
+    /// Print the hash, revision, number of keys, size and storage version of a snapshot file.
+    ///
+    /// The numbers and formats are those of etcdutl. If the file ends with a SHA-256 hash, the
+    /// command also verifies it.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "Example:\n  kontiki utl snapshot status backup.db -w table"
+    )]
+    Status(status::StatusArgs),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -43,13 +73,35 @@ pub(crate) enum UtlError {
     Wal(#[from] wal::WalToolError),
     #[error(transparent)]
     Restore(#[from] restore::RestoreError),
+    #[error(transparent)]
+    Verify(#[from] verify::VerifyError),
+    #[error(transparent)]
+    Export(#[from] export::ExportToolError),
+    #[error(transparent)]
+    Status(#[from] status::StatusError),
+}
+
+/// The text that a command prints, and whether it found damage.
+#[derive(Debug)]
+struct ToolReport {
+    text: String,
+    is_damaged: bool,
+}
+
+impl From<String> for ToolReport {
+    fn from(text: String) -> ToolReport {
+        ToolReport { text, is_damaged: false }
+    }
 }
 
 pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
     let report = match command {
         Command::Wal(command) => wal::run(command)?,
-        Command::Snapshot(SnapshotCommand::Restore(args)) => restore::run(&args)?,
+        Command::Snapshot(SnapshotCommand::Restore(args)) => restore::run(&args)?.into(),
+        Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?.into(),
+        Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?.into(),
+        Command::Verify(dirs) => verify::run(&dirs)?,
     };
-    print!("{report}");
-    Ok(ExitCode::SUCCESS)
+    print!("{}", report.text);
+    Ok(if report.is_damaged { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

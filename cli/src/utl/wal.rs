@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
 use engine::replica::maintenance::checkpoint_meta::CheckpointMeta;
@@ -13,6 +13,9 @@ use engine::wal::recover::RecoverError;
 use engine::wal::{EntryId, Identity, inspect};
 use engine::{pager, replica};
 use server::datadir::{self, DataDir, DataDirError, LOCK_WAIT};
+
+use super::ToolReport;
+use super::member::DirArgs;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -23,8 +26,8 @@ Examples:
 pub(crate) enum Command {
     /// Report what the WAL contains, whether it is corrupt, and which entries would be lost.
     ///
-    /// The command does not modify the data directory. It exits with status 0 whenever it can
-    /// produce a report, even if the report shows corruption.
+    /// The command does not modify the data directory. The exit status is 1 if the WAL is damaged.
+    /// Use "kontiki utl verify" to check the index and the history as well.
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl wal check /var/lib/kontiki/data")]
     Check(DirArgs),
 
@@ -43,16 +46,6 @@ pub(crate) enum Command {
         #[command(flatten)]
         dirs: DirArgs,
     },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct DirArgs {
-    /// Data directory of the stopped member
-    data_dir: PathBuf,
-
-    /// WAL directory, if the server was started with --wal-dir
-    #[arg(long, value_name = "DIR")]
-    wal_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -78,46 +71,41 @@ pub(crate) enum WalToolError {
 }
 
 /// Runs `command` and returns the report to print.
-pub(super) fn run(command: Command) -> Result<String, WalToolError> {
+pub(super) fn run(command: Command) -> Result<ToolReport, WalToolError> {
     match command {
         Command::Check(dirs) => check(&dirs.data_dir, dirs.wal_dir.as_deref()),
-        Command::Cut { accept_data_loss: true, dirs } => cut(&dirs.data_dir, dirs.wal_dir.as_deref()),
+        Command::Cut { accept_data_loss: true, dirs } => {
+            Ok(cut(&dirs.data_dir, dirs.wal_dir.as_deref())?.into())
+        }
         Command::Cut { accept_data_loss: false, .. } => Err(WalToolError::NotConfirmed),
     }
 }
 
-/// The files of a stopped member.
-struct OfflineMember {
-    /// The locked data directory. No server can start on it until this value is dropped.
-    dir: DataDir,
-    disk: FileDisk,
-    /// The last Raft entry that the latest checkpoint includes.
-    applied: EntryId,
+/// Returns the last Raft entry that the latest checkpoint includes.
+fn read_applied(disk: &mut FileDisk) -> Result<EntryId, WalToolError> {
+    let Some(bytes) = pager::read_checkpoint_payload(disk)? else { return Ok(EntryId::default()) };
+    Ok(CheckpointMeta::decode(&bytes).map_err(WalToolError::Checkpoint)?.applied)
 }
 
-/// Locks the data directory at `path` and reads its latest checkpoint, without modifying any file.
-fn open_member(path: &Path, wal_dir: Option<&Path>) -> Result<OfflineMember, WalToolError> {
+fn check(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> {
     let dir = DataDir::open(path, wal_dir, LOCK_WAIT)?;
-    let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
-    let applied = match pager::read_checkpoint_payload(&mut disk)? {
-        Some(bytes) => {
-            CheckpointMeta::decode(&bytes)
-                .map_err(|error| WalToolError::Checkpoint(error.to_string()))?
-                .applied
-        }
-        None => EntryId::default(),
-    };
-    Ok(OfflineMember { dir, disk, applied })
-}
-
-fn check(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
-    let OfflineMember { mut disk, applied, .. } = open_member(path, wal_dir)?;
+    let mut disk = FileDisk::read_only(dir.path(), dir.wal_dir());
+    let applied = read_applied(&mut disk)?;
     let report = inspect::check(&mut disk, applied.index)?;
-    Ok(format!("{report}\n"))
+    let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
+    Ok(ToolReport {
+        text: format!(
+            "{report}. Only the WAL was checked. To check all files, run: kontiki utl verify {dirs}\n"
+        ),
+        is_damaged: !matches!(report.result, inspect::CheckResult::Intact { .. })
+            || !report.warnings.is_empty(),
+    })
 }
 
 fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
-    let OfflineMember { dir, mut disk, applied } = open_member(path, wal_dir)?;
+    let dir = DataDir::open(path, wal_dir, LOCK_WAIT)?;
+    let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
+    let applied = read_applied(&mut disk)?;
     let backup = dir.path().join("log.bak");
     if backup.exists() {
         return Err(WalToolError::BackupExists(backup));
@@ -178,8 +166,9 @@ mod tests {
         assert!(!path.join("member/log").exists());
         let index = fs::read(path.join("member/index.db")).unwrap();
         let before = names(parent.path());
-        let report = check(&path, Some(&wal_dir)).unwrap();
-        assert!(report.contains("WAL of member 2 of cluster 1") && report.ends_with("intact\n"), "{report}");
+        let ToolReport { text: report, is_damaged } = check(&path, Some(&wal_dir)).unwrap();
+        assert!(!is_damaged && report.contains("Only the WAL was checked"), "{report}");
+        assert!(report.contains("WAL of member 2 of cluster 1") && report.contains("\nintact. "), "{report}");
         assert_eq!(names(parent.path()), before);
         assert_eq!(fs::read(path.join("member/index.db")).unwrap(), index);
         cut(&path, Some(&wal_dir)).unwrap();

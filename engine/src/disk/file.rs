@@ -36,6 +36,7 @@ pub struct FileDisk {
     wal_dir: PathBuf,
     handles: Arc<Mutex<HandleCache>>,
     deleter: FileDeleter,
+    is_writable: bool,
 }
 
 /// The cache of open files that all clones of a [`FileDisk`] share.
@@ -86,7 +87,14 @@ impl FileDisk {
             wal_dir: wal.into(),
             handles: Arc::default(),
             deleter: FileDeleter::start(),
+            is_writable: true,
         }
+    }
+
+    /// Like [`FileDisk::existing`], but opens files only for reading, so that they may be on a read-only file
+    /// system. The caller must only list and read files.
+    pub fn read_only(root: impl Into<PathBuf>, wal: impl Into<PathBuf>) -> FileDisk {
+        FileDisk { is_writable: false, ..FileDisk::existing(root, wal) }
     }
 
     /// Returns the path of the subdirectory `name`, taking a separate WAL directory into account.
@@ -94,7 +102,8 @@ impl FileDisk {
         if name == "log" { self.wal_dir.clone() } else { self.root.join(name) }
     }
 
-    fn path(&self, file: FileName) -> PathBuf {
+    /// Returns the path of `file`.
+    pub fn path(&self, file: FileName) -> PathBuf {
         let relative = file.path();
         let directory = relative.parent().and_then(Path::to_str).expect("data file paths are valid UTF-8");
         self.directory(directory).join(relative.file_name().expect("a data file path ends in a file name"))
@@ -114,7 +123,7 @@ impl FileDisk {
             handles.name_changes
         };
         // The lock is not held while the file is opened, so that other threads are not blocked.
-        let opened = OpenOptions::new().read(true).write(true).open(self.path(file))?;
+        let opened = OpenOptions::new().read(true).write(self.is_writable).open(self.path(file))?;
         let opened = Arc::new(WritebackFile::new(opened));
         if self.handles().name_changes == name_changes {
             self.cache_handle(file, Arc::clone(&opened));

@@ -30,6 +30,7 @@
 //! - [`nowait`] reads from the page cache without blocking.
 //! - [`mem`] is an in-memory disk with fault injection for tests and the simulator. Its random choices come
 //!   from [`pcg`].
+//! - [`overlay`] keeps all changes to another disk in memory, for the offline tools.
 //! - [`record`] records the operations of a real server so that tests can reconstruct the effect of a power
 //!   failure.
 
@@ -42,6 +43,7 @@ pub mod dma;
 pub mod file;
 pub mod mem;
 pub mod nowait;
+pub mod overlay;
 pub mod pcg;
 pub mod record;
 mod removal;

@@ -6,9 +6,10 @@
 //! to C that are still the newest of their key. The exact rule for the versions up to C depends on the
 //! [`RowPurpose`]. etcd's rules are in `server/storage/mvcc/hash.go` and `kvstore_compaction.go`.
 //!
-//! A restore with `--bump-revision` adds one more row, the *bump row*, which has the new revision and an empty
-//! value. etcd treats it as a version of a key with an empty name, which no request can read or delete, so it
-//! stays until the next bump replaces it. Kontiki stores only its revision, and the scan inserts the row.
+//! A restore with `--bump-revision` adds one more row, the *bump row*, which has the new revision and an
+//! empty value. etcd treats it as a version of a key with an empty name, which no request can read or delete,
+//! so it stays until the next bump replaces it. Kontiki stores only its revision, and the scan inserts the
+//! row.
 //!
 //! The scan is incremental, and is unaffected by concurrent writes, compactions and evictions. It requires
 //! only that the reclaim watermark stays at or below [`BucketScan::pin`].
@@ -146,6 +147,11 @@ impl BucketScan {
     /// Returns the last revision that the scan includes.
     pub fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// Returns the number of records, including reclaimed ones, that the scan has passed.
+    pub fn records_visited(&self) -> u64 {
+        self.next.0 - 1
     }
 
     /// Restarts the scan at the first row. The set of old versions is kept, so the index is not scanned

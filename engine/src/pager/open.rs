@@ -79,12 +79,49 @@ pub fn open_for_rebuild(disk: &mut dyn Disk, limits: Limits) -> Result<OpenedInd
 ///
 /// Returns an error if a read fails, neither checkpoint is intact, or the format is unsupported.
 pub fn read_checkpoint_payload(disk: &mut dyn Disk) -> Result<Option<Vec<u8>>, PagerError> {
+    Ok(read_checkpoint(disk)?.and_then(|checkpoint| checkpoint.payload))
+}
+
+/// The checkpoint that [`open`] would use.
+#[derive(Debug)]
+pub struct StoredCheckpoint {
+    /// The payload that was passed to [`Writer::begin_checkpoint`], or `None` for the empty store.
+    pub payload: Option<Vec<u8>>,
+    /// The pages that are allocated to the tree.
+    pub tree_pages: Bitmap,
+    /// The reason why the other checkpoint could not be used, as in [`OpenedIndex::fallback_reason`].
+    pub fallback_reason: Option<PagerError>,
+}
+
+/// Reads both checkpoints and returns the newest intact one, or `None` if the file is missing or has never
+/// been written. The file is not modified.
+///
+/// # Errors
+///
+/// Returns an error if a read fails, neither checkpoint is intact, or the format is unsupported.
+pub fn read_checkpoint(disk: &mut dyn Disk) -> Result<Option<StoredCheckpoint>, PagerError> {
     let files = disk.list().map_err(PagerError::Disk)?;
     let Some((_, len)) = files.into_iter().find(|(name, _)| *name == FileName::Index) else {
         return Ok(None);
     };
-    let newest = select_checkpoint(disk, len)?.map(|(newest, ..)| newest.meta);
-    Ok(newest.filter(|meta| meta.generation > 0).map(|meta| meta.payload))
+    Ok(select_checkpoint(disk, len)?.map(|(Candidate { meta, mut in_use }, _, fallback_reason)| {
+        for slot in (0..FIRST_PAGE).chain(meta.bitmap_pages.iter().map(|no| no.0)) {
+            in_use.clear(slot);
+        }
+        let payload = (meta.generation > 0).then_some(meta.payload);
+        StoredCheckpoint { payload, tree_pages: in_use, fallback_reason }
+    }))
+}
+
+/// Reads page `no` of the tree and verifies its checksum and number. This function blocks on I/O.
+///
+/// # Errors
+///
+/// Returns an error if the read fails or the page is corrupt.
+pub fn read_verified_page(disk: &mut dyn Disk, no: PageNo) -> Result<Box<Page>, PagerError> {
+    let page = read_page(disk, u64::MAX, no)?;
+    check_page(&page, no)?;
+    Ok(page)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -124,7 +124,7 @@ pub use tokens::TokenLookup;
 const APPLY_BYTES_MAX: u64 = 16 << 20;
 
 /// The store with write access to the index pages, which only the replica has.
-type WritableStore = Store<pager::Writer>;
+pub(crate) type WritableStore = Store<pager::Writer>;
 
 /// The state machine of one cluster member. [`open::open`] creates it from a data directory.
 ///

@@ -190,7 +190,9 @@ impl DataDir {
         let path = &member_dir(data_dir);
         let file_path = path.join(IDENTITY);
         let io = |operation, error| DataDirError::Io(file_path.clone(), operation, error);
-        let file = OpenOptions::new().read(true).write(true).open(&file_path).map_err(|e| io("open", e))?;
+        // NFS locks only files that are open for writing, but the offline tools must accept a read-only copy.
+        let file = OpenOptions::new().read(true).write(true).open(&file_path);
+        let file = file.or_else(|_| File::open(&file_path)).map_err(|error| io("open", error))?;
         lock::acquire(&file, wait).map_err(|error| lock_error(path, error))?;
         let bytes = fs::read(&file_path).map_err(|error| io("read", error))?;
         let identity =

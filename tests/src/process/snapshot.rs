@@ -4,15 +4,19 @@
 //! restored from it must return the same keys and hashes. A Kontiki server restored from a snapshot of that
 //! etcd must do the same.
 //!
+//! The same must hold after both restores have bumped the revision, and for a snapshot that is exported from
+//! the directory of a killed server. `kontiki utl verify` must accept that directory until it is damaged.
+//!
 //! The check also limits the memory that a snapshot uses. The latency of concurrent puts is a timing target.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
@@ -78,7 +82,8 @@ pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
     );
     let status = tools.status(&file)?;
     let revision = status["revision"].as_i64().unwrap_or_default();
-    let restored = tools.restore(&file)?;
+    tools.same_status(binary, &file)?;
+    let restored = tools.restore(&file, &[])?;
     same_hashes(&server, &restored, revision)?;
     let same = same_keys(&server, &restored, revision)?;
     ensure(status["totalKey"].as_u64() == Some(same), || {
@@ -86,9 +91,12 @@ pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
     })?;
     let file = scratch.path().join("etcd.db");
     tools.save(&restored, &file)?;
-    let round_tripped = restore(binary, binary, &["utl"], &file)?;
+    let round_tripped = restore(binary, binary, &["utl"], &file, &[])?;
     same_hashes(&round_tripped, &restored, revision)?;
     same_keys(&round_tripped, &restored, revision)?;
+    drop((round_tripped, restored));
+    check_bump(binary, &tools, &file)?;
+    check_offline_tools(binary, &tools, server, &scratch.path().join("exported.db"))?;
     let summary = format!(
         "{} bytes, {same} keys in {elapsed:.1?} with {growth_kib} KiB; puts before: {baseline}, \
          during: {under_load}",
@@ -102,6 +110,85 @@ pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
         println!("snapshot: the put p99 has no target with fewer than {SAMPLES_MIN} samples");
     }
     Ok(summary)
+}
+
+/// Restores `file` into both servers with a bumped revision, and compares them after a write. Then does the
+/// same with a snapshot of the bumped Kontiki server.
+fn check_bump(binary: &Binary, tools: &EtcdTools, file: &Path) -> Result<(), Failure> {
+    let flags = ["--bump-revision=1000", "--mark-compacted"];
+    for _ in 0..2 {
+        let servers = [restore(binary, binary, &["utl"], file, &flags)?, tools.restore(file, &flags)?];
+        let mut hashes = Vec::new();
+        for server in &servers {
+            let mut client = Client::open(server.client())?;
+            client.conn().set_read_timeout(HASH_TIMEOUT)?;
+            expect_ok(client.put(b"bumped", b"value"))?;
+            let found = hash(&mut client, 0)?;
+            hashes.push((found.hash, found.hash_revision, found.compact_revision));
+        }
+        ensure(hashes[0] == hashes[1], || format!("the hashes differ after a bump: {hashes:?}"))?;
+        tools.save(&servers[0], file)?;
+        tools.same_status(binary, file)?;
+    }
+    Ok(())
+}
+
+/// Kills `server`, exports its directory to `file` for etcd, and verifies the directory with and without
+/// damage.
+fn check_offline_tools(
+    binary: &Binary,
+    tools: &EtcdTools,
+    server: Server,
+    file: &Path,
+) -> Result<(), Failure> {
+    let (data_dir, file_name) = (server.site().data_dir().display().to_string(), file.display().to_string());
+    let expect = |args: &[&str], code: i32, text: &str| -> Result<(), Failure> {
+        let exit = binary.run(&[&["utl"], args].concat(), RESTORE_TIMEOUT)?;
+        let output = format!("{:?}", exit.output);
+        ensure(exit.status.code() == Some(code) && output.contains(text), || {
+            format!("utl {args:?} should exit with {code} and print {text:?}: {}, {output}", exit.status)
+        })
+    };
+    let (verify, export) = (["verify", &data_dir], ["snapshot", "export", &data_dir, &file_name]);
+    expect(&export, 1, "is in use by")?;
+    let mut client = Client::open(server.client())?;
+    client.conn().set_read_timeout(HASH_TIMEOUT)?;
+    expect_ok(client.put(b"last", b"write"))?;
+    let expected = hash(&mut client, 0)?;
+    let site = server.kill()?;
+
+    let before = modification_times(&site.data_dir())?;
+    expect(&verify, 0, "is intact")?;
+    expect(&export, 0, "not known to be committed")?;
+    ensure(modification_times(&site.data_dir())? == before, || "a tool modified the directory".into())?;
+    let restored = tools.restore(file, &[])?;
+    let mut client = Client::open(restored.client())?;
+    client.conn().set_read_timeout(HASH_TIMEOUT)?;
+    let found = hash(&mut client, 0)?;
+    ensure((found.hash, found.hash_revision) == (expected.hash, expected.hash_revision), || {
+        format!("etcd has {found:?} after the export, but the member had {expected:?}")
+    })?;
+
+    // A graceful stop writes a checkpoint, after which the history is the only copy of the values.
+    let (_, site) = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?.terminate()?;
+    for segment in std::fs::read_dir(site.member_dir().join("history"))? {
+        std::fs::write(segment?.path(), [])?;
+    }
+    let exported = std::fs::metadata(file)?.modified()?;
+    expect(&verify, 1, ".seg: ")?;
+    expect(&export, 1, "Nothing was exported")?;
+    ensure(std::fs::metadata(file)?.modified()? == exported, || "a failed export replaced the file".into())
+}
+
+/// Returns `path` and everything below it, with the times of their last modification.
+fn modification_times(path: &Path) -> std::io::Result<BTreeMap<PathBuf, SystemTime>> {
+    let mut times = BTreeMap::from([(path.to_owned(), path.symlink_metadata()?.modified()?)]);
+    if path.is_dir() {
+        for entry in std::fs::read_dir(path)? {
+            times.extend(modification_times(&entry?.path())?);
+        }
+    }
+    Ok(times)
 }
 
 /// Writes `keys` keys, and adds overwrites and deletes both before and after a compaction.
@@ -188,17 +275,31 @@ impl EtcdTools {
         Ok(serde_json::from_str(&text)?)
     }
 
+    /// Checks that `kontiki utl snapshot status` prints the same numbers as `etcdutl`.
+    fn same_status(&self, binary: &Binary, file: &Path) -> Result<(), Failure> {
+        let file = file.display().to_string();
+        let theirs = self.run("etcdutl", &["snapshot", "status", &file])?;
+        let ours = binary.run(&["utl", "snapshot", "status", &file], RESTORE_TIMEOUT)?.output;
+        ensure(format!("{ours:?}").contains(theirs.trim()), || format!("status is {ours:?}, not {theirs:?}"))
+    }
+
     /// Restores the snapshot with `etcdutl` and starts etcd on the result.
-    fn restore(&self, file: &Path) -> Result<Server, Failure> {
+    fn restore(&self, file: &Path, flags: &[&str]) -> Result<Server, Failure> {
         let tool = Binary::at("etcdutl", &self.dir.join("etcdutl"), "run tests/borrowed/get-etcd.sh")?;
-        restore(&self.etcd, &tool, &[], file)
+        restore(&self.etcd, &tool, &[], file, flags)
     }
 }
 
 /// Restores `file` into a new data directory and starts `binary` on it.
 ///
 /// The restore is done by `tool`, with `subcommand` placed before the arguments that `etcdutl` would take.
-fn restore(binary: &Binary, tool: &Binary, subcommand: &[&str], file: &Path) -> Result<Server, Failure> {
+fn restore(
+    binary: &Binary,
+    tool: &Binary,
+    subcommand: &[&str],
+    file: &Path,
+    flags: &[&str],
+) -> Result<Server, Failure> {
     let site = Site::new("restored")?;
     let peer = format!("http://{}", site.peer());
     let file = file.display().to_string();
@@ -206,7 +307,7 @@ fn restore(binary: &Binary, tool: &Binary, subcommand: &[&str], file: &Path) -> 
     let cluster = format!("--initial-cluster=m0={peer}");
     let advertise = format!("--initial-advertise-peer-urls={peer}");
     let args = ["snapshot", "restore", &file, "--name=m0", &data, &cluster, &advertise];
-    let exit = tool.run(&[subcommand, &args].concat(), RESTORE_TIMEOUT)?;
+    let exit = tool.run(&[subcommand, &args, flags].concat(), RESTORE_TIMEOUT)?;
     ensure(exit.status.success(), || format!("{} {args:?}: {:?}", tool.name, exit.output))?;
     Ok(Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?)
 }

@@ -87,7 +87,11 @@ impl History {
 }
 
 /// Validates the table and every record of a chunk that was read from disk, and returns the table.
-pub(super) fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
+///
+/// # Errors
+///
+/// Returns [`HistoryError::Corrupt`] if the table or a record is invalid.
+pub fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
     let tail = data.len() - RecordTable::tail_len(info.records).min(data.len());
     let table = parse_table(info, &data[tail..])?;
     for (position, row) in table.rows_from(info.first_seq).iter().enumerate() {

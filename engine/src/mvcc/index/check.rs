@@ -1,9 +1,9 @@
 //! Verifies the structure of a whole tree: the layout of each page, the order of the keys, and the live
 //! counts.
 //!
-//! The check is meant for tests and offline tools, and needs the whole tree in memory. Page checksums and
-//! allocation are the pager's responsibility. The `visit` callback reports every page with its parent so that
-//! the caller can verify those too.
+//! The check is meant for tests and offline tools. [`TreeCheck`] examines one node at a time, so the tree
+//! need not fit in memory. Page checksums and allocation are the pager's responsibility. The `visit` callback
+//! reports every page with its parent so that the caller can verify those too.
 
 use std::collections::BTreeSet;
 
@@ -53,73 +53,132 @@ impl Report {
 pub fn check<R: ReadPages>(
     pages: &R,
     root: &Root,
-    visit: impl FnMut(Option<PageNo>, PageNo),
+    mut visit: impl FnMut(Option<PageNo>, PageNo),
 ) -> Result<Report, Error> {
-    let mut check = Check { pages, visit, report: Report::default(), reached: BTreeSet::new() };
-    if root.height as usize > HEIGHT_MAX {
-        return corrupt(root.page, "the tree exceeds the maximum height");
-    }
+    let mut check = TreeCheck::new(*root)?;
     if root.height > 0 {
-        check.reach(None, root.page)?;
-        check.check_node(root.page, root.height - 1, &[], None)?;
+        visit(None, root.page);
     }
-    if check.report.live != root.live || check.report.entries != root.entries {
-        return corrupt(root.page, "the counts in the root do not match the leaves");
-    }
+    while check.advance(pages, |parent, page| visit(Some(parent), page))? {}
     Ok(check.report)
 }
 
-struct Check<'a, R, F> {
-    pages: &'a R,
-    visit: F,
+/// A depth-first check of a tree that can be resumed after a cache miss.
+#[derive(Debug)]
+pub struct TreeCheck {
+    root: Root,
     report: Report,
     reached: BTreeSet<PageNo>,
+    pending: Vec<PendingNode>,
 }
 
-impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
-    fn reach(&mut self, parent: Option<PageNo>, page_no: PageNo) -> Result<(), Error> {
-        if !self.reached.insert(page_no) {
-            return corrupt(page_no, DUPLICATE_REFERENCE);
+/// A node that has not been checked yet, and what its parent says about it.
+#[derive(Debug)]
+struct PendingNode {
+    page: PageNo,
+    /// The number of levels above the leaves.
+    level: u32,
+    /// The node may hold the keys in `lower..upper`.
+    lower: Vec<u8>,
+    upper: Option<Vec<u8>>,
+    /// The number of live keys in the node's subtree.
+    live: u64,
+}
+
+impl TreeCheck {
+    /// Starts checking the tree at `root`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] if the tree is too high.
+    pub fn new(root: Root) -> Result<TreeCheck, Error> {
+        if root.height as usize > HEIGHT_MAX {
+            return corrupt(root.page, "the tree exceeds the maximum height");
         }
-        (self.visit)(parent, page_no);
-        Ok(())
+        let node =
+            |level| PendingNode { page: root.page, level, lower: Vec::new(), upper: None, live: root.live };
+        let pending = root.height.checked_sub(1).map(node).into_iter().collect();
+        Ok(TreeCheck { root, report: Report::default(), reached: [root.page].into(), pending })
     }
 
-    /// Verifies the subtree of a page that is `level` levels above the leaves and may hold keys in
-    /// `lower..upper`. Returns its number of live keys.
-    fn check_node(
+    /// Checks the next node, and calls `visit(node, page)` for each page that it refers to. Returns `false`
+    /// once the whole tree has been checked.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] for an invalid page. Returns [`Error::Miss`] if a page must be loaded
+    /// first; the next call then checks the same node again.
+    pub fn advance<R: ReadPages>(
         &mut self,
-        page_no: PageNo,
-        level: u32,
-        lower: &[u8],
-        upper: Option<&[u8]>,
-    ) -> Result<u64, Error> {
+        pages: &R,
+        mut visit: impl FnMut(PageNo, PageNo),
+    ) -> Result<bool, Error> {
+        let Some(next) = self.pending.last() else {
+            if self.report.live != self.root.live || self.report.entries != self.root.entries {
+                return corrupt(self.root.page, "the counts in the root do not match the leaves");
+            }
+            return Ok(false);
+        };
+        let page_no = next.page;
+        let mut check = NodeCheck { pages, report: self.report, referenced: Vec::new() };
+        let children = check.check_node(next)?;
+        for page in check.referenced {
+            if !self.reached.insert(page) {
+                return corrupt(page, DUPLICATE_REFERENCE);
+            }
+            visit(page_no, page);
+        }
+        self.report = check.report;
+        self.pending.pop();
+        self.pending.extend(children.into_iter().rev());
+        Ok(true)
+    }
+}
+
+/// The check of one node. Its results are discarded after a cache miss.
+struct NodeCheck<'a, R> {
+    pages: &'a R,
+    report: Report,
+    /// The children and overflow pages of the node.
+    referenced: Vec<PageNo>,
+}
+
+impl<R: ReadPages> NodeCheck<'_, R> {
+    /// Verifies a node and returns its children.
+    fn check_node(&mut self, expected: &PendingNode) -> Result<Vec<PendingNode>, Error> {
+        let PendingNode { page: page_no, level, ref lower, ref upper, .. } = *expected;
         let pages = self.pages;
         let node = open(pages, page_no, level == 0)?;
         self.check_space(page_no, &node)?;
-        let keys = self.check_keys(page_no, &node, lower, upper)?;
+        let keys = self.check_keys(page_no, &node, lower, upper.as_deref())?;
+        let (mut children, mut live) = (Vec::new(), 0);
         if level == 0 {
             self.report.leaves += 1;
             self.report.leaf_bytes += node.used() as u64;
             self.report.entries += node.count() as u64;
-            let live = node.live(0..node.count())?;
+            live = node.live(0..node.count())?;
             self.report.live += live;
-            return Ok(live);
-        }
-        self.report.inners += 1;
-        let mut sum = 0;
-        for i in 0..node.count() {
-            let child = node.child(i)?;
-            self.reach(Some(page_no), child.page)?;
-            let lower = if i == 0 { lower } else { &keys[i] };
-            let upper = keys.get(i + 1).map(Vec::as_slice).or(upper);
-            let live = self.check_node(child.page, level - 1, lower, upper)?;
-            if live != child.live {
-                return corrupt(page_no, "a child's live count does not match its subtree");
+        } else {
+            self.report.inners += 1;
+            for i in 0..node.count() {
+                let child = node.child(i)?;
+                self.referenced.push(child.page);
+                let lower = if i == 0 { lower } else { &keys[i] }.clone();
+                let upper = keys.get(i + 1).or(upper.as_ref()).cloned();
+                children.push(PendingNode {
+                    page: child.page,
+                    level: level - 1,
+                    lower,
+                    upper,
+                    live: child.live,
+                });
+                live = child.live.wrapping_add(live);
             }
-            sum = live.wrapping_add(sum);
         }
-        Ok(sum)
+        if live != expected.live {
+            return corrupt(page_no, "the live count in the parent does not match the page");
+        }
+        Ok(children)
     }
 
     /// Verifies that the entries of a page do not overlap, that its free and used bytes add up, and that its
@@ -139,7 +198,7 @@ impl<R: ReadPages, F: FnMut(Option<PageNo>, PageNo)> Check<'_, R, F> {
             }
             for chain in [entry.tail, payload.chain(page_no)?].into_iter().flatten() {
                 for chunk in ChainPages::new(self.pages, chain) {
-                    self.reach(Some(page_no), chunk?.0)?;
+                    self.referenced.push(chunk?.0);
                     self.report.overflows += 1;
                 }
             }

@@ -158,6 +158,13 @@ pub struct OpenedReplica {
     pub was_repaired: bool,
 }
 
+impl OpenedReplica {
+    /// Returns the store at the checkpoint, for a tool that does not run the replica.
+    pub(crate) fn into_store(self) -> WritableStore {
+        self.replica.store
+    }
+}
+
 /// Opens the data directory on `disk`, or initializes it if it is empty. Quarantined data is opened like any
 /// other, so this is the function for offline tools. A server calls [`open_or_repair`].
 ///

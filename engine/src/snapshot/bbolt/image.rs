@@ -66,6 +66,11 @@ impl Image {
         self.rows.pin()
     }
 
+    /// Returns the number of history records, including reclaimed ones, that the current pass has covered.
+    pub fn records_visited(&self) -> u64 {
+        self.rows.records_visited()
+    }
+
     /// Continues the first pass, which counts the pages, until it is done or `budget` is exhausted.
     ///
     /// # Errors

@@ -1,0 +1,83 @@
+//! `kontiki utl verify`: checks all files of a stopped member, and says what to do about any damage.
+//!
+//! The checks are in `engine::offline::verify`.
+
+use std::time::Instant;
+
+use engine::disk::DiskError;
+use engine::offline::verify::{Severity, VerifyReport, verify};
+use engine::wal::recover::Voters;
+use server::datadir::DataDirError;
+
+use super::ToolReport;
+use super::member::{DirArgs, StoppedMember, progress_printer};
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VerifyError {
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+}
+
+pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
+    let StoppedMember { dir, mut disk, config, nonce } = StoppedMember::open(dirs)?;
+    let (member, cluster) = (config.member, config.cluster);
+    let report = verify(config, &mut disk, nonce, Instant::now(), &mut progress_printer())?;
+    let checkpoint =
+        report.revision.map_or("no checkpoint".into(), |at| format!("checkpoint at revision {at}"));
+    let mut lines = vec![
+        format!("Member {member:x} of cluster {cluster:x}, {checkpoint}."),
+        format!(
+            "Checked {} WAL entries, {} index pages, {} history records and {} keys.",
+            report.wal_entries, report.index_pages, report.history_records, report.keys
+        ),
+    ];
+    for problem in &report.problems {
+        let path = problem.file.map_or(dir.path().to_owned(), |file| disk.path(file));
+        let label = if problem.severity == Severity::Tolerated { "WARNING" } else { "DAMAGED" };
+        lines.push(format!("{label} {}: {}", path.display(), problem.description));
+    }
+    if report.omitted_problems > 0 {
+        lines.push(format!("The same files have {} more problems.", report.omitted_problems));
+    }
+    lines.push(next_step(&report, member, dirs));
+    Ok(ToolReport { text: lines.join("\n") + "\n", is_damaged: !report.problems.is_empty() })
+}
+
+/// Returns the verdict and the next command to run.
+fn next_step(report: &VerifyReport, member: u64, dirs: &DirArgs) -> String {
+    let data_dir = dirs.data_dir.display();
+    let start = format!("with its usual flags:\n  kontiki --data-dir {data_dir} ...");
+    let export = format!("  kontiki utl snapshot export --accept-data-loss {dirs} rescued.db");
+    let restore = "  kontiki utl snapshot restore BACKUP --data-dir NEW_DIR ...";
+    match (report.severity(), report.voters) {
+        (None, _) => format!("The data directory is intact. Start the member {start}"),
+        (Some(Severity::Tolerated), _) => format!(
+            "The server works around these problems. Check the disk, unless a power failure explains \
+             them.\nStart the member {start}"
+        ),
+        (Some(Severity::WalLoss), Some(Voters::Multiple)) => format!(
+            "The WAL is damaged. If no other member is intact, save what precedes the damage:\n{export}\n\
+             Otherwise the member repairs itself from its cluster. Start it {start}"
+        ),
+        (Some(Severity::WalLoss), _) => format!(
+            "The WAL is damaged. Restore a backup, or save what precedes the damage and restore that:\n\
+             {export}"
+        ),
+        (Some(Severity::StoreDamage), Some(Voters::Single)) => {
+            format!(
+                "The data directory is damaged, and this member has the only copy. Restore a backup:\n\
+                 {restore}"
+            )
+        }
+        (Some(Severity::StoreDamage), Some(Voters::Multiple)) => format!(
+            "The data directory is damaged. If no other member is intact, restore a backup:\n{restore}\n\
+             Otherwise the member repairs itself from its cluster. Start it {start}"
+        ),
+        (Some(Severity::StoreDamage), None) => format!(
+            "The data directory is damaged. If no other member is intact, restore a backup:\n{restore}\n\
+             Otherwise replace this member with a new one, starting with:\n  etcdctl member remove {member:x}"
+        ),
+    }
+}
