@@ -110,7 +110,10 @@ pub fn identity_for_restore(config: &Config) -> Result<Identity, StartupError> {
 
 /// Implements [`bootstrap`] on top of `io`, and converts an error to the log messages that report it.
 fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), StartupError> {
-    create_or_join(config, io).map_err(|error| StartupError::start(hints(config, &error), error.to_string()))
+    create_or_join(config, io).map_err(|error| match error {
+        BootstrapError::EtcdCluster(_) => StartupError::own(error.to_string()),
+        _ => StartupError::start(hints(config, &error), error.to_string()),
+    })
 }
 
 fn create_or_join(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), BootstrapError> {

@@ -10,7 +10,7 @@ use engine::replica::open;
 use tuning::ProbeError;
 
 use crate::config::flags::StartupError;
-use crate::telemetry::logging::{Level, Logger};
+use crate::telemetry::logging::Logger;
 
 /// An error from another module whose message already names the object and the cause.
 type Cause = Box<dyn Error>;
@@ -86,7 +86,7 @@ impl RunError {
         match self {
             RunError::Bootstrap(failure) => failure.log(log),
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()).log(log),
-            error => log.log(Level::Fatal, "failed to start", &[("error", &error.to_string())]),
+            error => StartupError::own(error.to_string()).log(log),
         }
     }
 }

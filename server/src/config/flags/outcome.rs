@@ -116,13 +116,19 @@ impl StartupError {
         }
     }
 
-    /// Creates the error for a valid configuration with which the server cannot start. As in etcd, it is
+    /// Creates the error for a valid configuration with which etcd cannot start either. As in etcd, it is
     /// logged as `discovery failed`, whatever the cause.
     pub fn start(deferred_logs: Vec<DeferredLog>, error: impl Into<LogField>) -> StartupError {
         StartupError {
             deferred_logs,
             error_log: DeferredLog::new(Level::Fatal, "discovery failed").with("error", error),
         }
+    }
+
+    /// Creates a startup error whose text is not etcd's. It is logged as `failed to start`.
+    pub fn own(error: impl Into<LogField>) -> StartupError {
+        let error_log = DeferredLog::new(Level::Fatal, "failed to start").with("error", error);
+        StartupError { deferred_logs: Vec::new(), error_log }
     }
 
     /// Returns the `error` field of the last message, or an empty string if there is none.
