@@ -17,10 +17,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use glommio::GlommioError;
 use glommio::io::{DmaFile, OpenOptions};
 
 use super::record::Recorder;
 use super::{DiskError, Durability, FileName, Op, Outcome, Output};
+
+/// The maximum number of attempts to open a file.
+const OPEN_ATTEMPTS_MAX: usize = 10;
 
 /// Writes and syncs WAL segments on the current glommio executor.
 #[derive(Debug)]
@@ -76,7 +80,7 @@ impl DmaWal {
         let handle = self.handle(file).await?;
         let mut buffer = handle.alloc_dma_buffer(data.len());
         buffer.as_bytes_mut()[..data.len()].copy_from_slice(data);
-        let written = handle.write_at(buffer, offset).await?;
+        let written = handle.write_at(buffer, offset).await.map_err(os_error)?;
         match written == data.len() {
             true => Ok(()),
             false => Err(std::io::Error::new(
@@ -87,7 +91,7 @@ impl DmaWal {
     }
 
     async fn sync(&self, file: FileName) -> std::io::Result<()> {
-        Ok(self.handle(file).await?.fdatasync().await?)
+        self.handle(file).await?.fdatasync().await.map_err(os_error)
     }
 
     async fn handle(&self, file: FileName) -> std::io::Result<Rc<DmaFile>> {
@@ -100,7 +104,8 @@ impl DmaWal {
         if self.synced {
             options.custom_flags(libc::O_DSYNC);
         }
-        let handle = Rc::new(options.dma_open(path).await?);
+        let handle =
+            Rc::new(open_with_retries(async || options.dma_open(&path).await.map_err(os_error)).await?);
         // A concurrent write may have opened the file in the meantime. Both handles refer to the same file,
         // so the first one is kept.
         Ok(Rc::clone(self.open_files.borrow_mut().entry(file).or_insert(handle)))
@@ -110,5 +115,54 @@ impl DmaWal {
     /// file of the same name is opened afresh.
     pub fn forget(&self, file: FileName) {
         self.open_files.borrow_mut().remove(&file);
+    }
+}
+
+/// Calls `open` until it does not time out, at most [`OPEN_ATTEMPTS_MAX`] times.
+///
+/// Opening a file needs one of the ring's kernel workers. If the kernel cannot start the first worker, it
+/// cancels the request, which glommio reports as a timeout. Unlike a failed write or sync, a failed open
+/// leaves no doubt about the file's contents, so it can be repeated.
+async fn open_with_retries<T>(open: impl AsyncFn() -> std::io::Result<T>) -> std::io::Result<T> {
+    for _ in 1..OPEN_ATTEMPTS_MAX {
+        match open().await {
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {}
+            outcome => return outcome,
+        }
+    }
+    open().await
+}
+
+/// Removes the debug text that glommio adds to an error. [`DiskError`] names the operation and the file.
+fn os_error(error: GlommioError<()>) -> std::io::Error {
+    match error {
+        GlommioError::EnhancedIoError { source, .. } => source,
+        error => error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::io::ErrorKind::{NotFound, TimedOut};
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    /// Regression test: on an overloaded host, a member exited because its first open was cancelled.
+    #[test]
+    fn only_an_open_that_timed_out_is_repeated() {
+        for (kind, failures, expected) in
+            [(TimedOut, 2, Ok(3)), (TimedOut, OPEN_ATTEMPTS_MAX, Err(TimedOut)), (NotFound, 1, Err(NotFound))]
+        {
+            let attempts = Cell::new(0);
+            let open = pin!(open_with_retries(async || {
+                attempts.set(attempts.get() + 1);
+                if attempts.get() <= failures { Err(kind.into()) } else { Ok(attempts.get()) }
+            }));
+            let outcome = open.poll(&mut Context::from_waker(Waker::noop()));
+            assert_eq!(outcome.map_err(|error| error.kind()), Poll::Ready(expected));
+        }
     }
 }
