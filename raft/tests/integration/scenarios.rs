@@ -210,6 +210,10 @@ mod storage {
         cluster_converges_after_a_member_returns_with_a_high_term,
         torn_unacknowledged_write_needs_no_recovery,
         checkpointed_state_survives_log_corruption,
+        wiped_member_waits_for_the_term_of_every_voter,
+        wiped_member_does_not_help_a_deposed_leader,
+        rolled_back_follower_does_not_apply_its_stale_last_entry,
+        leader_does_not_resend_to_a_follower_that_rejects_acknowledged_entries,
         member_that_lost_its_disk_rejoins_with_a_new_id,
     }
 }
