@@ -34,6 +34,12 @@ const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::SnapshotWithoutUsers,
 ];
 
+/// Bugs that only have an effect after a member has lost data.
+const DATA_LOSS_BUGS: &[SeededBug] = &[
+    SeededBug::Raft(raft::seeded::Bug::RecoverWithoutReports),
+    SeededBug::Raft(raft::seeded::Bug::IgnoreLostEntries),
+];
+
 impl SeededBug {
     /// Returns all seeded bugs, starting with those that a single member can exhibit.
     pub fn all() -> Vec<SeededBug> {
@@ -100,6 +106,7 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("in contact with its leader", "leader stickiness"),
     ("no messages from a majority", "check quorum"),
     ("but its log ends at", "acknowledged entries are durable"),
+    ("has lost no data", "only a loss starts a recovery"),
     ("both leader in term", "one leader per term"),
     ("entries are committed", "leader completeness"),
     ("of its own term", "leaders commit entries of their own term"),
@@ -138,14 +145,26 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 
 /// Enables `bug` and tries up to [`SEEDS_MAX`] seeds. Returns the first failure, or `None` if all runs pass.
 ///
-/// A bug that needs a cluster is tested with cluster runs. Any other bug is tested with single-member runs,
-/// and every tenth seed also tries some crash points and bit flips.
+/// A bug that needs a data loss is tested with recovery runs, and one that needs a cluster with cluster runs.
+/// Any other bug is tested with single-member runs, and every tenth seed also tries some crash points and bit
+/// flips.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     SeededBug::enable(Some(bug));
-    let try_seed = if bug.needs_cluster() { try_cluster_seed } else { try_single_member_seed };
+    let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
+        try_recovery_seed
+    } else if bug.needs_cluster() {
+        try_cluster_seed
+    } else {
+        try_single_member_seed
+    };
     let detection = (0..SEEDS_MAX).find_map(try_seed);
     SeededBug::enable(None);
     detection
+}
+
+fn try_recovery_seed(seed: u64) -> Option<Detection> {
+    let message = cluster::recovery::run(seed).err()?;
+    Some(Detection { case: format!("recovery {seed}"), message })
 }
 
 fn try_cluster_seed(seed: u64) -> Option<Detection> {

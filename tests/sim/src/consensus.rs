@@ -21,6 +21,8 @@ struct NodeState {
     commit: LogIndex,
     applied: LogIndex,
     is_leader: bool,
+    /// Whether the node's process started with data missing.
+    may_recover: bool,
     /// The configuration after the node's last event.
     conf: ConfState,
     /// The candidate that the node voted for in each term, according to the messages that it sent.
@@ -45,6 +47,11 @@ pub struct ConsensusChecker {
     /// For each node and term, the highest acknowledged index that counts towards a quorum. Acknowledgements
     /// from a member that is recovering from WAL corruption do not count.
     counted: BTreeMap<(usize, Term), LogIndex>,
+    /// For each member that was wiped or rolled back, the entries of `counted` at that moment.
+    counted_before_loss: BTreeMap<(MemberId, Term), LogIndex>,
+    /// The nodes that were rolled back and have not replied to a leader since. They may not know of their
+    /// loss.
+    hidden_losses: BTreeSet<usize>,
     /// Each observed configuration, by the index of the entry that created it.
     configurations: BTreeMap<u64, ConfState>,
 }
@@ -55,6 +62,32 @@ impl ConsensusChecker {
         self.leaders.len() as u64
     }
 
+    /// Records that the disk of `node` was wiped or rolled back.
+    pub fn on_data_loss(&mut self, node: usize) {
+        let counted = self.counted.range((node, Term(0))..(node + 1, Term(0)));
+        self.counted_before_loss.extend(counted.map(|((_, term), index)| ((id_of(node), *term), *index)));
+        // No other member need know of an election that the node started and did not win. The node may vote
+        // again in that term, because its candidacy has ended with its data.
+        let votes = &mut self.nodes.entry(node).or_default().votes;
+        votes.retain(|term, vote| *vote != id_of(node) || self.leaders.get(term) == Some(&node));
+    }
+
+    /// Records that `node` cannot know of its data loss. Until its next reply to a leader, it need not be
+    /// recovering.
+    pub fn on_hidden_loss(&mut self, node: usize) {
+        self.hidden_losses.insert(node);
+    }
+
+    /// Returns whether `node` was rolled back and has not replied to a leader since.
+    pub fn has_hidden_loss(&self, node: usize) -> bool {
+        self.hidden_losses.contains(&node)
+    }
+
+    /// Returns whether `member` acknowledged the entry at the commit index of `leader` and then lost its data.
+    pub fn acknowledged_before_loss(&self, member: MemberId, leader: &Raft) -> bool {
+        self.counted_before_loss.get(&(member, leader.term())) >= Some(&leader.commit_index())
+    }
+
     /// Records that `node` has started with the state in `raft`.
     ///
     /// # Errors
@@ -63,7 +96,8 @@ impl ConsensusChecker {
     /// state.
     pub fn on_start(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
         let known = self.nodes.entry(node).or_default();
-        if raft.term() < known.term && !raft.is_recovering() {
+        let may_lack_data = raft.is_recovering() || self.hidden_losses.contains(&node);
+        if raft.term() < known.term && !may_lack_data {
             // A node may lose a term, unless it has sent a vote in that term.
             let voted_term = known.votes.last_key_value().map_or(Term(0), |(term, _)| *term);
             if raft.term() < voted_term {
@@ -74,7 +108,7 @@ impl ConsensusChecker {
             }
         }
         if let Some((term, index)) = self.acked.get(&node)
-            && !raft.is_recovering()
+            && !may_lack_data
             && raft.term() == *term
             && raft.last_index() < *index
         {
@@ -87,6 +121,7 @@ impl ConsensusChecker {
         // The commit index on disk is only a hint, so it may be lower after a restart.
         (known.term, known.commit, known.applied) = (raft.term(), raft.commit_index(), raft.applied_index());
         known.is_leader = false;
+        known.may_recover = may_lack_data;
         known.conf = raft.conf_state().clone();
         Ok(())
     }
@@ -98,6 +133,9 @@ impl ConsensusChecker {
     /// Returns a violation if the node voted for two different candidates in one term.
     pub fn on_send(&mut self, node: usize, message: &Message) -> Result<(), String> {
         let Message::Raft(message) = message else { return Ok(()) };
+        if matches!(message.payload, Payload::AppendReply { .. } | Payload::HeartbeatReply { .. }) {
+            self.hidden_losses.remove(&node);
+        }
         match message.payload {
             Payload::VoteReply { granted: true, .. } => self.record_vote(node, message.term, message.to),
             Payload::Vote { .. } => self.record_vote(node, message.term, message.from),
@@ -150,6 +188,9 @@ impl ConsensusChecker {
                 raft.last_index()
             ));
         }
+        if raft.is_recovering() && !known.may_recover {
+            return Err(format!("node {node} is recovering although it has lost no data"));
+        }
         let became_leader = raft.is_leader() && !known.is_leader;
         let before = known.conf.clone();
         known.conf.clone_from(raft.conf_state());
@@ -173,6 +214,7 @@ impl ConsensusChecker {
             && *term == now.0
             && raft.last_index() < *index
             && !raft.is_recovering()
+            && !self.hidden_losses.contains(&node)
         {
             return Err(format!(
                 "node {node} acknowledged index {index} in term {term}, but its log ends at {}",

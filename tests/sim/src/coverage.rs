@@ -61,8 +61,14 @@ coverage_points! {
     ExpiredUnderNewLeader,
     /// A snapshot transfer starts from the beginning again because the receiver restarted.
     SnapshotRestarted,
-    /// A member with a corrupt WAL finishes recovering the lost entries from the leader.
+    /// A member that has lost entries finishes recovering them from the leader.
     LogRepaired,
+    /// A member's disk is emptied.
+    Wiped,
+    /// A rolled-back member receives a heartbeat that names an entry that it has lost.
+    RollbackFoundByHeartbeat,
+    /// A rolled-back member learns of its loss from a peer's handshake.
+    RollbackFoundByHandshake,
     /// A member exits or fails to start because a disk operation failed.
     DiskFailed,
     /// A member quarantines its damaged index and history.
@@ -89,9 +95,12 @@ coverage_points! {
 
 impl CoveragePoint {
     /// The coverage points that are required only of runs with disk faults.
-    pub const DISK_FAULTS_ONLY: [CoveragePoint; 11] = [
+    pub const DISK_FAULTS_ONLY: &[CoveragePoint] = &[
         CoveragePoint::SnapshotRestarted,
         CoveragePoint::LogRepaired,
+        CoveragePoint::Wiped,
+        CoveragePoint::RollbackFoundByHeartbeat,
+        CoveragePoint::RollbackFoundByHandshake,
         CoveragePoint::DiskFailed,
         CoveragePoint::CorruptionDetected,
         CoveragePoint::DamageFoundWhileRunning,
@@ -105,8 +114,14 @@ impl CoveragePoint {
 }
 
 /// Counts how often each coverage point was reached.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Coverage([u64; CoveragePoint::ALL.len()]);
+
+impl Default for Coverage {
+    fn default() -> Coverage {
+        Coverage([0; CoveragePoint::ALL.len()])
+    }
+}
 
 impl Coverage {
     /// Counts `point` once if `reached` is true.

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use sim::cluster;
+use sim::cluster::{self, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::faults;
 use sim::outcome::{Outcome, Summary};
@@ -19,6 +19,9 @@ const DEFAULT_SEEDS: Range<u64> = 0..200;
 
 /// A range of at least this many cluster seeds fails unless it reaches every coverage point.
 const COVERAGE_SEEDS_MIN: u64 = 1000;
+
+/// A range of recovery seeds prints its progress after this many.
+const PROGRESS_SEEDS: u64 = 1000;
 
 /// The maximum number of failures that are printed for each fault scenario.
 const PRINTED_FAILURES_MAX: usize = 5;
@@ -43,9 +46,15 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     cluster: Option<SeedSelection>,
 
-    /// Like --cluster, but disks also fail, fill up and suffer bit rot
+    /// Like --cluster, but disks also fail, fill up, suffer bit rot and are wiped or rolled back
     #[arg(long, alias = "rough", value_name = "A..B|N", value_parser = parse_seed_selection)]
     disk_faults: Option<SeedSelection>,
+
+    /// Run short cluster seeds in which a member always loses data, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    recovery: Option<SeedSelection>,
 
     /// Run the single-member fault campaigns, each with about N injection points [default: as in CI]
     #[arg(long, value_name = "N")]
@@ -59,12 +68,12 @@ struct Args {
     bugs: Option<Option<String>>,
 }
 
-/// The value of `--cluster` or `--disk-faults`.
+/// The value of `--cluster`, `--disk-faults` or `--recovery`.
 #[derive(Clone, Debug)]
 enum SeedSelection {
     /// Run this seed once and print its trace.
     One(u64),
-    /// Run each of these seeds twice and print only the failures.
+    /// Run each of these seeds and print only the failures.
     Many(Range<u64>),
 }
 
@@ -74,6 +83,10 @@ fn main() -> ExitCode {
         Args { seeds: Some(seeds), .. } => run_seeds(seeds),
         Args { cluster: Some(selection), .. } => run_cluster_selection(selection, false),
         Args { disk_faults: Some(selection), .. } => run_cluster_selection(selection, true),
+        Args { recovery: Some(SeedSelection::One(seed)), .. } => {
+            print_trace(recovery::world(seed), seed, |world| recovery::run_in(world, seed))
+        }
+        Args { recovery: Some(SeedSelection::Many(seeds)), .. } => run_recoveries(seeds),
         Args { faults: Some(points), .. } => run_faults(points),
         Args { bugs: Some(names), .. } => find_bugs(names.as_deref()),
         _ => run_seeds(DEFAULT_SEEDS) & run_faults(None),
@@ -93,7 +106,11 @@ fn parse_seed_selection(text: &str) -> Result<SeedSelection, &'static str> {
 }
 
 /// Runs `scenario` in `world` and prints the trace, the settings and any failure. Returns whether it passed.
-fn print_trace(mut world: World, seed: u64, scenario: fn(&mut World) -> Result<(), RunError>) -> bool {
+fn print_trace(
+    mut world: World,
+    seed: u64,
+    scenario: impl FnOnce(&mut World) -> Result<(), RunError>,
+) -> bool {
     world.trace.lines = Some(Vec::new());
     let outcome = Outcome::run_strict(|| scenario(&mut world)).into_result();
     world.trace.lines.iter().flatten().for_each(|line| print!("{}", abbreviate(line)));
@@ -125,6 +142,44 @@ fn run_clusters(seeds: Range<u64>, disk_faults: bool) -> bool {
         println!("sim: coverage points never reached: {missed:?}");
     }
     missed.is_empty() || !is_long
+}
+
+/// Runs a range of recovery seeds, and prints the failures and the outcomes of each fault. Returns whether all
+/// runs passed.
+fn run_recoveries(seeds: Range<u64>) -> bool {
+    #[derive(Clone, Default)]
+    struct Outcomes {
+        repaired: u64,
+        harmless: u64,
+        failed: u64,
+    }
+    let start = Instant::now();
+    let mut by_fault = vec![Outcomes::default(); recovery::FAULTS.len()];
+    run_all(seeds.clone(), recovery::run, |seed, result| {
+        let outcomes = &mut by_fault[recovery::fault_of(seed)];
+        match result {
+            Ok(true) => outcomes.repaired += 1,
+            Ok(false) => outcomes.harmless += 1,
+            Err(error) => {
+                println!("recovery {seed}: {}", abbreviate(&error));
+                outcomes.failed += 1;
+            }
+        }
+        if (seed + 1 - seeds.start).is_multiple_of(PROGRESS_SEEDS) {
+            println!("sim: reached seed {seed} after {:.1?}", start.elapsed());
+        }
+    });
+    println!("| fault | injected | repaired | needed no repair | failed |\n|---|---|---|---|---|");
+    for (fault, Outcomes { repaired, harmless, failed }) in recovery::FAULTS.iter().zip(&by_fault) {
+        println!(
+            "| {} | {} | {repaired} | {harmless} | {failed} |",
+            fault.name,
+            repaired + harmless + failed
+        );
+    }
+    let failed: u64 = by_fault.iter().map(|outcomes| outcomes.failed).sum();
+    println!("sim: ran {} recovery seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
 }
 
 /// Runs each seed twice and prints the failures. Returns the combined coverage, or `None` if any seed failed.

@@ -48,7 +48,10 @@ pub fn before_fault_phase(world: &mut World) -> Result<(), RunError> {
         let others: Vec<usize> = world.cluster_nodes();
         let chosen = others[world.rng.below(others.len() as u64) as usize];
         // The remaining voters must still form a majority.
-        if voters.len() >= 3 {
+        if voters.len() >= 3 && world.settings().disk_faults && world.rng.one_in(3) {
+            world.select_node(chosen);
+            world.wipe();
+        } else if voters.len() >= 3 {
             world.lose_disk(chosen);
         }
     }

@@ -20,6 +20,7 @@ use crate::settings::Settings;
 use crate::world::{RunError, World};
 
 mod changes;
+pub mod recovery;
 
 /// The maximum number of fault phases in one run.
 const FAULT_PHASES_MAX: u64 = 4;
@@ -29,7 +30,8 @@ const CALLS_MAX: u64 = 150;
 
 /// Creates the cluster for `seed` without starting its members.
 ///
-/// With `disk_faults`, disks also fill up, fail and suffer bit rot, and clients may give up on slow calls.
+/// With `disk_faults`, disks also fill up, fail, suffer bit rot and are wiped or rolled back, and clients may
+/// give up on slow calls.
 pub fn world(seed: u64, disk_faults: bool) -> World {
     let mut rng = Pcg::new(seed ^ 0xc105);
     let settings = Settings::for_cluster(&mut rng, disk_faults);
@@ -89,11 +91,13 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
         changes::before_fault_phase(world)?;
         let calls = 1 + world.rng.below(CALLS_MAX);
         world.allow_calls(calls);
-        run_fault_phase(world, calls)?;
+        let fault_one_in = 50 + world.rng.below(2_000);
+        run_fault_phase(world, calls, fault_one_in)?;
         world.heal_all()?;
         world.inspect_all()?;
         changes::after_recovery(world);
         world.forget_corrupt_wals();
+        world.forget_data_loss();
     }
     world.checker.stats.membership_changes = world.membership.counts();
     world.checker.stats.leaders = world.consensus.leaders();
@@ -101,9 +105,8 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
     Ok(())
 }
 
-/// Runs a random number of events and injects a fault from time to time.
-fn run_fault_phase(world: &mut World, calls: u64) -> Result<(), RunError> {
-    let fault_one_in = 50 + world.rng.below(2_000);
+/// Runs a random number of events and injects a fault before one in `fault_one_in` of them.
+fn run_fault_phase(world: &mut World, calls: u64, fault_one_in: u64) -> Result<(), RunError> {
     for _ in 0..world.rng.below(120 * calls) {
         if world.rng.one_in(fault_one_in) {
             inject_fault(world)?;
@@ -120,6 +123,10 @@ fn inject_fault(world: &mut World) -> Result<(), RunError> {
     let node = world.rng.below(members) as usize;
     world.select_node(node);
     if world.is_decommissioned() {
+        return Ok(());
+    }
+    if world.settings().disk_faults && world.rng.one_in(6) {
+        inject_data_loss(world);
         return Ok(());
     }
     match world.rng.below(if world.settings().disk_faults { 15 } else { 9 }) {
@@ -158,6 +165,19 @@ fn inject_fault(world: &mut World) -> Result<(), RunError> {
         _ => world.network.heal(),
     }
     Ok(())
+}
+
+/// Backs up the disk of the selected node, rolls it back or wipes it. As with a corrupt WAL, only one member
+/// loses data at a time, and no member is removed meanwhile.
+fn inject_data_loss(world: &mut World) {
+    if world.membership.enabled || world.has_corrupt_node() {
+        return;
+    }
+    if world.rng.one_in(6) {
+        world.wipe();
+    } else if !world.roll_back() {
+        world.back_up_disk();
+    }
 }
 
 /// Cuts the incoming links of `node`, its outgoing links, or both.

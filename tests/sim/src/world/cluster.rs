@@ -40,10 +40,10 @@ impl World {
         Ok(())
     }
 
-    /// Delivers a message to the selected node. Returns `false` if no process is running there.
+    /// Delivers a message to the selected node. Returns `false` if it is dropped there.
     pub(super) fn deliver(&mut self, number: u64) -> bool {
         let Some(message) = self.network.deliver(number) else { return false };
-        if !self.is_running() {
+        if !self.is_running() || !self.admits_after_rollback(&message) {
             return false;
         }
         self.probe_receive(&message);
@@ -73,9 +73,11 @@ impl World {
     /// committed. The majority may be of the configuration `before` the event or of the current one.
     pub(super) fn check_majority(&self, before: &ConfState) -> Result<(), String> {
         let leader = self.replica().raft();
-        // A stopped node cannot be examined, so it is assumed to have the entry.
+        // A stopped node cannot be examined, so it is assumed to have the entry. The leader also cannot know
+        // that a member has lost the entry after acknowledging it.
         let has_entry = |node: &&super::Node| {
             node.process.as_ref().is_none_or(|process| has_committed_entry(process.replica.raft(), leader))
+                || self.consensus.acknowledged_before_loss(MemberId(node.id), leader)
         };
         let is_majority = |conf: &ConfState| {
             let nodes = self.nodes.iter().filter(|node| conf.is_voter(MemberId(node.id)));

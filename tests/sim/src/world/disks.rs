@@ -108,11 +108,12 @@ impl World {
         self.disk_mut().flip_bit(file, offset, bit);
     }
 
-    /// Returns whether any node that is still in service has corrupt files.
+    /// Returns whether any node that is still in service has corrupt files, or was wiped or rolled back.
     pub fn has_corrupt_node(&self) -> bool {
-        self.nodes.iter().filter(|node| !node.decommissioned).any(|node| {
-            node.disk_state.corruption != Corruption::None || node.store_damage != StoreDamage::None
-        })
+        self.data_loss.has_victim()
+            || self.nodes.iter().filter(|node| !node.decommissioned).any(|node| {
+                node.disk_state.corruption != Corruption::None || node.store_damage != StoreDamage::None
+            })
     }
 
     /// Decides whether `op`, which is about to be submitted, fails.

@@ -19,6 +19,7 @@
 //! - [`members`] handles membership changes.
 //! - `disks` injects disk faults into cluster members.
 //! - `store_damage` corrupts the index and the history, and follows their repair.
+//! - `data_loss` wipes a member's disk or rolls it back.
 //! - `inspect` reads a member's store and verifies it.
 //! - `coverage_probes` detects coverage points.
 //!
@@ -30,6 +31,7 @@ mod administrator;
 mod clients;
 mod cluster;
 mod coverage_probes;
+mod data_loss;
 mod disks;
 mod frontend;
 mod inspect;
@@ -189,6 +191,7 @@ pub struct World {
     pub hashes: CompactionHashChecker,
     stickiness: StickinessChecker,
     coverage_probes: coverage_probes::CoverageProbes,
+    data_loss: data_loss::DataLoss,
     /// Checks the replies to clients against the stored history.
     pub checker: Checker,
     /// The trace of the run.
@@ -255,6 +258,7 @@ impl World {
             hashes: CompactionHashChecker::default(),
             stickiness: StickinessChecker::default(),
             coverage_probes: coverage_probes::CoverageProbes::default(),
+            data_loss: data_loss::DataLoss::default(),
             checker,
             trace: Trace::default(),
             rng,
@@ -345,6 +349,7 @@ impl World {
         assert!(!self.is_running(), "a process is already running on this node");
         let mut config = self.settings.replica_config();
         self.configure_member(&mut config);
+        config.has_lost_data |= self.data_loss.is_unopened(self.selected);
         let node = &self.nodes[self.selected];
         config.raft = raft::Config { id: MemberId(node.id), seed: node.id + node.incarnation, ..config.raft };
         // Request IDs count up from the nonce. A random value keeps the IDs of different processes apart.
@@ -359,6 +364,7 @@ impl World {
             return Err(RunError::Open(replica::open::Error::Snapshot(error)));
         }
         self.trace.record(format_args!("open: {} replayed, {:?}\n", opened.replayed, opened.warnings));
+        self.data_loss.on_opened(self.selected);
         let clients = vec![None; self.settings.clients];
         let mut replica = opened.replica;
         let has_frontend = self.settings.has_frontend;

@@ -3,6 +3,7 @@
 //! `random_runs` runs random single-member scenarios. `disks`, `members` and `recovering` are scripted
 //! cluster scenarios, and `search` tests the checker itself.
 
+mod data_loss;
 mod disks;
 mod members;
 mod random_runs;
