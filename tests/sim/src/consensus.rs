@@ -83,7 +83,7 @@ impl ConsensusChecker {
         self.hidden_losses.contains(&node)
     }
 
-    /// Returns whether `member` acknowledged the entry at the commit index of `leader` and then lost its data.
+    /// Returns whether `member` acknowledged the entry at the commit index of `leader` before a data loss.
     pub fn acknowledged_before_loss(&self, member: MemberId, leader: &Raft) -> bool {
         self.counted_before_loss.get(&(member, leader.term())) >= Some(&leader.commit_index())
     }

@@ -144,8 +144,8 @@ fn run_clusters(seeds: Range<u64>, disk_faults: bool) -> bool {
     missed.is_empty() || !is_long
 }
 
-/// Runs a range of recovery seeds, and prints the failures and the outcomes of each fault. Returns whether all
-/// runs passed.
+/// Runs a range of recovery seeds, and prints the failures and the outcomes of each fault. Returns whether
+/// all runs passed.
 fn run_recoveries(seeds: Range<u64>) -> bool {
     #[derive(Clone, Default)]
     struct Outcomes {

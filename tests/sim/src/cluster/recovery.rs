@@ -1,8 +1,8 @@
 //! The recovery scenario: a short cluster run in which one member always loses data.
 //!
-//! The cluster first serves some calls without faults. One of the [`FAULTS`] then strikes a random member, and
-//! a single fault phase follows, so that crashes and partitions can interrupt the repair. Finally the members
-//! must converge, and each store is verified against the clients' calls.
+//! The cluster first serves some calls without faults. One of the [`FAULTS`] then strikes a random member,
+//! and a single fault phase follows, so that crashes and partitions can interrupt the repair. Finally the
+//! members must converge, and each store is verified against the clients' calls.
 
 use super::run_fault_phase;
 use crate::coverage::CoveragePoint;
