@@ -21,8 +21,6 @@ pub(crate) struct ReplicaStatus {
     pub has_leader: bool,
     pub is_leader: bool,
     pub is_learner: bool,
-    /// Whether this member has lost acknowledged data and has not caught up yet.
-    pub is_recovering: bool,
     /// On the leader, the followers that are recovering.
     pub recovering_followers: usize,
     /// Peer messages that were rejected because their term was too far ahead.
@@ -77,7 +75,6 @@ impl ReplicaStatus {
             has_leader: raft.leader().is_some(),
             is_leader: raft.is_leader(),
             is_learner: replica.is_learner(),
-            is_recovering: raft.is_recovering(),
             recovering_followers: replica.recovering_followers(),
             terms_rejected: replica.rejected_terms(),
             commit_index: raft.commit_index().0,

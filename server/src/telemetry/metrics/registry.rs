@@ -182,8 +182,6 @@ metrics! {
         heartbeat_send_failures: IntCounter, "etcd_server_heartbeat_send_failures_total",
             "Number of heartbeats that this member sent late as leader, after two heartbeat intervals had \
              passed. Each follower counts separately.";
-        recovering: OptionalGauge, "kontiki_raft_recovering",
-            "1 while this member has lost acknowledged data and does not count toward a quorum, otherwise 0.";
         recovering_followers: OptionalGauge, "kontiki_raft_recovering_followers",
             "On the leader, the number of followers that are recovering from data loss. Otherwise 0.";
         terms_rejected: IntCounter, "kontiki_raft_terms_rejected_total",
@@ -399,7 +397,6 @@ impl Metrics {
         set_total(&self.scrub_verified_bytes, status.scrub.verified_bytes);
         set_total(&self.compacted_keys, status.compacted_keys);
         set_total(&self.heartbeat_send_failures, status.heartbeats_late);
-        self.recovering.set_flag(status.is_recovering);
         self.recovering_followers.set(status.recovering_followers as f64);
         set_total(&self.terms_rejected, status.terms_rejected);
         set_total(&self.proposals_failed, status.proposals_failed);
