@@ -52,6 +52,7 @@ pub mod run;
 pub mod scrub;
 mod segments;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -178,12 +179,13 @@ impl History {
     ///
     /// `rows` lists the finished chunks in ascending order, and `mark` says where the history ended.
     /// `released_segments` lists the segments that this checkpoint no longer uses but the previous checkpoint
-    /// may still need. Only the active chunk is read from disk.
+    /// may still need. Only the active chunk and one record table per segment are read from disk.
     ///
     /// # Errors
     ///
-    /// Returns [`HistoryError::Disk`] if a disk operation fails, and [`HistoryError::Corrupt`] if the active
-    /// chunk is corrupt, has an unknown format, or does not end where `mark` says.
+    /// Returns [`HistoryError::Disk`] if a disk operation fails, and [`HistoryError::Corrupt`] if a segment
+    /// is missing, truncated or zeroed, or if the active chunk is corrupt, has an unknown format, or does not
+    /// end where `mark` says.
     ///
     /// # Panics
     ///
@@ -207,6 +209,10 @@ impl History {
         let newest = released_segments.iter().copied().chain(rows.iter().map(|info| info.segment)).max();
         history.next_segment = newest.unwrap_or(0).max(mark.segment) + 1;
         history.segments = SegmentTable::opened(released_segments);
+        for (segment, len) in check_segments(disk, &files, &rows, mark)? {
+            // Bytes after the mark are not wasted, because replay overwrites them.
+            history.segments.extend_to(segment, if segment == mark.segment { mark.offset } else { len });
+        }
         for info in rows {
             history.register_chunk(info);
             history.records.finished.push(FinishedChunk::cold(info));
@@ -624,6 +630,50 @@ impl History {
     pub fn size(&self) -> u64 {
         self.finished_bytes + self.records.active.as_ref().map_or(0, |active| active.filled() as u64)
     }
+}
+
+/// Checks that every segment of a checkpoint exists and extends as far as the checkpoint says. `files` is the
+/// directory listing. Returns the length in bytes of each segment.
+///
+/// The record table of each segment's last chunk is read too, which exposes a file that was zeroed or
+/// replaced without becoming shorter.
+fn check_segments(
+    disk: &mut dyn Disk,
+    files: &[(FileName, u64)],
+    rows: &[ChunkInfo],
+    mark: HistoryMark,
+) -> Result<BTreeMap<u64, u64>, HistoryError> {
+    let end_of = |info: &ChunkInfo| info.offset.saturating_add(info.region.into());
+    let mut last_chunks = BTreeMap::<u64, &ChunkInfo>::new();
+    for info in rows {
+        let last = last_chunks.entry(info.segment).or_insert(info);
+        *last = std::cmp::max_by_key(*last, info, |info| info.offset);
+    }
+    let active = Some((mark.segment, mark.offset.saturating_add(mark.written.into())));
+    let ends = last_chunks.values().map(|info| (info.segment, end_of(info)));
+    let files: BTreeMap<FileName, u64> = files.iter().copied().collect();
+    let mut lens = BTreeMap::new();
+    for (segment, end) in ends.chain(active.filter(|&(_, end)| end > 0)) {
+        let file = FileName::History(segment);
+        let problem = match files.get(&file) {
+            None => "is missing".to_owned(),
+            Some(0) => "is empty".to_owned(),
+            Some(&len) if len < end => format!("is truncated to {len} bytes"),
+            Some(&len) => {
+                lens.insert(segment, len);
+                continue;
+            }
+        };
+        return Err(HistoryError::Corrupt(format!(
+            "history segment {file} {problem}, but the checkpoint needs its first {end} bytes"
+        )));
+    }
+    for info in last_chunks.values() {
+        let len = RecordTable::tail_len(info.records);
+        let tail = disk::read(disk, info.file(), end_of(info) - len as u64, len);
+        parse_table(info, &tail.map_err(HistoryError::Disk)?)?;
+    }
+    Ok(lens)
 }
 
 /// Parses the record table of a finished chunk from the chunk's last bytes, and checks it against `info`.

@@ -28,7 +28,7 @@ pub struct SegmentUsage {
     pub chunks: u32,
     /// Total size of the chunks in use, in bytes.
     pub bytes: u64,
-    /// The highest offset at which a chunk has ended, including chunks that have been removed since startup.
+    /// The highest offset at which a chunk has ended, including chunks that have been removed.
     pub end: u64,
 }
 
@@ -56,6 +56,15 @@ impl SegmentTable {
         usage.chunks += 1;
         usage.bytes += u64::from(info.region);
         usage.end = usage.end.max(info.offset + u64::from(info.region));
+    }
+
+    /// Notes that `segment` is in use and that its file extends to `end` bytes.
+    ///
+    /// A checkpoint lists only the chunks in use. Without this call after a restart, a segment whose last
+    /// chunks have been rewritten would look full.
+    pub fn extend_to(&mut self, segment: u64, end: u64) {
+        let usage = self.usage.entry(segment).or_default();
+        usage.end = usage.end.max(end);
     }
 
     /// Accounts for the removal of a chunk that was added before.

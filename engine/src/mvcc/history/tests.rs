@@ -138,6 +138,40 @@ fn reopened_history_ends_at_the_checkpoint() {
     }
 }
 
+/// Returns the files, rows and mark of a checkpoint whose history spans several segments.
+fn checkpointed() -> (Files, Vec<ChunkInfo>, HistoryMark) {
+    let (mut history, mut files) = (History::new(SMALL), Files::default());
+    write_versions(&mut history, 2_000, 600);
+    let mark = history.begin_checkpoint();
+    let rows = history.take_finished().into_iter().map(|first| *history.chunk(first).unwrap()).collect();
+    drive(&mut history, &mut files);
+    (files, rows, mark)
+}
+
+#[test]
+fn missing_empty_truncated_or_zeroed_segment_is_reported_at_open() {
+    let (intact, rows, mark) = checkpointed();
+    for (file, content) in &intact.0 {
+        let truncated = content[..content.len() - 1].to_vec();
+        for damaged in [None, Some(Vec::new()), Some(truncated), Some(vec![0; content.len()])] {
+            let mut files = Files(intact.0.clone());
+            files.0.remove(file);
+            files.0.extend(damaged.map(|content| (*file, content)));
+            let error = History::open(SMALL, rows.clone(), mark, Vec::new(), &mut files).unwrap_err();
+            assert!(error.is_damage() && error.to_string().contains(&file.to_string()), "{error}");
+        }
+    }
+}
+
+#[test]
+fn segment_whose_last_chunks_were_reclaimed_is_still_sparse_after_a_restart() {
+    let (mut files, mut rows, mark) = checkpointed();
+    let segment = rows[0].segment;
+    rows.retain(|info| info.segment != segment || info.offset == 0);
+    let history = History::open(SMALL, rows, mark, Vec::new(), &mut files).unwrap();
+    assert_eq!(history.sparse_segments().collect::<Vec<_>>(), [segment]);
+}
+
 fn write_more(history: &mut History, mut seqs: Vec<Seq>, count: u64) -> Vec<Seq> {
     for _ in 0..count {
         let main = history.last_main().next();
