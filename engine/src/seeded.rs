@@ -14,6 +14,8 @@ raft::seeded_bugs! {
     RewriteTailBlock,
     /// Recovery truncates corrupt acknowledged blocks as if they were torn writes.
     TruncateAtFirstBadBlock,
+    /// Recovery treats a missing, truncated or zeroed segment at the end of the WAL as unused.
+    IgnoreLostSegment,
     /// Recovery uses the WAL contents that it read without syncing them first.
     RecoverWithoutSync,
     /// WAL segments are released one checkpoint too early.

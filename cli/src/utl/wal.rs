@@ -88,7 +88,7 @@ fn read_applied(disk: &mut FileDisk) -> Result<EntryId, WalToolError> {
 }
 
 fn check(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> {
-    let dir = DataDir::open(path, wal_dir, LOCK_WAIT)?;
+    let dir = DataDir::open_with_lost_wal(path, wal_dir, LOCK_WAIT)?;
     let mut disk = FileDisk::read_only(dir.path(), dir.wal_dir());
     let applied = read_applied(&mut disk)?;
     let report = inspect::check(&mut disk, applied.index)?;
@@ -103,7 +103,7 @@ fn check(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError
 }
 
 fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
-    let dir = DataDir::open(path, wal_dir, LOCK_WAIT)?;
+    let dir = DataDir::open_with_lost_wal(path, wal_dir, LOCK_WAIT)?;
     let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
     let applied = read_applied(&mut disk)?;
     let backup = dir.path().join("log.bak");

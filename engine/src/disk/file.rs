@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -241,6 +241,10 @@ impl FileDisk {
     /// 0600 because it will hold keys, values and password hashes.
     fn create(&self, file: FileName, len: u64) -> io::Result<()> {
         let path = self.path(file);
+        if matches!(file, FileName::History(_)) && !self.directory("history").exists() {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(self.directory("history"))?;
+            sync_directory(&self.root)?;
+        }
         let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         let handle = WritebackFile::new(created);
         let filled = check_free_space(&handle.file, len)
@@ -290,7 +294,14 @@ impl Disk for FileDisk {
     fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
         let mut found = Vec::new();
         let mut visit = |directory: &str| -> io::Result<()> {
-            for entry in fs::read_dir(self.directory(directory))? {
+            let entries = match fs::read_dir(self.directory(directory)) {
+                // The caller knows which files it needs from a subdirectory, and reports them as missing.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && !directory.is_empty() => {
+                    return Ok(());
+                }
+                entries => entries?,
+            };
+            for entry in entries {
                 let entry = entry?;
                 if let Some(name) = FileName::parse(&Path::new(directory).join(entry.file_name())) {
                     found.push((name, entry.metadata()?.len()));

@@ -75,6 +75,8 @@ pub enum FileName {
     NewIndex,
     /// The record of a recent repair, with its number.
     Repaired(u64),
+    /// `wal.manifest`, which records the WAL segments that are in use. It is not in the WAL directory.
+    WalManifest,
 }
 
 impl FileName {
@@ -93,6 +95,7 @@ impl FileName {
             FileName::Quarantine => "quarantine".into(),
             FileName::NewIndex => "index.new".into(),
             FileName::Repaired(n) => format!("repaired.{n:016x}").into(),
+            FileName::WalManifest => "wal.manifest".into(),
         }
     }
 
@@ -105,6 +108,7 @@ impl FileName {
             "incoming" => return Some(FileName::Incoming),
             "quarantine" => return Some(FileName::Quarantine),
             "index.new" => return Some(FileName::NewIndex),
+            "wal.manifest" => return Some(FileName::WalManifest),
             _ => {}
         }
         let number = |digits: &str| {
@@ -387,6 +391,7 @@ mod tests {
             FileName::Quarantine,
             FileName::NewIndex,
             FileName::Repaired(2),
+            FileName::WalManifest,
         ] {
             assert_eq!(FileName::parse(&name.path()), Some(name));
         }

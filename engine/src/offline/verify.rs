@@ -197,7 +197,11 @@ impl Verifier<'_, '_> {
         }
         if let CheckResult::Corrupt { file, .. } = wal.result {
             self.report.add(Some(file), Severity::WalLoss, wal.result);
-        } else if !matches!(wal.result, CheckResult::Intact { .. }) {
+        } else if let CheckResult::Lost { lost, .. } = wal.result {
+            self.report.add(Some(FileName::Wal(lost.segment)), Severity::WalLoss, wal.result);
+        } else if wal.result == CheckResult::IndexBehind {
+            self.report.add(Some(FileName::Index), Severity::StoreDamage, wal.result);
+        } else if !wal.result.is_intact() {
             self.report.add(None, Severity::WalLoss, wal.result);
         }
     }

@@ -88,8 +88,8 @@ pub use checkpoint::Checkpoint;
 pub use epoch::{TAG_WORDS, Tag, Version};
 pub use load::{Load, LoadStatus, Loader, Populate, Populated};
 pub use open::{
-    OpenedIndex, StoredCheckpoint, open, open_for_rebuild, read_checkpoint, read_checkpoint_payload,
-    read_verified_page,
+    OpenedIndex, StoredCheckpoint, is_blank, open, open_for_rebuild, read_checkpoint,
+    read_checkpoint_payload, read_verified_page,
 };
 pub use range::free_to_os;
 pub use reader::{Reader, VersionGuard};

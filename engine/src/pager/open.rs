@@ -124,6 +124,18 @@ pub fn read_verified_page(disk: &mut dyn Disk, no: PageNo) -> Result<Box<Page>, 
     Ok(page)
 }
 
+/// Returns whether the index file is missing or has no meta page, so that [`open`] would initialize it.
+///
+/// # Errors
+///
+/// Returns an error if a read fails.
+pub fn is_blank(disk: &mut dyn Disk) -> Result<bool, PagerError> {
+    let files = disk.list().map_err(PagerError::Disk)?;
+    let len = files.into_iter().find(|(name, _)| *name == FileName::Index).map_or(0, |(_, len)| len);
+    let pages = [read_meta_page(disk, len, PageNo(0))?, read_meta_page(disk, len, PageNo(1))?];
+    Ok(pages.iter().all(|page| **page == [0; PAGE_SIZE]))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OpenMode {
     Resume,

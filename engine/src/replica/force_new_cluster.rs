@@ -15,13 +15,14 @@ use std::time::{Duration, Instant};
 use raft::{AppendOutcome, MemberId, Payload, Term};
 
 use super::message::Message;
-use super::open::{self, OpenedReplica, open};
+use super::open::{self, AcceptedLoss, OpenedReplica};
 use super::{CallId, Config, Event, Fatal, Replica, Work};
 use crate::disk::Disk;
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{Founding, Origin};
 use crate::pager;
+use crate::wal::CUT_ADVICE;
 
 /// The limit on simulated time. The replica's clock is advanced artificially, so this time is never waited
 /// for.
@@ -42,6 +43,13 @@ pub enum Error {
     /// The member did not become the leader, for the given reason.
     #[error("cannot force a new cluster from this member: {0}. Use the data directory of another member")]
     CannotLead(&'static str),
+    /// The member has lost acknowledged entries, and no operator has accepted that.
+    #[error(
+        "cannot force a new cluster from this member: its WAL has lost entries that it had acknowledged. Use \
+         the data directory of another member. If none is intact, {CUT_ADVICE}, and start again with \
+         --force-new-cluster"
+    )]
+    LossNotAccepted,
     /// The member with this ID could not be removed.
     #[error("cannot force a new cluster: removing member {0:x} failed: {1}")]
     RemoveFailed(u64, ApiError),
@@ -49,13 +57,13 @@ pub enum Error {
 
 /// Makes the member on `disk` the only member of its cluster, and returns the IDs of the removed members.
 ///
-/// `nonce` is a random number, as for [`open()`]. The call blocks on the disk. If it is interrupted, calling
-/// it again completes the work.
+/// `nonce` is a random number, as for [`open::open`]. The call blocks on the disk. If it is interrupted,
+/// calling it again completes the work.
 ///
 /// # Errors
 ///
 /// Returns an error if the directory cannot be opened or written, or if the member cannot become the leader
-/// because it is not a voter or has lost acknowledged entries.
+/// because it is not a voter, or has lost acknowledged entries and its WAL has not been cut since.
 pub fn force_new_cluster(
     config: Config,
     disk: &mut dyn Disk,
@@ -66,7 +74,12 @@ pub fn force_new_cluster(
     let founding = config.founding.map(|founding| Founding { origin, ..founding });
     let config = Config { strict_reconfig: false, founding, ..config };
     let local_id = config.member;
-    let OpenedReplica { replica, .. } = open(config, disk, None, nonce, now).map_err(Error::Open)?;
+    let OpenedReplica { replica, .. } =
+        open::open_with_policy(config, disk, None, nonce, now, AcceptedLoss::Abandon).map_err(Error::Open)?;
+    let is_learner = replica.raft().conf_state().learners.contains(&MemberId(local_id));
+    if replica.raft().is_recovering() && !is_learner {
+        return Err(Error::LossNotAccepted);
+    }
     let mut driver = OfflineDriver { replica, disk, now, outcome: None };
     let deadline = now + SIMULATED_TIMEOUT;
     driver.run_until(deadline, |replica| replica.raft().is_leader())?;
@@ -117,11 +130,7 @@ impl OfflineDriver<'_> {
             }
             self.now = self.replica.handle_timeout(self.now).max(self.now + Duration::from_millis(1));
             if self.now > deadline {
-                let is_recovering = self.replica.raft().is_recovering();
-                return Err(Error::CannotLead(match is_recovering {
-                    true => "its WAL has lost entries that it had acknowledged",
-                    false => "it is not a voter",
-                }));
+                return Err(Error::CannotLead("it is not a voter"));
             }
         }
         panic!("the replica was still busy after {ITERATIONS_MAX} iterations")
@@ -190,11 +199,13 @@ pub(super) fn simulate_agreement(message: Message) -> Option<raft::Message> {
 mod tests {
     use super::*;
     use crate::disk::mem::MemDisk;
-    use crate::replica::open::find_voters;
+    use crate::disk::{FileName, Op};
+    use crate::replica::open::{find_voters, open};
     use crate::replica::tests::fixtures::Clock;
     use crate::request::{Put, Write};
     use crate::types::Member;
     use crate::wal::recover::Voters;
+    use crate::wal::{self, inspect};
 
     fn config(member_ids: &[u64]) -> Config {
         let mut config = Config::new(0xc1, 1, 7);
@@ -233,6 +244,33 @@ mod tests {
         assert_eq!(replica.members().members().map(|member| member.id).collect::<Vec<_>>(), [1]);
         assert!(replica.members().is_removed(2) && replica.members().is_removed(3));
         assert_eq!(replica.store().published().1.revision.0, 2);
+    }
+
+    #[test]
+    fn member_with_a_damaged_wal_forces_a_new_cluster_only_after_a_cut() {
+        let now = Clock::new().at(0);
+        type Damage = fn(&mut MemDisk);
+        let damages: [(Damage, i64); 3] = [
+            (|disk| drop(disk.run(Op::Remove { file: FileName::Wal(2) }).unwrap()), 2),
+            (|disk| disk.put(FileName::Wal(1), Vec::new()), 1),
+            (|disk| disk.flip_bit(FileName::Wal(1), 2 * 4096 + 20, 0), 1),
+        ];
+        for (damage, revision) in damages {
+            let (config, mut disk) = (config(&[1, 2, 3]), member_of_three(now));
+            damage(&mut disk);
+            let refused = force_new_cluster(config.clone(), &mut disk, 1 << 41, now);
+            assert!(matches!(refused, Err(Error::LossNotAccepted)), "{refused:?}");
+            let identity = wal::Identity { cluster: config.cluster, member: config.member };
+            let (applied, voters) = (wal::EntryId::default(), find_voters(&config, &mut disk).unwrap());
+            inspect::cut(&mut disk, &mut MemDisk::new(), identity, applied, voters, config.wal, 5).unwrap();
+            // An ordinary start still waits for the other members, and does not revoke the acceptance.
+            let opened = open(config.clone(), &mut disk, None, 1 << 42, now).unwrap();
+            assert!(opened.replica.raft().is_recovering());
+            assert_eq!(force_new_cluster(config.clone(), &mut disk, 1 << 43, now).unwrap(), [2, 3]);
+            let OpenedReplica { replica, .. } = open(config, &mut disk, None, 1 << 44, now).unwrap();
+            assert_eq!(replica.raft().conf_state().voters, [MemberId(1)]);
+            assert_eq!(replica.store().published().1.revision.0, revision);
+        }
     }
 
     #[test]

@@ -2,33 +2,114 @@
 //!
 //! Each block header contains the CRC of the previous header, so the blocks form a chain. This module follows
 //! the chain from the first head block and classifies each gap as a torn tail, as harmless corruption of
-//! entries that the checkpoint already contains, or as a loss of acknowledged data. It performs no I/O.
+//! entries that the checkpoint already contains, or as a loss of acknowledged data. The chain cannot show
+//! that its own end is missing, so the end is compared with the manifest and the checkpoint. This module
+//! performs no I/O.
 //!
 //! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
 //! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::collections::BTreeMap;
 
+use super::layout::flags;
+use super::manifest::{LostSegment, SegmentDamage};
 use super::scan::{FullScan, ValidBlock};
 use crate::disk::FileName;
+use crate::seeded::{self, Bug};
 
 /// The result of following the chain of blocks.
+#[derive(Default)]
 pub(super) struct Chain {
     /// The blocks that make up the WAL, in order.
     pub accepted: Vec<ValidBlock>,
     /// The file, offset and number of the first missing block, if acknowledged data above the applied entry
     /// may have been lost.
     pub corruption: Option<(FileName, u64, u64)>,
+    /// The lost segment that caused `corruption`, or that held the end of the WAL.
+    pub lost_segment: Option<LostSegment>,
+    /// Whether the end of the WAL is lost. No block then shows how many entries and which votes are missing.
+    pub is_end_lost: bool,
+    /// Whether `corruption` is explained by an index that is older than the start of the WAL.
+    pub is_index_behind: bool,
     /// Messages for the operator about problems that recovery can tolerate.
     pub warnings: Vec<String>,
 }
 
-/// Follows the chain through the blocks of a scan.
+/// Follows the chain through the blocks of a scan, and determines whether any segment that it needs is lost.
 ///
 /// `applied` is the index of the applied entry. Corruption at or below it only causes the earlier part of the
 /// WAL to be dropped.
 pub(super) fn follow(scan: &FullScan, applied: u64) -> Chain {
-    let mut chain = Chain { accepted: Vec::new(), corruption: None, warnings: Vec::new() };
+    let mut chain = follow_blocks(scan, applied);
+    let last = chain.accepted.last();
+    // Valid blocks after a torn write were never acknowledged, but those after corruption may have been.
+    let end = match chain.corruption {
+        None => last,
+        Some(_) => scan.live.iter().max_by_key(|block| block.header.number),
+    };
+    let lost_end = find_lost_end(scan, end, applied).filter(|_| !seeded::is(Bug::IgnoreLostSegment));
+    let first_segment = last.map_or(0, |last| last.segment);
+    // If the first segment is lost, the chain may have started at the stale blocks of a recycled one.
+    let in_gap = scan.lost_segments.iter().find(|lost| lost.segment >= first_segment);
+    let in_gap = in_gap.or(scan.lost_segments.last());
+    chain.is_end_lost = lost_end.is_some();
+    chain.is_index_behind = chain.corruption.is_some() && is_index_behind(scan, last, end, applied);
+    chain.lost_segment = chain.corruption.and(in_gap.copied()).or(lost_end);
+    if chain.corruption.is_none() && !chain.is_end_lost {
+        let harmless = scan.lost_segments.iter();
+        chain.warnings.extend(harmless.map(|lost| format!("{lost}, but it held nothing that is needed")));
+    }
+    if scan.manifest.is_none() && !scan.is_fresh() {
+        chain.warnings.push(format!(
+            "{} is missing or invalid, so the loss of the last WAL segments cannot be detected until the \
+             next start has rebuilt it",
+            FileName::WalManifest
+        ));
+    }
+    chain
+}
+
+/// Returns the segment to blame if the WAL may once have extended beyond `end`, its last surviving block.
+fn find_lost_end(scan: &FullScan, end: Option<&ValidBlock>, applied: u64) -> Option<LostSegment> {
+    let (number, segment) = end.map_or((0, 0), |end| (end.header.number, end.segment));
+    let has_flag = |flag| end.is_some_and(|end| end.header.flags & flag != 0);
+    let ends_early = |segment| LostSegment { segment, damage: SegmentDamage::EndsEarly };
+    let later_lost = scan.lost_segments.iter().find(|lost| lost.segment >= segment).copied();
+    if let Some(manifest) = &scan.manifest {
+        if number < manifest.durable_block {
+            let holder = scan.lost_segments.iter().find(|lost| lost.segment == manifest.durable_segment);
+            return holder.copied().or(later_lost).or(Some(ends_early(manifest.durable_segment)));
+        }
+        // The writer may have moved on to any segment that was ready, unless it shut down gracefully or a
+        // later incarnation has cut the WAL since the manifest was written.
+        let is_final = has_flag(flags::CLEAN_SHUTDOWN)
+            || end.is_some_and(|end| end.header.incarnation > manifest.incarnation);
+        if later_lost.is_some() && !is_final {
+            return later_lost;
+        }
+    }
+    // A checkpoint contains only entries that were durable in the WAL, except with `--unsafe-no-fsync`.
+    let is_behind = end.is_some_and(|end| end.header.last_index < applied) && !has_flag(flags::NO_FSYNC);
+    is_behind.then(|| ends_early(segment))
+}
+
+/// Returns whether the entries that the WAL lacks were deleted deliberately, which means that the index has
+/// gone back in time. `last` is the last accepted block, and `end` is the last surviving one.
+fn is_index_behind(
+    scan: &FullScan,
+    last: Option<&ValidBlock>,
+    end: Option<&ValidBlock>,
+    applied: u64,
+) -> bool {
+    let Some(manifest) = &scan.manifest else { return false };
+    // An older copy of the index may have been restored together with the manifest of that time.
+    let is_outdated =
+        end.is_some_and(|end| manifest.segments.iter().all(|&(number, _)| number < end.segment));
+    applied < manifest.released || (last.is_none() && is_outdated)
+}
+
+fn follow_blocks(scan: &FullScan, applied: u64) -> Chain {
+    let mut chain = Chain::default();
     for &(file, offset) in &scan.orphans {
         chain.warnings.push(format!(
             "ignoring the block at offset {offset} of {file}: the segment's head block and its copy are \

@@ -2,11 +2,12 @@
 
 use super::frame::MalformedFrame;
 use super::layout::FORMAT;
+use super::manifest::LostSegment;
 use super::{EntryId, Identity};
 use crate::disk::{DiskError, FileName};
 
 /// The last resort that error messages suggest when no other copy of the data exists.
-const CUT_ADVICE: &str =
+pub(crate) const CUT_ADVICE: &str =
     "accept the loss with `kontiki utl wal cut --accept-data-loss DIR`, where DIR is the data directory";
 
 /// The reason why a WAL cannot be recovered or opened.
@@ -61,6 +62,36 @@ pub enum RecoverError {
         block: u64,
         /// The index of the first entry that may be lost.
         index: u64,
+    },
+    /// A segment that may have held acknowledged data is lost, and this member has the only copy.
+    #[error(
+        "{lost}, and acknowledged entries from index {index} onward may be lost; put the file back, restore \
+         a backup, or {CUT_ADVICE}"
+    )]
+    Lost {
+        /// The segment, and what happened to it.
+        lost: LostSegment,
+        /// The index of the first entry that may be lost.
+        index: u64,
+    },
+    /// Neither a block nor the manifest is left of the WAL of a member that has been started before.
+    #[error(
+        "the WAL is missing, but this member has been started before (its index includes the entries up to \
+         {applied}); put the WAL directory back, restore a backup, or {CUT_ADVICE}"
+    )]
+    Missing {
+        /// The index of the last entry in the checkpoint, or 0 if there is no checkpoint.
+        applied: u64,
+    },
+    /// The index lacks entries that the WAL has already deleted, and this member has the only copy.
+    #[error(
+        "index.db is missing, empty or an older copy: it contains the entries up to {applied}, and the WAL \
+         no longer holds those that follow; put the current index.db back, or restore a backup with \
+         `kontiki utl snapshot restore`"
+    )]
+    IndexBehind {
+        /// The index of the last entry in the checkpoint, or 0 if there is no checkpoint.
+        applied: u64,
     },
     /// A block header records a commit index beyond the last entry, and this member has the only copy.
     #[error(

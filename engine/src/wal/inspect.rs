@@ -12,7 +12,8 @@ use std::fmt;
 use super::chain::follow;
 use super::config::Config;
 use super::frame::{self, Frame};
-use super::layout::HEADER_BYTES;
+use super::layout::{HEADER_BYTES, flags};
+use super::manifest::LostSegment;
 use super::recover::{LossPolicy, RecoverError, Recovered, Voters, recover_with_policy};
 use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan};
 use super::{EntryId, Identity, open};
@@ -48,7 +49,22 @@ pub enum CheckResult {
         /// The number of valid blocks after the end of the chain, which the next startup will discard.
         torn: u64,
     },
-    /// Acknowledged data is missing.
+    /// A segment that may have held acknowledged data is missing, truncated, zeroed or an older copy.
+    Lost {
+        /// The segment, and what happened to it.
+        lost: LostSegment,
+        /// The index of the first entry that may be lost.
+        from_index: u64,
+    },
+    /// The index has a checkpoint, but neither a block nor the manifest is left of the WAL.
+    Empty,
+    /// The index is missing, or is so old that the WAL no longer holds the entries that follow it.
+    IndexBehind,
+    /// The blocks are readable, but the member lost acknowledged data earlier and has not recovered it yet.
+    Recovering,
+    /// The blocks are readable, but [`cut`] has discarded acknowledged data since the member last started.
+    Cut,
+    /// A block of acknowledged data is corrupt.
     Corrupt {
         /// The file that should contain the first block that is corrupt or missing.
         file: FileName,
@@ -61,6 +77,13 @@ pub enum CheckResult {
         /// The highest entry index recorded by the last accepted block or any valid block after it.
         to_index: u64,
     },
+}
+
+impl CheckResult {
+    /// Returns whether the WAL holds everything that the member has acknowledged.
+    pub fn is_intact(&self) -> bool {
+        matches!(self, CheckResult::Intact { .. })
+    }
 }
 
 /// The findings of [`check`]. Its `Display` output is what `kontiki utl wal check` prints.
@@ -101,18 +124,23 @@ pub fn check(disk: &mut dyn Disk, applied: u64) -> Result<Report, RecoverError> 
     let last = chain.accepted.last();
     let is_after_chain =
         |block: &&ValidBlock| last.is_none_or(|last| block.header.number > last.header.number);
+    let from_index = last.map_or(0, |last| last.header.last_index).max(applied).saturating_add(1);
     let result = match chain.corruption {
-        None => CheckResult::Intact { torn: scan.live.iter().filter(is_after_chain).count() as u64 },
-        Some((file, offset, block)) => {
-            let from_index = last.map_or(0, |last| last.header.last_index) + 1;
-            CheckResult::Corrupt {
-                file,
-                offset,
-                block,
-                from_index,
-                to_index: scan.highest_acknowledged(last, 0).index,
-            }
+        _ if chain.is_index_behind => CheckResult::IndexBehind,
+        _ if let Some(lost) = chain.lost_segment => CheckResult::Lost { lost, from_index },
+        None if last.is_none() && applied > 0 => CheckResult::Empty,
+        None if last.is_some_and(|last| last.header.flags & flags::RECOVERING != 0) => {
+            CheckResult::Recovering
         }
+        None if scan.manifest.as_ref().is_some_and(|manifest| manifest.loss_accepted) => CheckResult::Cut,
+        None => CheckResult::Intact { torn: scan.live.iter().filter(is_after_chain).count() as u64 },
+        Some((file, offset, block)) => CheckResult::Corrupt {
+            file,
+            offset,
+            block,
+            from_index,
+            to_index: scan.highest_acknowledged(last, 0).index,
+        },
     };
     Ok(Report {
         identity: scan.identity,
@@ -223,6 +251,25 @@ impl fmt::Display for CheckResult {
             CheckResult::Intact { torn } => {
                 write!(f, "intact; {torn} unacknowledged blocks after a torn write will be discarded")
             }
+            CheckResult::Lost { lost, from_index } => {
+                write!(f, "LOST: {lost}; cutting the WAL gives up any entries from {from_index} onward")
+            }
+            CheckResult::Empty => {
+                write!(f, "LOST: the WAL is missing; cutting it gives up any entries that index.db lacks")
+            }
+            CheckResult::IndexBehind => write!(
+                f,
+                "INDEX BEHIND: index.db is missing, empty or an older copy, and the WAL no longer holds the \
+                 entries that it lacks"
+            ),
+            CheckResult::Recovering => write!(
+                f,
+                "RECOVERING: acknowledged entries or votes were lost, and the member has not yet fetched \
+                 them from its cluster"
+            ),
+            CheckResult::Cut => {
+                write!(f, "CUT: the remaining blocks are readable, but acknowledged entries may be lost")
+            }
             CheckResult::Corrupt { file, offset, block, from_index, to_index } => write!(
                 f,
                 "CORRUPT: acknowledged block {block} at offset {offset} of {file} cannot be read; cutting \
@@ -235,7 +282,7 @@ impl fmt::Display for CheckResult {
 /// The reason why [`cut`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CutError {
-    /// The backup directory already contains this WAL segment.
+    /// The backup directory already contains this WAL file.
     #[error("the backup directory already contains {0}; move the earlier backup away and try again")]
     BackupInUse(FileName),
     /// The backup copy could not be made. The WAL has not been modified.
@@ -254,7 +301,8 @@ pub enum CutError {
 ///
 /// With [`Voters::Single`], the truncated entries are lost. With [`Voters::Multiple`], the WAL remembers what
 /// the member had acknowledged, and the member starts as
-/// [`Recovering`](super::recover::RecoveryStatus::Recovering).
+/// [`Recovering`](super::recover::RecoveryStatus::Recovering). The manifest then records that the loss was
+/// accepted, which allows the member to force a new cluster instead.
 ///
 /// # Errors
 ///
@@ -274,9 +322,26 @@ pub fn cut(
         Voters::Single => LossPolicy::Accept,
         Voters::Multiple => LossPolicy::Recover,
     };
-    let recovered = recover_with_policy(disk, identity, applied, policy)?;
+    Ok(restart_after_loss(disk, identity, applied, policy, config, nonce)?)
+}
+
+/// Starts a new incarnation after the last intact block, and records that any loss has been accepted.
+fn restart_after_loss(
+    disk: &mut dyn Disk,
+    identity: Identity,
+    applied: EntryId,
+    policy: LossPolicy,
+    config: Config,
+    nonce: u64,
+) -> Result<Recovered, RecoverError> {
+    let mut recovered = recover_with_policy(disk, identity, applied, policy)?;
+    // Only a member that has been started before is cut, so a WAL without any block has been lost.
+    recovered.loss_accepted = recovered.found_loss || recovered.fresh;
+    if recovered.fresh && policy == LossPolicy::Recover {
+        recovered.mark_unknown_loss();
+    }
     for segment in &recovered.segments {
-        disk.run(Op::Sync { file: FileName::Wal(segment.number) }).map_err(RecoverError::Disk)?;
+        disk.run(Op::Sync { file: FileName::Wal(segment.number) })?;
     }
     open(disk, &recovered, config, nonce)?;
     Ok(recovered)
@@ -288,7 +353,10 @@ const COPY_CHUNK_BYTES: u64 = 1 << 20;
 fn copy(disk: &mut dyn Disk, backup: &mut dyn Disk) -> Result<(), CutError> {
     let segments = |disk: &mut dyn Disk| -> Result<Vec<(FileName, u64)>, CutError> {
         let files = disk.list().map_err(CutError::Backup)?;
-        Ok(files.into_iter().filter(|(file, _)| matches!(file, FileName::Wal(_))).collect())
+        Ok(files
+            .into_iter()
+            .filter(|(file, _)| matches!(file, FileName::Wal(_) | FileName::WalManifest))
+            .collect())
     };
     if let Some(&(file, _)) = segments(backup)?.first() {
         return Err(CutError::BackupInUse(file));

@@ -24,6 +24,8 @@
 //!   missing block above it is a torn write. A missing block at or below it is corruption.
 //! - A *seal* is an empty block that is written when the WAL becomes idle, to raise the durable watermark
 //!   over the last real block.
+//! - The *manifest* is a small file outside the WAL directory that lists the segments in use, so that a lost
+//!   segment is not mistaken for one that was never written.
 //!
 //! # Modules
 //!
@@ -45,6 +47,7 @@ mod fast_scan;
 pub mod frame;
 pub mod inspect;
 pub mod layout;
+mod manifest;
 pub mod open;
 mod reader;
 pub mod recover;
@@ -106,6 +109,8 @@ pub struct HardState {
 
 pub use boundary::oldest_boundary;
 pub use config::{Config, Mode};
+pub(crate) use error::CUT_ADVICE;
+pub use manifest::{LostSegment, SegmentDamage};
 pub use open::open;
 pub use recover::{Recovered, recover};
 pub use writer::{WalFailure, Writer};

@@ -11,17 +11,18 @@ use bytes::{Bytes, BytesMut};
 
 use super::config::Config;
 use super::layout::HEAD_BLOCK_BYTES;
+use super::manifest::Manifest;
 use super::recover::{RecoverError, Recovered, RecoveryStatus};
 use super::segment::{ReusableFiles, Segment, SegmentAllocator, Spare};
 use super::tail::{Tail, WriterId};
 use super::writer::Writer;
-use crate::disk::{Disk, Durability, FileName, Op};
+use crate::disk::{BLOCK_SIZE, Disk, Durability, FileName, Op};
 
 /// Opens the WAL for writing, given the result of [`super::recover()`].
 ///
-/// This function blocks until a new segment and its head block are durable. It also syncs the WAL directory,
-/// which makes the names of all retained segments durable. In a new data directory, the segment has
-/// [`Config::segment_bytes_first`] bytes (4 MiB by default).
+/// This function blocks until a new segment, its head block and the manifest are durable. It also syncs the
+/// WAL directory, which makes the names of all retained segments durable. In a new data directory, the
+/// segment has [`Config::segment_bytes_first`] bytes (4 MiB by default).
 ///
 /// `nonce` must be a fresh random number that is never revealed to clients.
 ///
@@ -39,6 +40,9 @@ pub fn open(
     nonce: u64,
 ) -> Result<Writer, RecoverError> {
     config.check();
+    if recovered.manifest.is_none() {
+        create_manifest(disk, recovered)?;
+    }
     let mut files =
         ReusableFiles { spares: usable_spares(disk, recovered, &config)?, unused: recovered.unused.clone() };
     let active = fresh_segment(disk, recovered, &config, &mut files)?;
@@ -61,8 +65,18 @@ pub fn open(
     let last_kept_block = recovered.cut - 1;
     let data = tail.finish_block(block, (!config.is_no_fsync()).then_some(last_kept_block));
     write_head(disk, active, data)?;
-    let allocator = SegmentAllocator::new(&config, active, recovered, files);
+    let mut allocator = SegmentAllocator::new(&config, active, recovered, files);
+    disk.run(allocator.first_manifest_write())?;
     Ok(Writer::new(config, allocator, tail))
+}
+
+/// Creates a manifest that states nothing, so that a crash during the first start leaves a valid one.
+fn create_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), RecoverError> {
+    if !disk.list()?.iter().any(|&(file, _)| file == FileName::WalManifest) {
+        disk.run(Op::Create { file: FileName::WalManifest, len: BLOCK_SIZE as u64 })?;
+    }
+    disk.run(Manifest::empty(recovered.identity).write())?;
+    Ok(())
 }
 
 /// Writes a head block and its copy. The copy goes first, so that it exists whenever the head block does.
@@ -119,9 +133,11 @@ fn fresh_segment(
     files: &mut ReusableFiles,
 ) -> Result<Segment, RecoverError> {
     let numbers = recovered.segments.iter().chain(&recovered.unused).map(|segment| segment.number);
-    let number = numbers.max().map_or(1, |highest| highest + 1);
+    // The number of a lost segment is not used again, because the manifest still describes that segment.
+    let listed = recovered.manifest.iter().flat_map(|manifest| &manifest.segments);
+    let number = numbers.chain(listed.map(|&(number, _)| number)).max().map_or(1, |highest| highest + 1);
     let spare_number = recovered.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(1);
-    let long_enough = |segment: &Segment| segment.len >= config.min_segment_bytes();
+    let long_enough = |segment: &Segment| segment.is_reusable(config.min_segment_bytes());
     let small_spare =
         Spare { number: spare_number, len: INITIAL_SEGMENT_BYTES.min(config.segment_bytes_first) };
     let created = match recovered.fresh {
@@ -139,6 +155,11 @@ fn fresh_segment(
         spare
     } else if recovered.status == RecoveryStatus::Intact && files.unused.last().is_some_and(long_enough) {
         let segment = files.unused.pop().expect("an unused segment was just found");
+        if let Some(mut manifest) = recovered.manifest.clone() {
+            // The segment must leave the manifest first, or it would count as lost after a crash.
+            manifest.segments.retain(|&(number, _)| number != segment.number);
+            disk.run(manifest.write())?;
+        }
         let spare = Spare { number: spare_number, len: segment.len };
         disk.run(Op::Rename { from: FileName::Wal(segment.number), to: FileName::WalSpare(spare.number) })?;
         spare

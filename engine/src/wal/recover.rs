@@ -11,7 +11,8 @@
 //!    before it. Otherwise it is corruption. If the checkpoint contains all entries that were lost, the chain
 //!    resumes at the next valid block. If not, acknowledged data is gone: the only voter of a cluster fails
 //!    to start, and any other member keeps the blocks before the gap and becomes
-//!    [`RecoveryStatus::Recovering`].
+//!    [`RecoveryStatus::Recovering`]. The same happens if the manifest or the checkpoint shows that the end
+//!    of the WAL is lost.
 //! 4. Replay the accepted blocks to obtain the entries, configuration and hard state.
 //! 5. Sync every segment. After a process crash, the data that was just read may exist only in a cache. The
 //!    directory is synced later, when [`super::open()`] renames the new segment.
@@ -28,6 +29,7 @@ pub use super::error::{RecoverError, ReplayError};
 use super::fast_scan::fast_scan;
 use super::frame;
 use super::layout::flags;
+use super::manifest::Manifest;
 use super::replay::{Replay, Replayed};
 use super::scan::{Body, FullScan, ValidBlock, read_heads};
 use super::segment::{Segment, Spare};
@@ -104,6 +106,19 @@ pub struct Recovered {
     pub unused: Vec<Segment>,
     /// The preallocated spare files.
     pub spares: Vec<Spare>,
+    /// Whether an operator has accepted, by cutting the WAL, the loss from which the member is recovering.
+    pub loss_accepted: bool,
+    /// The configuration in the newest head block, if data was lost. It may follow the gap, so it only serves
+    /// to decide whether other voters can supply the data.
+    pub surviving_conf_state: Option<Bytes>,
+    /// Whether a block records a commit index beyond the last entry. For a single voter, that proves a loss.
+    pub is_commit_lost: bool,
+    /// Whether the member was already recovering with [`UNKNOWN_TARGET`] when it stopped.
+    pub had_unknown_loss: bool,
+    /// Whether acknowledged data may be lost, whatever the policy made of that.
+    pub(super) found_loss: bool,
+    /// The manifest, unless it has to be rebuilt.
+    pub(super) manifest: Option<Manifest>,
 }
 
 impl Recovered {
@@ -146,9 +161,9 @@ pub fn identity(disk: &mut dyn Disk) -> Result<Option<Identity>, RecoverError> {
 /// `applied` is the last entry contained in the checkpoint. Little of the WAL up to that entry is read. This
 /// function blocks on I/O, and does not modify the WAL except to sync its segments.
 ///
-/// If the WAL ends before `applied`, its end has been lost. No key-value data is missing, but a vote may be,
-/// so a member with [`Voters::Multiple`] becomes [`RecoveryStatus::Recovering`]. To avoid that, a tool that
-/// builds a data directory from a snapshot must open the WAL once with [`Voters::Single`].
+/// If the WAL ends before `applied`, its end has been lost, and with it any later entries and votes. Only a
+/// new WAL is accepted in that case, and only with [`Voters::Single`]. A tool that builds a data directory
+/// from a snapshot relies on that, and must open the WAL once.
 ///
 /// # Errors
 ///
@@ -194,7 +209,8 @@ pub(super) fn recover_with_policy(
     policy: LossPolicy,
 ) -> Result<Recovered, RecoverError> {
     let scan = fast_scan(disk, identity, applied.index)?;
-    let Chain { accepted, corruption, mut warnings } = follow(&scan, applied.index);
+    let Chain { accepted, corruption, lost_segment, is_end_lost, is_index_behind, mut warnings } =
+        follow(&scan, applied.index);
     let mut replay = Replay::new(applied);
     let applied_block = block_with_applied_entry(&accepted, applied.index);
     for block in &accepted {
@@ -211,14 +227,32 @@ pub(super) fn recover_with_policy(
     if let Some(term) = replayed.stale_term
         && policy == LossPolicy::Fail
         && corruption.is_none()
+        && !is_end_lost
     {
         return Err(RecoverError::Mismatch { applied, term });
     }
     if policy == LossPolicy::Fail && !seeded::is(Bug::TruncateAtFirstBadBlock) {
+        if is_index_behind {
+            return Err(RecoverError::IndexBehind { applied: applied.index });
+        }
+        if let Some(lost) = lost_segment {
+            return Err(RecoverError::Lost { lost, index: replayed.last.index + 1 });
+        }
         check_no_loss(&scan, newest, corruption, &replayed)?;
     }
-    let loss = corruption.is_some() || replayed.ends_before_applied;
-    let status = match find_recovery_target(&scan, newest, loss, &replayed) {
+    if is_index_behind {
+        warnings.push(format!(
+            "index.db is missing, empty or an older copy: it contains the entries up to {}, and the WAL no \
+             longer holds those that follow",
+            applied.index
+        ));
+    } else if let Some(lost) = lost_segment {
+        let index = replayed.last.index + 1;
+        warnings.push(format!("{lost}, and acknowledged entries from index {index} onward may be lost"));
+    }
+    let loss = corruption.is_some() || is_end_lost || replayed.ends_before_applied;
+    let recovery_target = find_recovery_target(&scan, newest, loss, &replayed);
+    let status = match if is_end_lost { Some(UNKNOWN_TARGET) } else { recovery_target } {
         Some(recovery_target) if policy == LossPolicy::Recover => {
             RecoveryStatus::Recovering { recovery_target }
         }
@@ -229,6 +263,9 @@ pub(super) fn recover_with_policy(
         // Use the newest term and vote that are still readable, even if they come after the gap, so that the
         // member never casts a different vote in that term.
         hard_state = later.hard_state;
+    }
+    if loss && hard_state.term < applied.term {
+        hard_state = HardState { term: applied.term, vote: None, ..hard_state };
     }
     hard_state.commit = hard_state.commit.clamp(applied.index, replayed.last.index);
     let stopped = newest.is_some_and(|block| block.header.flags & flags::CLEAN_SHUTDOWN != 0);
@@ -252,7 +289,7 @@ pub(super) fn recover_with_policy(
             && nothing_discarded
             && warnings.is_empty()
             && status == RecoveryStatus::Intact,
-        fresh: scan.live.is_empty() && scan.orphans.is_empty(),
+        fresh: scan.is_fresh(),
         warnings,
         incarnation: scan.incarnation_max,
         next_block: scan.number_max + 1,
@@ -260,7 +297,25 @@ pub(super) fn recover_with_policy(
         header_crc: newest.map_or(0, |block| block.header_crc),
         segments,
         unused,
+        loss_accepted: !loss
+            && status != RecoveryStatus::Intact
+            && scan.manifest.as_ref().is_some_and(|manifest| manifest.loss_accepted),
+        surviving_conf_state: newest_head_conf_state(&scan).filter(|_| loss),
+        is_commit_lost: highest_commit(&scan, newest) > replayed.last.index,
+        had_unknown_loss: recovery_target == Some(UNKNOWN_TARGET),
+        found_loss: loss || replayed.recovery_target.is_some(),
         spares: scan.spares,
+        manifest: scan.manifest,
+    })
+}
+
+/// Returns the configuration that the newest valid head block repeats.
+fn newest_head_conf_state(scan: &FullScan) -> Option<Bytes> {
+    let heads = scan.live.iter().filter(|block| block.segment_start.is_some());
+    let Body::Loaded(body) = &heads.max_by_key(|head| head.header.number)?.body else { return None };
+    frame::decode(body).ok()?.into_iter().find_map(|frame| match frame {
+        frame::Frame::ConfState(conf_state) if !conf_state.is_empty() => Some(conf_state),
+        _ => None,
     })
 }
 
@@ -279,11 +334,16 @@ fn check_no_loss(
     if let Some(recovery_target) = replayed.recovery_target {
         return Err(RecoverError::StillRecovering { acknowledged: recovery_target });
     }
-    let commit = scan.tail_headers(newest).map(|header| header.hard_state.commit).max().unwrap_or(0);
+    let commit = highest_commit(scan, newest);
     if commit > last {
         return Err(RecoverError::CommitLost { commit, last });
     }
     Ok(())
+}
+
+/// Returns the highest commit index that `newest` or a later valid block records.
+fn highest_commit(scan: &FullScan, newest: Option<&ValidBlock>) -> u64 {
+    scan.tail_headers(newest).map(|header| header.hard_state.commit).max().unwrap_or(0)
 }
 
 /// Returns the highest index and term that the member may have acknowledged, if data was lost in this

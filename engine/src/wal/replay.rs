@@ -193,7 +193,7 @@ impl Replay {
         if ends_before_applied {
             warnings.push(format!(
                 "the WAL ends at entry {} but the checkpoint contains entries up to {}; the end of the \
-                 WAL was lost, and its entries are taken from the checkpoint",
+                 WAL was lost",
                 last.index, applied.index
             ));
         }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use super::frame::{self, Frame, SegmentStart};
 use super::layout::{FORMAT, HEAD_BLOCK_BYTES, HEADER_BYTES, Header, HeaderError, SEGMENT_BYTES_MAX};
+use super::manifest::{LostSegment, Manifest};
 use super::reader::SegmentReader;
 use super::recover::RecoverError;
 use super::segment::Spare;
@@ -110,6 +111,10 @@ pub(super) struct FullScan {
     /// segments.
     pub first_segment: u64,
     pub spares: Vec<Spare>,
+    /// The manifest, unless it is missing, invalid or another member's.
+    pub manifest: Option<Manifest>,
+    /// The segments of the manifest that are missing, truncated or zeroed, in ascending order.
+    pub lost_segments: Vec<LostSegment>,
     /// The valid blocks that are not superseded, ordered by location.
     pub live: Vec<ValidBlock>,
     /// The valid blocks that a later incarnation cut off.
@@ -120,10 +125,10 @@ pub(super) struct FullScan {
     /// or they are client data that imitates a block.
     pub orphans: Vec<(FileName, u64)>,
     /// The highest incarnation number in any block with a known nonce, including superseded blocks and torn
-    /// head blocks.
+    /// head blocks, or in the manifest.
     pub incarnation_max: u64,
     /// The highest block number in any block with a known nonce, including superseded blocks and torn head
-    /// blocks.
+    /// blocks, or in the manifest.
     pub number_max: u64,
 }
 
@@ -159,7 +164,7 @@ impl FullScan {
     /// Drops head blocks that were read from their copy, unless they are known to have been durable. The copy
     /// may replace a head block that was corrupted later, but not one that was torn.
     fn drop_torn_heads(&mut self) {
-        let watermark = self.durable_watermark();
+        let watermark = self.durable_watermark().max(self.recorded_durable_block());
         self.live.retain(|block| block.read_at == block.offset || block.header.number <= watermark);
     }
 
@@ -174,6 +179,16 @@ impl FullScan {
     /// Returns the durable watermark: all blocks up to this number were reported as durable.
     pub fn durable_watermark(&self) -> u64 {
         self.live.iter().map(|block| block.header.durable_upto).max().unwrap_or(0)
+    }
+
+    /// Returns the highest block number that the manifest reports as durable, or 0 without a manifest.
+    pub fn recorded_durable_block(&self) -> u64 {
+        self.manifest.as_ref().map_or(0, |manifest| manifest.durable_block)
+    }
+
+    /// Returns whether there is no sign that a block was ever written.
+    pub fn is_fresh(&self) -> bool {
+        self.live.is_empty() && self.orphans.is_empty() && self.recorded_durable_block() == 0
     }
 
     /// Returns the headers of `newest`, the last accepted block, and of all valid blocks with higher numbers.
@@ -220,20 +235,31 @@ pub(super) fn full_scan(disk: &mut dyn Disk, identity: Option<Identity>) -> Resu
     Ok(scan)
 }
 
-/// Lists the files, reads the head blocks, and verifies that they all belong to the same member.
+/// Lists the files, reads the head blocks, verifies that they all belong to the same member, and compares the
+/// segments with the manifest.
 pub(super) fn scan_heads(
     disk: &mut dyn Disk,
     identity: Option<Identity>,
 ) -> Result<(FullScan, Vec<Option<ValidBlock>>), RecoverError> {
-    let mut scan = FullScan::from_files(disk.list()?);
+    let files = disk.list()?;
+    let manifest = Manifest::read(disk, &files)?;
+    let mut scan = FullScan::from_files(files);
     let heads = read_heads(disk, &scan.segments)?;
     let first_identity = heads.iter().flatten().next().map(|head| head.header.identity);
-    scan.identity = identity.or(first_identity);
+    scan.identity = identity.or(first_identity).or(manifest.as_ref().map(|manifest| manifest.identity));
     let has_expected_identity = |block: &&ValidBlock| Some(block.header.identity) == scan.identity;
     if let Some(foreign) = heads.iter().flatten().find(|block| !has_expected_identity(block)) {
         return Err(RecoverError::WrongIdentity { file: foreign.file(), found: foreign.header.identity });
     }
     heads.iter().flatten().for_each(|head| scan.update_maxima(&head.header));
+    if let Some(manifest) = manifest.filter(|manifest| Some(manifest.identity) == scan.identity) {
+        let segments = scan.segments.iter().zip(&heads);
+        let found: Vec<_> = segments.map(|(&(number, len), head)| (number, len, head.is_some())).collect();
+        scan.lost_segments = manifest.find_lost(disk, &found)?;
+        scan.incarnation_max = scan.incarnation_max.max(manifest.incarnation);
+        scan.number_max = scan.number_max.max(manifest.durable_block);
+        scan.manifest = Some(manifest);
+    }
     Ok((scan, heads))
 }
 

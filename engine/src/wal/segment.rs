@@ -9,7 +9,8 @@
 //! a similar estimate (see `max_wal_size`).
 //!
 //! Only one file operation is in flight at a time, so a power failure never leaves a gap in the sequence of
-//! segments.
+//! segments. The order of the operations keeps the [manifest](super::manifest) true at all times: a segment
+//! is listed after it exists and before it is written, and is recycled only when it is no longer listed.
 //!
 //! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*. A
 //! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
@@ -19,6 +20,7 @@ use std::collections::VecDeque;
 
 use super::config::{self, Config};
 use super::layout::HEAD_BLOCK_BYTES;
+use super::manifest::{self, Manifest};
 use super::recover::Recovered;
 use crate::disk::{DiskError, FileName, Op};
 use crate::seeded::{self, Bug};
@@ -32,6 +34,13 @@ pub struct Segment {
     pub len: u64,
     /// The highest entry index in this segment or any earlier one.
     pub max_index: u64,
+}
+
+impl Segment {
+    /// Returns whether the file is whole and has at least `bytes_min` bytes, so that it can become a spare.
+    pub(super) fn is_reusable(&self, bytes_min: u64) -> bool {
+        self.len >= bytes_min && self.len.is_multiple_of(HEAD_BLOCK_BYTES as u64)
+    }
 }
 
 /// A preallocated file that can become a segment. It contains zeroes, or stale blocks if it was recycled.
@@ -59,8 +68,10 @@ pub(super) struct SegmentAllocator {
     active: Segment,
     /// The offset of the next block in the active segment.
     offset: u64,
-    /// The segment that will become active next, if it is ready.
+    /// The segment that will become active next. It is ready once the manifest on disk lists it.
     next: Option<Segment>,
+    /// A spare that has been stamped and is about to be renamed to the next segment.
+    stamped: Option<Spare>,
     spares: VecDeque<Spare>,
     /// Segments in which recovery accepted no block. They are recycled before any other, because the oldest
     /// segment of the WAL must be part of the chain.
@@ -79,13 +90,26 @@ pub(super) struct SegmentAllocator {
     in_flight: Option<FileOp>,
     /// Whether the last attempt to create a spare failed because the disk was full.
     disk_full: bool,
+    /// The contents of the next manifest. Its list of segments is brought up to date when it is written.
+    manifest: Manifest,
+    /// Whether the manifest must be written again.
+    is_manifest_due: bool,
+    /// The manifest that is on disk.
+    durable_manifest: Manifest,
+    /// Whether the last write of a stamp or of the manifest failed because the disk was full. Overwriting a
+    /// file needs space on a copy-on-write file system.
+    is_write_blocked: bool,
 }
 
 /// The purpose of the file operation that is in flight.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 enum FileOp {
     /// Creates a new spare.
     Create(Spare),
+    /// Stamps the spare that will become the next segment.
+    Stamp(Spare),
+    /// Writes the manifest.
+    WriteManifest(Manifest),
     /// Renames a spare to become the next segment.
     Promote(Segment),
     /// Renames a segment that is no longer needed to become a spare.
@@ -107,6 +131,20 @@ impl SegmentAllocator {
         let retained = &recovered.segments;
         let in_order = retained.windows(2).all(|pair| pair[0].number < pair[1].number);
         assert!(in_order, "segments out of order: {retained:?}");
+        let released = match &recovered.manifest {
+            // No block was kept, so the WAL begins after the checkpoint.
+            _ if recovered.cut == 1 => recovered.boundary.index,
+            manifest => manifest.as_ref().map_or(0, |manifest| manifest.released),
+        };
+        let manifest = Manifest {
+            identity: recovered.identity,
+            incarnation: recovered.incarnation + 1,
+            durable_block: recovered.next_block,
+            durable_segment: active.number,
+            released: released.min(recovered.boundary.index),
+            loss_accepted: recovered.loss_accepted,
+            segments: retained.iter().chain([&active]).map(|segment| (segment.number, segment.len)).collect(),
+        };
         SegmentAllocator {
             segment_bytes: config.segment_bytes,
             min_segment_bytes: config.min_segment_bytes(),
@@ -114,6 +152,7 @@ impl SegmentAllocator {
             active,
             offset: HEAD_BLOCK_BYTES as u64,
             next: None,
+            stamped: None,
             next_spare_number: files.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(1),
             spares: files.spares.into(),
             unused: files.unused.into(),
@@ -124,7 +163,39 @@ impl SegmentAllocator {
             cycle_bytes: Some(0),
             in_flight: None,
             disk_full: false,
+            durable_manifest: Manifest::empty(recovered.identity),
+            manifest,
+            is_manifest_due: false,
+            is_write_blocked: false,
         }
+    }
+
+    /// Returns the write of the incarnation's first manifest. It must complete before the allocator is used.
+    pub fn first_manifest_write(&mut self) -> Op {
+        self.durable_manifest = self.manifest.clone();
+        self.manifest.write()
+    }
+
+    /// Notes that all blocks up to `block`, which is in `segment`, are durable. The next manifest records
+    /// that. Only the first block of a segment causes a write of its own.
+    pub fn on_block_durable(&mut self, segment: u64, block: u64) {
+        self.is_manifest_due |= segment != self.manifest.durable_segment;
+        (self.manifest.durable_segment, self.manifest.durable_block) = (segment, block);
+    }
+
+    /// Schedules a write of the manifest, unless the one on disk is up to date.
+    pub fn refresh_manifest(&mut self) {
+        self.is_manifest_due |= self.manifest != self.durable_manifest;
+    }
+
+    /// Notes that the member has recovered, so that an operator's acceptance does not cover a later loss.
+    pub fn on_recovered(&mut self) {
+        self.is_manifest_due |= std::mem::take(&mut self.manifest.loss_accepted);
+    }
+
+    /// Returns whether a write of the manifest is waiting to start.
+    pub fn is_manifest_due(&self) -> bool {
+        self.is_manifest_due && !self.is_write_blocked
     }
 
     /// Announces a block of `len` bytes. If it is the largest so far, future segments are made large enough
@@ -157,7 +228,7 @@ impl SegmentAllocator {
     /// Switches to the next segment, or returns `None` if it is not ready. The caller must write the head
     /// block at offset 0 of the returned file, and its copy at the returned offset.
     pub fn advance(&mut self) -> Option<(FileName, u64)> {
-        let next = self.next.take()?;
+        let next = self.next.take_if(|next| self.durable_manifest.lists(next.number))?;
         self.retained.push_back(std::mem::replace(&mut self.active, next));
         self.active.max_index = self.retained.back().map_or(0, |before| before.max_index);
         self.offset = HEAD_BLOCK_BYTES as u64;
@@ -178,19 +249,30 @@ impl SegmentAllocator {
         Some(op)
     }
 
-    /// Chooses the most urgent file operation: preparing the next segment, deleting surplus spares, recycling
-    /// or deleting a free segment, or creating a spare.
+    /// Chooses the most urgent file operation: preparing the next segment, writing the manifest, deleting
+    /// surplus spares, recycling or deleting a free segment, or creating a spare.
     fn next_op(&mut self, may_recycle: bool) -> Option<(FileOp, Op)> {
+        if let Some(spare) = self.stamped.take() {
+            let segment = Segment { number: self.next_segment_number, len: spare.len, max_index: 0 };
+            self.next_segment_number += 1;
+            let (from, to) = (FileName::WalSpare(spare.number), FileName::Wal(segment.number));
+            return Some((FileOp::Promote(segment), Op::Rename { from, to }));
+        }
         if self.next.is_none()
+            && !self.is_write_blocked
             && let Some(spare) = self.spares.pop_front()
         {
             if spare.len < self.min_segment_bytes {
                 return Some((FileOp::Discard, Op::Remove { file: FileName::WalSpare(spare.number) }));
             }
-            let segment = Segment { number: self.next_segment_number, len: spare.len, max_index: 0 };
-            self.next_segment_number += 1;
-            let (from, to) = (FileName::WalSpare(spare.number), FileName::Wal(segment.number));
-            return Some((FileOp::Promote(segment), Op::Rename { from, to }));
+            return Some((FileOp::Stamp(spare), manifest::write_stamp(spare.number)));
+        }
+        // If the manifest cannot be written, a free segment is deleted although it is listed, because that
+        // frees space. After a crash, it then causes a warning.
+        let free = self.free_segment(may_recycle);
+        self.is_manifest_due |= free.is_some_and(|free| self.durable_manifest.lists(free.number));
+        if self.is_manifest_due() {
+            return Some(self.write_manifest(may_recycle));
         }
         if self.cycle_bytes.is_none() {
             let surplus = self.preallocated_bytes().saturating_sub(self.preallocation_target());
@@ -198,9 +280,11 @@ impl SegmentAllocator {
                 return Some((FileOp::Discard, Op::Remove { file: FileName::WalSpare(spare.number) }));
             }
         }
-        if let Some(free) = self.free_segment(may_recycle) {
+        if let Some(free) = free {
             let file = FileName::Wal(free.number);
-            if self.preallocated_bytes() >= self.recycle_limit(free) || free.len < self.min_segment_bytes {
+            if self.preallocated_bytes() >= self.recycle_limit(free)
+                || !free.is_reusable(self.min_segment_bytes)
+            {
                 return Some((FileOp::Remove, Op::Remove { file }));
             }
             let spare = self.new_spare(free.len);
@@ -213,6 +297,15 @@ impl SegmentAllocator {
             return Some((FileOp::Create(spare), Op::Create { file, len: spare.len }));
         }
         None
+    }
+
+    /// Returns the write of a manifest that lists all segments except the free ones.
+    fn write_manifest(&mut self, may_recycle: bool) -> (FileOp, Op) {
+        let is_free = |segment: &&Segment| may_recycle && segment.max_index <= self.releasable;
+        let in_use = self.retained.iter().skip_while(is_free).chain([&self.active]).chain(&self.next);
+        self.manifest.segments = in_use.map(|segment| (segment.number, segment.len)).collect();
+        self.is_manifest_due = false;
+        (FileOp::WriteManifest(self.manifest.clone()), self.manifest.write())
     }
 
     /// Returns the next segment that can be recycled or deleted.
@@ -229,15 +322,24 @@ impl SegmentAllocator {
 
     /// Handles the outcome of the operation returned by [`SegmentAllocator::poll`], and passes on any error.
     ///
-    /// A full disk while creating a spare is not an error. The space that is already preallocated remains
+    /// A full disk while preparing a segment is not an error. The space that is already preallocated remains
     /// usable, and [`SegmentAllocator::needs_space`] reports the shortage.
     pub fn on_completed(&mut self, outcome: Result<(), DiskError>) -> Result<(), DiskError> {
         let file_op = self.in_flight.take().expect("a segment operation completed, but none was in flight");
         match (file_op, outcome) {
             (FileOp::Create(_), Err(error)) if is_full(&error) => self.disk_full = true,
+            (FileOp::Stamp(spare), Err(error)) if is_full(&error) => {
+                self.spares.push_front(spare);
+                self.is_write_blocked = true;
+            }
+            (FileOp::WriteManifest(_), Err(error)) if is_full(&error) => {
+                (self.is_manifest_due, self.is_write_blocked) = (true, true);
+            }
             (_, Err(error)) => return Err(error),
+            (FileOp::Stamp(spare), Ok(())) => self.stamped = Some(spare),
+            (FileOp::WriteManifest(manifest), Ok(())) => self.durable_manifest = manifest,
             (FileOp::Create(spare), Ok(())) => self.spares.push_back(spare),
-            (FileOp::Promote(segment), Ok(())) => self.next = Some(segment),
+            (FileOp::Promote(segment), Ok(())) => (self.next, self.is_manifest_due) = (Some(segment), true),
             (FileOp::Recycle(spare), Ok(())) => {
                 self.forget_free_segment();
                 self.spares.push_back(spare);
@@ -258,17 +360,19 @@ impl SegmentAllocator {
         self.cycle_bytes = (!low_on_space).then(|| self.retained_bytes());
         self.releasable = if seeded::is(Bug::ReleaseWalEarly) { upto } else { self.checkpoint };
         self.checkpoint = upto;
-        self.disk_full = false;
+        self.manifest.released = self.manifest.released.max(self.releasable);
+        self.refresh_manifest();
+        self.retry_space();
     }
 
     /// Allows another attempt to create a spare after the disk was full.
     pub fn retry_space(&mut self) {
-        self.disk_full = false;
+        (self.disk_full, self.is_write_blocked) = (false, false);
     }
 
     /// Returns whether preallocation has stopped because the disk is full.
     pub fn needs_space(&self) -> bool {
-        self.disk_full
+        self.disk_full || self.is_write_blocked
     }
 
     /// Returns the total size of all WAL files, in bytes.
@@ -292,7 +396,7 @@ impl SegmentAllocator {
 
     /// Returns the total size of the spares and the next segment, in bytes.
     fn spare_bytes(&self) -> u64 {
-        let spares: u64 = self.spares.iter().map(|spare| spare.len).sum();
+        let spares: u64 = self.spares.iter().chain(&self.stamped).map(|spare| spare.len).sum();
         spares + self.next.map_or(0, |segment| segment.len)
     }
 
@@ -377,11 +481,13 @@ mod tests {
         )
     }
 
-    /// Completes all pending file operations and returns their descriptions.
+    /// Completes all pending file operations, and returns the descriptions of those that are not writes.
     fn complete_all(allocator: &mut SegmentAllocator) -> Vec<String> {
         let mut done = Vec::new();
         while let Some(op) = allocator.poll(true) {
-            done.push(op.to_string());
+            if !matches!(op, Op::Write { .. }) {
+                done.push(op.to_string());
+            }
             assert!(allocator.poll(true).is_none(), "only one operation may be in flight");
             allocator.on_completed(Ok(())).unwrap();
         }
@@ -465,6 +571,8 @@ mod tests {
             "the older checkpoint may still be needed"
         );
         allocator.release(oldest.max_index, false);
+        assert_eq!(allocator.poll(false).map(|op| op.file()), Some(FileName::WalManifest));
+        allocator.on_completed(Ok(())).unwrap();
         assert!(allocator.poll(false).is_none(), "the new head block is not durable yet");
         assert_eq!(
             complete_all(&mut allocator)[0],
@@ -532,6 +640,25 @@ mod tests {
         allocator.retry_space();
         assert!(!allocator.needs_space() && allocator.poll(true).is_some());
         allocator.on_completed(error(ErrorKind::PermissionDenied)).unwrap_err();
+    }
+
+    #[test]
+    fn next_segment_is_ready_only_when_the_manifest_lists_it_even_on_a_full_disk() {
+        let full = || Err(DiskError::new("write", &Error::from(ErrorKind::StorageFull)));
+        let (mut allocator, spare) = (new_allocator(), FileName::WalSpare(1));
+        for (file, is_write) in [(spare, false), (spare, true), (spare, false), (FileName::WalManifest, true)]
+        {
+            if is_write {
+                assert_eq!(allocator.poll(true).map(|op| op.file()), Some(file));
+                allocator.on_completed(full()).unwrap();
+                assert!(allocator.needs_space() && allocator.poll(true).is_none());
+                allocator.retry_space();
+            }
+            assert_eq!(allocator.poll(true).map(|op| op.file()), Some(file));
+            assert_eq!(allocator.advance(), None);
+            allocator.on_completed(Ok(())).unwrap();
+        }
+        assert!(allocator.advance().is_some());
     }
 
     #[test]

@@ -105,6 +105,11 @@ fn recover_and_classify(world: &World, disk: &mut MemDisk) -> FaultEffect {
             }
             FaultEffect::Detected
         }
+        Err(RecoverError::Lost { .. }) => {
+            let recovered = recover(disk, IDENTITY, world.applied, Voters::Multiple).unwrap();
+            assert!(prefix(&recovered) && recovered.has_unknown_loss());
+            FaultEffect::Detected
+        }
         Err(error) => panic!("{error}"),
     }
 }
@@ -140,11 +145,14 @@ fn bit_rot_is_detected_or_harmless() {
     disk.flip_bit(seal_file, seal_at + 20, 0);
     assert_eq!(recover_and_classify(&world, &mut disk), FaultEffect::Harmless);
 
-    // Without a seal, exactly the blocks above the durable watermark are mistaken for torn writes.
+    // Without a seal or a new manifest, exactly the blocks above the durable watermark are mistaken for torn
+    // writes.
+    let manifest = world.disk.content(FileName::WalManifest).unwrap().to_vec();
     world.push_entries(&[100]);
     world.flush();
     world.push_entries(&[100]);
     world.flush();
+    world.disk.put(FileName::WalManifest, manifest);
     let unsealed = self::blocks(&mut world);
     let watermark = unsealed.iter().map(|(_, _, header)| header.durable_upto).max().unwrap();
     for (file, at, header) in &unsealed[unsealed.len() - 6..] {
@@ -306,7 +314,7 @@ fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
     assert_eq!(recovered.last().index, from_index - 1);
     let after_cut = inspect::check(&mut world.disk, 0).unwrap();
-    assert_eq!(after_cut.result, CheckResult::Intact { torn: 0 }, "{after_cut}");
+    assert_eq!(after_cut.result, CheckResult::Cut, "{after_cut}");
 }
 
 /// Returns a well-formed block with the given number and nonce, as client data might contain it.
@@ -437,7 +445,7 @@ fn misdirected_block_does_not_end_the_wal() {
         let (world, (_, at, header), mut disk) = with_misdirected_block(from_end, shift);
         let recovered = recover(&mut disk, IDENTITY, world.applied, Voters::Single);
         let recovered = recovered.unwrap_or_else(|error| panic!("{from_end} {shift}: {error}"));
-        world.check(&recovered);
+        world.check_state(&recovered);
         assert_eq!(recovered.last(), world.state().last(), "{from_end} {shift}");
         let expected_warning = format!("block {} is at offset {}", header.number, at + 4096 * shift as u64);
         assert!(
@@ -578,7 +586,8 @@ fn new_wal_opens_with_4_mib_and_stays_below_32_mib() {
         "only {} bytes are preallocated",
         writer.preallocated_bytes()
     );
-    let on_disk: u64 = disk.list().unwrap().iter().map(|(_, len)| len).sum();
+    let files = disk.list().unwrap().into_iter().filter(|&(file, _)| file != FileName::WalManifest);
+    let on_disk: u64 = files.map(|(_, len)| len).sum();
     assert_eq!(on_disk, writer.total_bytes());
     assert!(on_disk <= 32 << 20, "a new WAL occupies {on_disk} bytes");
 }

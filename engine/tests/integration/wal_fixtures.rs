@@ -22,8 +22,8 @@ fn fixture(name: &str) -> PathBuf {
 fn load(name: &str) -> MemDisk {
     let root = fixture(name);
     let mut disk = MemDisk::new();
-    for entry in fs::read_dir(root.join("log")).unwrap() {
-        let path = entry.unwrap().path();
+    let segments = fs::read_dir(root.join("log")).unwrap().map(|entry| entry.unwrap().path());
+    for path in segments.chain(Some(root.join(FileName::WalManifest.path())).filter(|path| path.exists())) {
         let file = FileName::parse(path.strip_prefix(&root).unwrap()).unwrap();
         disk.put(file, fs::read(&path).unwrap());
     }

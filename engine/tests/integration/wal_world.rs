@@ -203,7 +203,15 @@ impl World {
     }
 
     /// Verifies that `recovered` equals the durable state or a later one, and returns its index in `steps`.
+    ///
+    /// The only warning that a crash may cause is that of a torn write.
     pub fn check(&self, recovered: &Recovered) -> usize {
+        assert!(recovered.warnings.iter().all(|w| w.contains("torn write")), "{:?}", recovered.warnings);
+        self.check_state(recovered)
+    }
+
+    /// Like [`World::check`], but allows any warning.
+    pub fn check_state(&self, recovered: &Recovered) -> usize {
         let least = self.durable_step();
         let matches_recovered = |state: &State| {
             let last = state.last().index.max(self.applied.index);
@@ -228,7 +236,6 @@ impl World {
             );
         };
         assert_eq!(recovered.status, RecoveryStatus::Intact);
-        assert!(recovered.warnings.iter().all(|w| !w.contains("corrupt")), "{:?}", recovered.warnings);
         assert_eq!(recovered.boundary, self.applied);
         at
     }

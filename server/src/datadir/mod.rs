@@ -10,6 +10,7 @@
 //!     refounded        exists if the member founded a second cluster by accident, and must not serve
 //!     NUMBER.stamp     ties the WAL directory, which has the same file, to this one (see `stamp`)
 //!     log/             WAL segments, unless --wal-dir names another directory
+//!     wal.manifest     the list of the WAL segments that are in use
 //!     history/         history segments, which hold the revisions of the keys
 //!     index.db         the key index
 //!     quarantine       exists while the index and the history are damaged (see `engine::quarantine`)
@@ -67,10 +68,12 @@ const HISTORY: &str = "history";
 const INDEX: &str = "index.db";
 const RESERVE: &str = "reserve";
 const INCOMING: &str = "incoming";
+const WAL_MANIFEST: &str = "wal.manifest";
 const RESTORING: &str = "restoring";
 
 /// The names in `member` that show that it has held a member's data.
-const KNOWN_NAMES: &[&str] = &[IDENTITY, IDENTITY_NEW, WAL, HISTORY, INDEX, RESERVE, INCOMING, RESTORING];
+const KNOWN_NAMES: &[&str] =
+    &[IDENTITY, IDENTITY_NEW, WAL, WAL_MANIFEST, HISTORY, INDEX, RESERVE, INCOMING, RESTORING];
 
 /// How long startup waits for another process to release the directory. A process that is exiting may hold
 /// the lock until its last writes have completed.
@@ -184,8 +187,36 @@ impl DataDir {
     /// # Errors
     ///
     /// Fails if another process holds a lock, if the identity file is missing or invalid, if the directory
-    /// has another layout, or if the WAL directory contains no segment or belongs to other data.
+    /// has another layout, or if the WAL directory is not there or belongs to other data.
     pub fn open(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Result<DataDir, DataDirError> {
+        // A directory without segments may be the mount point of an absent volume. If it is known to be the
+        // member's own, the segments are lost, and WAL recovery deals with that.
+        let is_wal = |wal: &Path| {
+            Ok(has_wal(wal)? || !stamp::read(wal)?.is_empty() || (wal_dir.is_none() && wal.is_dir()))
+        };
+        DataDir::open_if(data_dir, wal_dir, wait, is_wal)
+    }
+
+    /// Like [`DataDir::open`], but accepts an empty WAL directory, for an operator who gives up a lost WAL.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`DataDir::open`].
+    pub fn open_with_lost_wal(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        wait: Duration,
+    ) -> Result<DataDir, DataDirError> {
+        DataDir::open_if(data_dir, wal_dir, wait, |wal| Ok(wal.is_dir()))
+    }
+
+    /// Opens the data directory if `is_wal` accepts its WAL directory.
+    fn open_if(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        wait: Duration,
+        is_wal: impl Fn(&Path) -> Result<bool, DataDirError>,
+    ) -> Result<DataDir, DataDirError> {
         inspect::check_layout(data_dir, wal_dir)?;
         let path = &member_dir(data_dir);
         let file_path = path.join(IDENTITY);
@@ -198,7 +229,7 @@ impl DataDir {
         let identity =
             Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file_path.clone(), error))?;
         let wal = wal_path(path, wal_dir);
-        if !has_wal(&wal)? {
+        if !is_wal(&wal)? {
             return Err(DataDirError::WalMissing(path.to_owned(), wal));
         }
         let wal_lock = lock_dir(&wal, wait)?;

@@ -140,6 +140,14 @@ fn wal_can_be_outside_the_data_directory() {
 }
 
 #[test]
+fn own_wal_directory_without_segments_is_left_to_wal_recovery() {
+    let (_parent, path) = dir();
+    let wal = path.with_file_name("wal");
+    DataDir::create(&path, Some(&wal), ID).unwrap().commit(None).unwrap();
+    DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap();
+}
+
+#[test]
 fn missing_wal_is_rejected_without_creating_anything() {
     let (_parent, path) = dir();
     initialize(&path);
@@ -153,6 +161,7 @@ fn missing_wal_is_rejected_without_creating_anything() {
     fs::create_dir(&wal).unwrap();
     fs::write(wal.join("0000000000000001.spare"), "zeroes").unwrap();
     rejected();
+    DataDir::open_with_lost_wal(&path, Some(&wal), Duration::ZERO).unwrap();
     write_wal(&wal);
     assert_eq!(DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap().wal_dir(), wal);
 }

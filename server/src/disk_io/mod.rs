@@ -99,7 +99,7 @@ impl DiskIo {
                     inline_bytes += data.len().max(INLINE_READ_COST_BYTES_MIN);
                     replica.on_disk(token, Ok(Output::Data(data)))?;
                 }
-                Work::Disk(token, op) if is_wal_write_or_sync(token, &op) => self.start_wal_op(token, op),
+                Work::Disk(token, op) if is_wal_write_or_sync(&op) => self.start_wal_op(token, op),
                 work => self.context.runtime.spawn_local(Rc::clone(self).run_in_background(work)),
             }
         }
@@ -264,6 +264,7 @@ impl DiskIo {
     }
 }
 
-fn is_wal_write_or_sync(token: Token, op: &Op) -> bool {
-    token.owner == Owner::Wal && matches!(op, Op::Write { .. } | Op::Sync { .. })
+/// Returns whether `op` writes or syncs a WAL segment. The WAL's writes to other files are background work.
+fn is_wal_write_or_sync(op: &Op) -> bool {
+    matches!(op, Op::Write { file: FileName::Wal(_), .. } | Op::Sync { file: FileName::Wal(_) })
 }

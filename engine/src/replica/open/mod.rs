@@ -39,7 +39,7 @@ use super::view::ViewPublisher;
 use super::{Config, NoOtherVoter, Replica, WritableStore};
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
-use crate::disk::{Disk, DiskError, FileName};
+use crate::disk::{Disk, DiskError, FileName, Op};
 use crate::lease::record::{self, Lease};
 use crate::membership::record::{CLUSTER_KEY, Row};
 use crate::membership::version::TooOld;
@@ -117,7 +117,9 @@ impl Error {
             Error::Index(error) | Error::Snapshot(install::Error::Index(error)) => error.is_damage(),
             Error::History(error) => error.is_damage(),
             // A gap means that the index has lost the checkpoint from which the WAL continues.
-            Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. }) => true,
+            Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. } | RecoverError::IndexBehind { .. }) => {
+                true
+            }
             Error::Quarantine(_) | Error::TooManyRepairs { .. } => false,
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
             Error::NoOtherVoter(_) | Error::TooOld(_) => false,
@@ -176,11 +178,32 @@ impl OpenedReplica {
 /// Returns an error if a file cannot be read or written, is corrupt, or does not match the other files. See
 /// [`Error::is_full`] for the case that can be retried.
 pub fn open(
+    config: Config,
+    disk: &mut dyn Disk,
+    mapping: Option<&dyn Fn() -> std::io::Result<File>>,
+    nonce: u64,
+    now: Instant,
+) -> Result<OpenedReplica, Error> {
+    open_with_policy(config, disk, mapping, nonce, now, AcceptedLoss::Recover)
+}
+
+/// Specifies what a voter does about lost entries whose loss an operator has accepted by cutting the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AcceptedLoss {
+    /// The member fetches the entries from the other voters, as after any other loss.
+    Recover,
+    /// The member gives the entries up, because it is about to become the only voter.
+    Abandon,
+}
+
+/// Implements [`open`], with a choice of what to do about an accepted loss.
+pub(super) fn open_with_policy(
     mut config: Config,
     disk: &mut dyn Disk,
     mapping: Option<&dyn Fn() -> std::io::Result<File>>,
     nonce: u64,
     now: Instant,
+    accepted_loss: AcceptedLoss,
 ) -> Result<OpenedReplica, Error> {
     let mut warnings = Vec::new();
     let mut discarded = None;
@@ -201,6 +224,11 @@ pub fn open(
             format!("{error}; discarded the received snapshot, and the leader will send it again")
         }),
     );
+    if config.has_served && pager::is_blank(disk).map_err(Error::Index)? {
+        // Opening would initialize the index, so first make sure that its contents can be recovered.
+        recover(&config, disk, EntryId::default(), None)?;
+        warnings.push("index.db is missing, empty or zeroed, and is rebuilt from the Raft log".into());
+    }
     let opened = pager::open(disk, mapping, config.index_limits).map_err(Error::Index)?;
     warnings.extend(
         opened
@@ -219,19 +247,18 @@ pub fn open(
         }
         recovered.mark_unknown_loss();
     }
-    if recovered.fresh && !config.has_lost_data && (applied.index > 0 || config.has_served) {
-        return Err(Error::Mismatch(format!(
-            "the WAL is missing, but this member has been started before (its index includes the entries up \
-             to {}). Restore the WAL directory that belongs to this data directory",
-            applied.index
-        )));
-    }
     if seeded::is(Bug::RepairDropsEntries) && quarantine::records(disk).is_ok_and(|all| !all.is_empty()) {
         recovered.entries.clear();
         recovered.hard_state.commit = applied.index;
     }
     warnings.extend(recovered.warnings.iter().cloned());
     let newest = newest_conf(&recovered, members)?;
+    let is_voter = newest.as_ref().map_or(!config.initial_members.is_empty(), |newest| {
+        newest.conf_state.voters.contains(&MemberId(config.member))
+    });
+    if accepted_loss == AcceptedLoss::Abandon && recovered.loss_accepted && is_voter {
+        (recovered.status, recovered.loss_accepted) = (RecoveryStatus::Intact, false);
+    }
     if let Some(newest) =
         newest.as_ref().filter(|_| store.members().is_empty() && !replays_initial_members(&recovered))
     {
@@ -243,6 +270,7 @@ pub fn open(
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
     // deleted or created before this point.
     store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
+    warnings.extend(remove_short_reserve(disk, config.reserve_bytes)?);
     let state = RestoredState { recovered, raft, conf_index, store, loader, leases };
     Ok(OpenedReplica { warnings, discarded, ..start(config, disk, state, nonce, now)? })
 }
@@ -314,7 +342,22 @@ fn start(
     })
 }
 
+/// Deletes the reserve file if it has fewer than `expected` bytes, so that the replica creates it again.
+/// Returns a warning in that case.
+fn remove_short_reserve(disk: &mut dyn Disk, expected: u64) -> Result<Option<String>, Error> {
+    let disk_error = |error| Error::History(history::HistoryError::Disk(error));
+    let mut files = disk.list().map_err(disk_error)?.into_iter();
+    let Some((file, len)) = files.find(|&(file, len)| file == FileName::Reserve && len < expected) else {
+        return Ok(None);
+    };
+    disk.run(Op::Remove { file }).map_err(disk_error)?;
+    Ok(Some(format!("the {file} file has only {len} of its {expected} bytes, and is created again")))
+}
+
 /// Reads the WAL of a member whose checkpoint has the configuration `members`.
+///
+/// A loss of acknowledged data is an error if the member is the only voter. The WAL may show that voters have
+/// joined or left since the checkpoint, so that question is decided after reading it.
 fn recover(
     config: &Config,
     disk: &mut dyn Disk,
@@ -322,20 +365,27 @@ fn recover(
     members: Option<&IndexedConfState>,
 ) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
-    let voters = voters(config, members);
-    let error = match wal::recover(disk, identity, applied, voters) {
-        Err(error) if voters == Voters::Single => error,
-        recovered => return recovered.map_err(Error::Wal),
-    };
-    // Voters may have joined since the last checkpoint. If the WAL shows that, they can supply the missing
-    // entries. A member that is rebuilding its log after an unknown loss passes through old configurations,
-    // in which it may have been the only voter.
-    let recovered = wal::recover(disk, identity, applied, Voters::Multiple).ok();
-    let has_other_voters = |recovered: &Recovered| {
-        recovered.has_unknown_loss()
-            || newest_voters(config, recovered, members.cloned()) == Ok(Voters::Multiple)
-    };
-    recovered.filter(has_other_voters).ok_or(Error::Wal(error))
+    let read =
+        |disk: &mut dyn Disk, voters| wal::recover(disk, identity, applied, voters).map_err(Error::Wal);
+    let mut recovered = read(disk, Voters::Multiple)?;
+    let is_missing = recovered.fresh && !config.has_lost_data && (applied.index > 0 || config.has_served);
+    if newest_voters(config, &recovered, members.cloned())? == Voters::Single {
+        return match recovered.status {
+            _ if is_missing => Err(Error::Wal(RecoverError::Missing { applied: applied.index })),
+            RecoveryStatus::Intact if !recovered.is_commit_lost => Ok(recovered),
+            _ => read(disk, Voters::Single),
+        };
+    }
+    // The part of the log that is left may be from a time when this member was the only voter.
+    let was_sole_voter =
+        voters(config, newest_conf(&recovered, members.cloned())?.as_ref()) == Voters::Single;
+    if is_missing {
+        recovered.warnings.push("the WAL is missing, but this member has been started before".into());
+    }
+    if is_missing || (was_sole_voter && recovered.status != RecoveryStatus::Intact) {
+        recovered.mark_unknown_loss();
+    }
+    Ok(recovered)
 }
 
 /// Returns whether other voters hold copies of the entries that this member has acknowledged. A single voter
@@ -373,14 +423,21 @@ pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error
     newest_voters(config, &recovered, members)
 }
 
-/// Returns whether there are other voters in the newer of the WAL's configuration and the checkpoint's,
+/// Returns whether there are other voters in the newest of the WAL's configurations and the checkpoint's,
 /// `indexed`.
 fn newest_voters(
     config: &Config,
     recovered: &Recovered,
     indexed: Option<IndexedConfState>,
 ) -> Result<Voters, Error> {
-    Ok(voters(config, newest_conf(recovered, indexed)?.as_ref()))
+    // A member that is rebuilding its log after an unknown loss passes through old configurations, in which
+    // it may have been the only voter.
+    if recovered.had_unknown_loss {
+        return Ok(Voters::Multiple);
+    }
+    let surviving = recovered.surviving_conf_state.as_deref().and_then(IndexedConfState::decode);
+    let known = surviving.into_iter().chain(newest_conf(recovered, indexed)?);
+    Ok(voters(config, known.max_by_key(|members| members.index).as_ref()))
 }
 
 /// Returns the newer of the WAL's configuration and the checkpoint's, `indexed`.

@@ -31,7 +31,7 @@ fn truncated_snapshot() -> Vec<u8> {
 
 fn remove_wal(disk: &mut MemDisk) {
     for (file, _) in disk.list().unwrap() {
-        if matches!(file, FileName::Wal(_) | FileName::WalSpare(_)) {
+        if matches!(file, FileName::Wal(_) | FileName::WalSpare(_) | FileName::WalManifest) {
             disk.run(Op::Remove { file }).unwrap();
         }
     }
@@ -78,6 +78,56 @@ fn member_that_lost_its_wal_and_index_does_not_start_empty() {
     let error = open(config, &mut disk, None, 1 << 41, now).err().unwrap();
     assert!(error.to_string().contains("the WAL is missing"), "{error}");
     assert!(disk.content(FileName::History(7)).is_some());
+}
+
+#[test]
+fn member_with_other_voters_recovers_from_the_loss_of_its_whole_wal() {
+    for keeps_manifest in [true, false] {
+        let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
+        config.initial_members = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
+        open(config.clone(), &mut disk, None, 1 << 40, now).unwrap();
+        let manifest = disk.content(FileName::WalManifest).unwrap().to_vec();
+        remove_wal(&mut disk);
+        if keeps_manifest {
+            disk.put(FileName::WalManifest, manifest);
+        }
+        config.has_served = true;
+        for start in 2..4 {
+            let opened = open(config.clone(), &mut disk, None, start << 40, now).unwrap();
+            assert!(opened.replica.raft().is_recovering());
+        }
+    }
+}
+
+#[test]
+fn lost_index_is_rebuilt_only_if_the_wal_is_complete() {
+    let (config, mut complete, now) = started_member();
+    let mut recycled = complete.clone();
+    for start in 2..6 {
+        force_new_cluster(config.clone(), &mut recycled, start << 40, now).unwrap();
+    }
+    let len = recycled.content(FileName::Index).unwrap().len();
+    for content in [None, Some(Vec::new()), Some(vec![0; len])] {
+        let mut disk = recycled.clone();
+        disk.run(Op::Remove { file: FileName::Index }).unwrap();
+        content.iter().for_each(|content| disk.put(FileName::Index, content.clone()));
+        let files = disk.list().unwrap();
+        let error = open(config.clone(), &mut disk, None, 1 << 50, now).err().unwrap();
+        assert!(error.is_damage() && error.to_string().starts_with("index.db is missing"), "{error}");
+        assert_eq!((disk.list().unwrap(), disk.content(FileName::Index)), (files, content.as_deref()));
+    }
+    complete.run(Op::Remove { file: FileName::Index }).unwrap();
+    let opened = open(config, &mut complete, None, 1 << 50, now).unwrap();
+    assert!(opened.replayed > 0 && opened.warnings[0].contains("is rebuilt"), "{:?}", opened.warnings);
+}
+
+#[test]
+fn short_reserve_is_created_again() {
+    let (config, mut disk, now) = started_member();
+    disk.put(FileName::Reserve, Vec::new());
+    let opened = open(config, &mut disk, None, 1 << 41, now).unwrap();
+    assert!(opened.warnings[0].contains("reserve file has only 0"), "{:?}", opened.warnings);
+    assert!(disk.content(FileName::Reserve).is_none());
 }
 
 #[test]

@@ -55,6 +55,9 @@ struct InflightBlock {
     token: u64,
     stage: BlockStage,
     auxiliary: bool,
+    /// Whether the block is an idle seal. Like the block of a graceful shutdown, it holds no data.
+    is_seal: bool,
+    is_shutdown: bool,
     /// The encoded block, kept so that its buffer can be reused afterwards.
     data: Bytes,
 }
@@ -243,6 +246,7 @@ impl Writer {
     /// [`super::recover::RecoveryStatus::Recovering`].
     pub fn push_recovered(&mut self, position: u64) {
         self.recovery_target = None;
+        self.allocator.on_recovered();
         self.push_hard_state(position, self.hard_state);
     }
 
@@ -366,12 +370,13 @@ impl Writer {
         self.queued_bytes
     }
 
-    /// Returns whether no block is queued and no operation is in flight.
+    /// Returns whether nothing is waiting to be written and no operation is in flight.
     pub fn is_idle(&self) -> bool {
         self.queued.is_empty()
             && self.inflight_blocks.is_empty()
             && self.head_copy_tokens.is_empty()
             && self.allocator_token.is_none()
+            && !self.allocator.is_manifest_due()
     }
 
     /// Returns the failure that stopped the writer, if any.
@@ -526,7 +531,7 @@ impl Writer {
     }
 
     fn write(&mut self, block: Block, file: FileName, offset: u64) -> (Token, Op) {
-        let auxiliary = block.auxiliary;
+        let (auxiliary, is_shutdown) = (block.auxiliary, block.flags & flags::CLEAN_SHUTDOWN != 0);
         let durable_upto = (!self.config.is_no_fsync()).then_some(self.durable_number);
         let data = self.tail.finish_block(block, durable_upto);
         let token = self.new_token();
@@ -537,6 +542,8 @@ impl Writer {
             token: token.id,
             stage: BlockStage::Writing,
             auxiliary,
+            is_seal: auxiliary && offset > 0,
+            is_shutdown,
             data: data.clone(),
         });
         let durability = match self.config.mode {
@@ -584,7 +591,21 @@ impl Writer {
             let inflight = self.inflight_blocks.pop_front().expect("the front block was just checked");
             self.durable_number = inflight.number;
             self.durable_position = self.durable_position.max(inflight.position);
+            self.update_manifest(&inflight);
             self.recycle_buffer(inflight.data);
+        }
+    }
+
+    /// Passes a block that has become durable on to the manifest. Blocks without data are left out, so that
+    /// losing one of them remains harmless.
+    fn update_manifest(&mut self, block: &InflightBlock) {
+        if block.is_shutdown {
+            self.allocator.refresh_manifest();
+        } else if let FileName::Wal(segment) = block.file
+            && !block.is_seal
+            && !self.config.is_no_fsync()
+        {
+            self.allocator.on_block_durable(segment, block.number);
         }
     }
 

@@ -280,8 +280,15 @@ fn segment_is_not_recycled_while_its_head_block_copy_is_in_flight() {
     for _ in 0..2 {
         writer.release(writer.last.index, false);
     }
+    let write_manifest = |writer: &mut Writer| {
+        let (token, op) = writer.poll(true).unwrap();
+        assert_eq!(op.file(), FileName::WalManifest);
+        done(writer, token);
+    };
+    write_manifest(&mut writer);
     assert!(writer.poll(true).is_none(), "the pending write could land in a recycled file");
     done(&mut writer, copy.unwrap());
+    write_manifest(&mut writer);
     assert!(matches!(writer.poll(true), Some((_, Op::Remove { .. } | Op::Rename { .. }))));
 }
 
