@@ -146,8 +146,8 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 /// Enables `bug` and tries up to [`SEEDS_MAX`] seeds. Returns the first failure, or `None` if all runs pass.
 ///
 /// A bug that needs a data loss is tested with recovery runs, and one that needs a cluster with cluster runs.
-/// Any other bug is tested with single-member runs, and every tenth seed also tries some crash points and bit
-/// flips.
+/// Any other bug is tested with single-member runs, and every tenth seed also tries some crash points, bit
+/// flips and lost files.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     SeededBug::enable(Some(bug));
     let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
@@ -183,6 +183,7 @@ fn try_single_member_seed(seed: u64) -> Option<Detection> {
     summaries.extend(
         faults::bit_rot::Region::ALL.map(|region| faults::bit_rot::bit_flips_for_seed(region, seed, 10)),
     );
+    summaries.push(faults::lost_files::lost_files_for_seed(seed, 20));
     summaries.into_iter().find_map(|Summary { name, failures, .. }| {
         let (case, message) = failures.first()?.split_once(": ")?;
         Some(Detection { case: format!("{name}, {case}"), message: message.to_owned() })

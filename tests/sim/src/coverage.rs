@@ -83,6 +83,10 @@ coverage_points! {
     StoreRepaired,
     /// A repaired member keeps WAL entries that are newer than the snapshot.
     RepairKeptEntries,
+    /// A file of a stopped member's WAL is deleted, truncated or zeroed.
+    WalFileLost,
+    /// Another file of a stopped member is deleted, truncated or zeroed.
+    StoreFileLost,
     /// A member's disk is full or nearly full.
     DiskFull,
     /// A client retries a request with an unknown outcome, on another member if one is running.
@@ -108,6 +112,8 @@ impl CoveragePoint {
         CoveragePoint::RepairInterrupted,
         CoveragePoint::StoreRepaired,
         CoveragePoint::RepairKeptEntries,
+        CoveragePoint::WalFileLost,
+        CoveragePoint::StoreFileLost,
         CoveragePoint::DiskFull,
         CoveragePoint::ClientRetried,
     ];

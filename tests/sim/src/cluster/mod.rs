@@ -159,7 +159,10 @@ fn inject_fault(world: &mut World) -> Result<(), RunError> {
         // A cluster correctly becomes unavailable if two WALs are corrupt, or if one is corrupt and a member
         // is removed. Both cases are avoided here.
         11 if !world.is_running() && !world.membership.enabled && !world.has_corrupt_node() => {
-            world.corrupt_wal()
+            if world.rng.one_in(2) { world.corrupt_wal() } else { world.lose_file(true) }
+        }
+        14 if !world.is_running() && !world.membership.enabled && !world.has_corrupt_node() => {
+            world.lose_file(false)
         }
         13 | 14 if !world.membership.enabled && !world.has_corrupt_node() => world.damage_store(),
         _ => world.network.heal(),

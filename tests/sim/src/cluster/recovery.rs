@@ -27,6 +27,8 @@ pub const FAULTS: &[DataLossFault] = &[
     DataLossFault { name: "rolled-back member", inject: |world| assert!(world.roll_back()) },
     DataLossFault { name: "WAL bit rot", inject: World::corrupt_wal },
     DataLossFault { name: "index or history bit rot", inject: World::damage_store },
+    DataLossFault { name: "lost WAL file", inject: |world| world.lose_file(true) },
+    DataLossFault { name: "lost index or history file", inject: |world| world.lose_file(false) },
 ];
 
 /// The coverage points that show that a member has noticed a loss and repaired it from its peers.

@@ -2,6 +2,7 @@
 //!
 //! - [`crash`] kills the process or cuts the power at disk events.
 //! - [`bit_rot`] flips bits in the files of a stopped member.
+//! - [`lost_files`] deletes, truncates or zeroes a file of a stopped member.
 //! - [`lost_writes`] makes the disk drop or misdirect an operation while reporting success.
 //! - [`disk_full`] limits the capacity of the disk.
 //! - [`io_error`] makes one disk operation fail.
@@ -10,6 +11,7 @@ pub mod bit_rot;
 pub mod crash;
 pub mod disk_full;
 pub mod io_error;
+pub mod lost_files;
 pub mod lost_writes;
 
 use crate::outcome::Summary;
@@ -22,6 +24,7 @@ pub type Campaign = fn(u64) -> Vec<Summary>;
 pub const CAMPAIGNS: &[(u64, Campaign)] = &[
     (2_000, crash::crash_points),
     (200, bit_rot::bit_flips),
+    (400, lost_files::lost_files),
     (200, lost_writes::lost_and_misdirected),
     (300, disk_full::full_disk),
     (1_000, io_error::failing_operations),
@@ -59,8 +62,8 @@ fn is_tail_loss(message: &str) -> bool {
         "was stored earlier",
         "compaction revision is",
         "an alarm was lost",
-        "is committed",
-        "are committed",
+        "is committed there",
+        "entries are committed",
     ]
     .iter()
     .any(|phrase| message.contains(phrase))

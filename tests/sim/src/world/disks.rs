@@ -16,6 +16,7 @@ use super::{RunError, World};
 use crate::call::FIRST_MEMBER_ID;
 use crate::coverage::CoveragePoint;
 use crate::faults::bit_rot::{self, Region};
+use crate::faults::lost_files;
 
 /// The maximum number of attempts to clear NOSPACE alarms. Members may raise an alarm again after their disks
 /// have free space.
@@ -90,6 +91,29 @@ impl World {
                 return self.flip(location);
             }
         }
+    }
+
+    /// Deletes, truncates or zeroes a random file of the selected node: one of the WAL if `in_wal` is true,
+    /// and any other if not.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a process is running on the node.
+    pub fn lose_file(&mut self, in_wal: bool) {
+        assert!(!self.is_running(), "the process must be stopped before its files are corrupted");
+        let (now, id) = (self.now.as_micros(), self.selected);
+        let (node, is_eligible) = (&mut self.nodes[id], |file| lost_files::is_wal_file(file) == in_wal);
+        let Some((file, loss)) = lost_files::pick_loss(&mut node.disk, &mut self.rng, is_eligible) else {
+            return;
+        };
+        loss.apply(&mut node.disk, file);
+        self.trace.record(format_args!("{now} node {id} {file} {loss:?}\n"));
+        if in_wal {
+            node.disk_state.corruption = Corruption::Wal;
+        } else {
+            node.store_damage = StoreDamage::Latent;
+        }
+        self.record_coverage(if in_wal { CoveragePoint::WalFileLost } else { CoveragePoint::StoreFileLost });
     }
 
     /// Destroys the disk of `node`. In runs with disk faults, half of the calls only damage its store.

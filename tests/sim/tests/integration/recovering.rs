@@ -48,6 +48,22 @@ fn follower_with_a_corrupt_wal_is_repaired_by_the_leader() {
 }
 
 #[test]
+fn member_that_lost_a_file_is_repaired_by_the_others() {
+    let mut recovering = 0;
+    for seed in 0..SEEDS {
+        let mut world = populated_cluster(seed);
+        world.select_node(seed as usize % 3);
+        world.kill();
+        world.lose_file(seed % 4 != 0);
+        world.open().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        recovering += u32::from(world.replica().raft().is_recovering());
+        world.allow_calls(10);
+        world.converge().and_then(|()| world.inspect_all()).unwrap_or_else(|error| panic!("{seed}: {error}"));
+    }
+    assert!(recovering > 3, "only {recovering} runs needed recovery");
+}
+
+#[test]
 fn cluster_with_two_corrupt_wals_elects_no_leader() {
     let mut stopped = 0;
     for seed in 0..60 {
