@@ -23,7 +23,7 @@ pub enum SeededBug {
 }
 
 /// Engine bugs that only have an effect in a cluster of several members.
-const CLUSTER_ONLY_BUGS: [Bug; 8] = [
+const CLUSTER_ONLY_BUGS: [Bug; 9] = [
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
     Bug::ExpireWithoutLeadership,
@@ -32,12 +32,14 @@ const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::SnapshotIndexTooHigh,
     Bug::SnapshotWithoutLeases,
     Bug::SnapshotWithoutUsers,
+    Bug::RepairDropsEntries,
 ];
 
 /// Bugs that only have an effect after a member has lost data.
 const DATA_LOSS_BUGS: &[SeededBug] = &[
     SeededBug::Raft(raft::seeded::Bug::RecoverWithoutReports),
     SeededBug::Raft(raft::seeded::Bug::IgnoreLostEntries),
+    SeededBug::Engine(Bug::RepairDropsEntries),
 ];
 
 impl SeededBug {
