@@ -9,8 +9,12 @@ use std::time::Instant;
 use raft::LogIndex;
 
 use super::{Error, OpenedReplica, RestoredState, newest_conf, open, open_raft, start};
-use crate::disk::Disk;
 use crate::disk::mem::MemDisk;
+use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
+use crate::membership::ClusterMembers;
+use crate::membership::record::Row;
+use crate::mvcc::index::Index;
+use crate::mvcc::index::table::Table;
 use crate::replica::Config;
 use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use crate::snapshot::transfer::install;
@@ -112,10 +116,37 @@ fn open_quarantined(
     let writer = pager::open(&mut memory, None, config.index_limits).map_err(Error::Index)?.writer;
     let mut store = super::create_store(&config, &mut memory, writer)?;
     store.history_mut().reserve_segments(marker.last_segment);
+    // With the founding and the members, the handshake can keep refusing the peers of other clusters.
+    if let Some(members) = read_members(&config, disk) {
+        store.set_members(members);
+    }
     let mut warnings = recovered.warnings.clone();
     warnings.extend(discarded.iter().map(|error| format!("{error}; discarded the received snapshot")));
     let (loader, leases) = (pager::Loader::new(), Vec::new());
     let state = RestoredState { recovered, raft, conf_index, store, loader, leases };
     let opened = start(config, disk, state, nonce, now)?;
     Ok(OpenedReplica { warnings, discarded, damage: Some(marker.reason), replayed: 0, ..opened })
+}
+
+/// Returns the membership as of the quarantined index's checkpoint, if the damage has spared it.
+fn read_members(config: &Config, disk: &mut dyn Disk) -> Option<ClusterMembers> {
+    let disk = &mut WithoutWrites(disk);
+    let opened = pager::open(disk, None, config.index_limits).ok()?;
+    let root = CheckpointMeta::from_index(&opened).ok()??.root;
+    let (mut index, mut loader) = (Index::new(opened.writer, root), pager::Loader::new());
+    let rows = super::read_table(&mut index, &mut loader, disk, Table::Member, Row::parse).ok()?;
+    Some(ClusterMembers::from_rows(rows))
+}
+
+/// A disk that skips every operation except reads, because opening the index rewrites its meta pages.
+struct WithoutWrites<'a>(&'a mut dyn Disk);
+
+impl Disk for WithoutWrites<'_> {
+    fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
+        self.0.list()
+    }
+
+    fn run(&mut self, op: Op) -> Outcome {
+        if matches!(op, Op::Read { .. }) { self.0.run(op) } else { Ok(Output::Done) }
+    }
 }
