@@ -221,6 +221,8 @@ struct BlockIndex<'a> {
     by_number: BTreeMap<u64, Vec<&'a ValidBlock>>,
     heads: Vec<&'a ValidBlock>,
     first_segment: u64,
+    /// The block at the lowest location.
+    first_block: Option<&'a ValidBlock>,
 }
 
 impl<'a> BlockIndex<'a> {
@@ -230,7 +232,7 @@ impl<'a> BlockIndex<'a> {
             by_number.entry(block.header.number).or_default().push(block);
         }
         let heads = scan.live.iter().filter(|block| block.segment_start.is_some()).collect();
-        BlockIndex { by_number, heads, first_segment: scan.first_segment }
+        BlockIndex { by_number, heads, first_segment: scan.first_segment, first_block: scan.live.first() }
     }
 
     /// Returns the block that follows `last`, or the first block of the WAL if `last` is `None`.
@@ -242,10 +244,10 @@ impl<'a> BlockIndex<'a> {
     fn next(&self, last: Option<&ValidBlock>, end: Location) -> Option<&'a ValidBlock> {
         let Some(last) = last else {
             // An interrupted first startup may have left a segment without a head block in front of the one
-            // that holds the very first block.
+            // that holds the very first block. Behind another head block, that block is stale.
             let is_first =
                 |block: &&&ValidBlock| block.segment == self.first_segment || block.header.previous == 0;
-            return self.heads.iter().find(is_first).copied();
+            return self.heads.first().filter(is_first).copied();
         };
         let number = last.header.number + 1;
         let follows = |block: &&&ValidBlock| block.header.previous == last.header_crc;
@@ -268,9 +270,10 @@ impl<'a> BlockIndex<'a> {
 
     /// Returns the first valid block after the gap that follows `last`. The gap starts at `end`.
     fn resume(&self, last: Option<&ValidBlock>, end: Location) -> Option<&'a ValidBlock> {
-        let number = last.map_or(0, |last| last.header.number);
-        let later = self.by_number.range(number + 1..).flat_map(|(_, block)| block);
-        later.copied().find(|block| last.is_none() || block.location() >= end)
+        // The lowest block number is no guide to the start, because recycled segments hold stale blocks.
+        let Some(last) = last else { return self.first_block };
+        let later = self.by_number.range(last.header.number + 1..).flat_map(|(_, block)| block);
+        later.copied().find(|block| block.location() >= end)
     }
 }
 
