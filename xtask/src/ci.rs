@@ -39,6 +39,10 @@ const NIGHTLY_FRONTEND_THREAD: [&str; 3] = ["watch", "tls", "lists"];
 /// The faults injected into a cluster of three processes: routine operations and a failing disk.
 const CLUSTER_FAULTS: &str = "leader killed,rolling restart,member replaced,disk failing";
 
+/// The cells of the damage table that CI runs: each way of finding damage, and each kind of outcome.
+const CI_DAMAGE_CELLS: &str = "single/missing,follower/wal-active,leader/flipped/history,leader/member-dir,\
+                               follower/index-tree";
+
 /// One seeded bug of each kind. Finding them shows that the simulator's checkers work.
 const SEEDED_BUGS: &str = "AckBeforeSync,ForgetCompaction,SplitRevoke,SplitRevision,FreeVisibleVersion,\
                            ReadAtFollower,CountMinority";
@@ -104,6 +108,7 @@ fn process_checks() -> Vec<Step> {
         built("differential", &["generated", "--cases", "3000"]),
     ];
     steps.extend(process_matrix(&CI_DEFAULT_BACKEND, &CI_EACH_BACKEND, &CI_FRONTEND_THREAD));
+    steps.push(process(&["damage", "--only", CI_DAMAGE_CELLS]));
     steps
 }
 
@@ -115,6 +120,7 @@ fn nightly_checks() -> Vec<Step> {
     steps.extend(process_matrix(&NIGHTLY_DEFAULT_BACKEND, &NIGHTLY_EACH_BACKEND, &NIGHTLY_FRONTEND_THREAD));
     steps
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));
+    steps.push(process(&["damage"]));
     steps.push(script("clients/run.sh", &[SERVER, "go", "etcdctl"]));
     steps.push(script("borrowed/etcd-common/run.sh", &[SERVER]));
     let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];

@@ -12,9 +12,9 @@ use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
-    CheckResult, bootstrap, cgroup, cluster, copies, data_dir, flags, floods, foreign_peers, h2spec, hostile,
-    kill9, kubernetes, leader_transfer, leases, lists, lost_member, memory, no_io_uring, peer_latency, ports,
-    power, race, reclaim, resource_limits, snapshot, soak, stall, start, tls, watch,
+    CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
+    hostile, kill9, kubernetes, leader_transfer, leases, lists, lost_member, memory, no_io_uring,
+    peer_latency, ports, power, race, reclaim, resource_limits, snapshot, soak, stall, start, tls, watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -78,6 +78,8 @@ struct Args {
     minutes: Option<u64>,
 
     /// For cluster: inject only the faults whose name contains one of these texts
+    ///
+    /// For damage: run only the cells whose name matches, as in wal-active/leader,identity/missing
     #[arg(long, value_name = "TEXT,...")]
     only: Option<String>,
 
@@ -105,6 +107,8 @@ enum Check {
     Cluster,
     /// A copy of the data directory taken under load is usable
     Copies,
+    /// A member with a damaged file serves, repairs itself or exits with advice (Kontiki only)
+    Damage,
     /// The member directory can be wiped and moved, and etcd does not start on it
     DataDir,
     /// Invalid flags, signals and unusable data directories give the right exit
@@ -187,8 +191,8 @@ fn main() -> ExitCode {
     }
     let args = Args::parse();
     let name = value_name(args.check);
-    if args.check == Check::Floods && args.etcd {
-        eprintln!("process: floods tests Kontiki's own limits and cannot be used with --etcd");
+    if matches!(args.check, Check::Damage | Check::Floods) && args.etcd {
+        eprintln!("process: {name} tests only Kontiki and cannot be used with --etcd");
         return ExitCode::from(EXIT_USAGE);
     }
     let subject = match &args.subject {
@@ -265,6 +269,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
             cluster::run(subject, network, args.only.as_deref(), options, targets)
         }
         Check::Copies => copies::run(subject, args.count_or(3, 100), args.seed),
+        Check::Damage => damage::run(subject, args.only.as_deref()),
         Check::DataDir => data_dir::run(subject),
         Check::Flags => flags::run(subject, args.etcd, targets),
         Check::Floods => floods::run(subject, args.full, targets),

@@ -19,6 +19,7 @@ pub mod bootstrap;
 pub mod cgroup;
 pub mod cluster;
 pub mod copies;
+pub mod damage;
 pub mod data_dir;
 pub mod flags;
 pub mod floods;
@@ -57,6 +58,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::harness::client::Reply;
+use crate::harness::server::Binary;
 
 /// The time after which a server that should have responded, logged or exited is considered to hang.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -97,6 +99,14 @@ impl fmt::Display for Failure {
 /// Fails with a [`Failure::Violation`] that carries `message` unless `condition` holds.
 fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), Failure> {
     if condition { Ok(()) } else { Err(Failure::Violation(message())) }
+}
+
+/// Fails unless `binary` identifies itself as Kontiki, so that `check` cannot be used on other software.
+fn require_kontiki(binary: &Binary, check: &str) -> Result<(), Failure> {
+    let version = binary.run(&["--version"], HANG_TIMEOUT)?.output;
+    ensure(version.iter().any(|line| line.starts_with("Kontiki Version:")), || {
+        format!("{} is not Kontiki, and {check} tests only Kontiki", binary.path.display())
+    })
 }
 
 /// Returns the response to a call that must succeed.

@@ -25,7 +25,7 @@ use crate::harness::wire::{Frame, FrameKind};
 
 use super::memory::resident_bytes;
 use super::targets::Targets;
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
+use super::{CheckResult, Failure, ensure, require_kontiki};
 use patterns::Flood;
 
 /// The number of connections that one Kubernetes API server opens.
@@ -60,7 +60,7 @@ const DEFAULT: Settings =
 /// Fails without starting a server if `binary` is not Kontiki. Otherwise fails if a well-behaved client gets
 /// an error, if the server exits or uses too much memory, or if it logs too little or too much.
 pub fn run(binary: &Binary, full: bool, targets: &mut Targets) -> CheckResult {
-    require_kontiki(binary)?;
+    require_kontiki(binary, "floods")?;
     let settings = if full { FULL } else { DEFAULT };
     let mut server = Server::start(binary, &[])?;
     let address = server.client();
@@ -98,14 +98,6 @@ pub fn run(binary: &Binary, full: bool, targets: &mut Targets) -> CheckResult {
         baseline.p99,
         peak >> 20
     ))
-}
-
-/// Fails unless `binary` identifies itself as Kontiki, so that the floods cannot be sent to other software.
-fn require_kontiki(binary: &Binary) -> Result<(), Failure> {
-    let version = binary.run(&["--version"], HANG_TIMEOUT)?.output;
-    ensure(version.iter().any(|line| line.starts_with("Kontiki Version:")), || {
-        format!("{} is not Kontiki, and floods tests only Kontiki's own limits", binary.path.display())
-    })
 }
 
 fn add_context(kind: &Flood, failure: &Failure) -> Failure {

@@ -1,0 +1,72 @@
+//! Builds the data directories that every cell starts from.
+
+use std::io;
+
+use super::ATTEMPTS_MAX;
+use super::data::{Data, Phase};
+use super::files::{check_kinds, locate};
+use super::image::Image;
+use super::members::Members;
+use super::table::Part;
+use crate::harness::server::Binary;
+use crate::process::Failure;
+
+/// The number of writes in each run of the members after the compaction. Their values fill a history chunk.
+const WRITES_PER_RUN: usize = 100;
+
+/// The directories of a cluster that was stopped gracefully, and the writes that they hold.
+pub(super) struct Template {
+    pub data: Data,
+    /// The directory `member` of each member.
+    pub images: Vec<Image>,
+    /// The same directories several checkpoints earlier.
+    pub older_images: Vec<Image>,
+}
+
+impl Template {
+    /// Builds the template for a cluster of `count` members.
+    ///
+    /// After an untimely election, a member may catch up by a snapshot and then lack some kinds of files. The
+    /// template is built again in that case.
+    pub fn build(binary: &Binary, count: usize) -> Result<Template, Failure> {
+        const PARTS: [Part; 3] = [Part::WalObsolete, Part::HistoryOld, Part::IndexTree];
+        for _ in 0..ATTEMPTS_MAX {
+            let template = Template::populate(binary, count)?;
+            let is_missing = |part: &Part| template.images.iter().any(|image| locate(image, *part).is_none());
+            match PARTS.into_iter().find(is_missing) {
+                Some(part) => println!("building the template again, because a member has no {part:?}"),
+                None => return Ok(template),
+            }
+        }
+        Err(io::Error::other(format!("all {ATTEMPTS_MAX} templates were incomplete")).into())
+    }
+
+    /// Runs a new cluster four times. Each run ends with a checkpoint.
+    fn populate(binary: &Binary, count: usize) -> Result<Template, Failure> {
+        let mut members = Members::new(binary, count)?;
+        let (mut data, address) = (Data::default(), members.client(0));
+        let capture = |members: &Members| -> io::Result<Vec<Image>> {
+            (0..count).map(|member| Image::capture(&members.member_dir(member))).collect()
+        };
+        let stop = |members: &mut Members, data: &Data| {
+            (0..count).try_for_each(|member| data.wait_reclaimed(members.client(member)))?;
+            members.stop_all()
+        };
+        members.start_all(&[])?;
+        data.write_initial(address)?;
+        stop(&mut members, &data)?;
+        let older_images = capture(&members)?;
+
+        members.start_all(&[])?;
+        data.delete_and_compact(address)?;
+        stop(&mut members, &data)?;
+        for _ in 0..2 {
+            members.start_all(&[])?;
+            data.write_versions(address, Phase::Checkpointed, WRITES_PER_RUN)?;
+            stop(&mut members, &data)?;
+        }
+        let images = capture(&members)?;
+        images.iter().chain(&older_images).try_for_each(check_kinds)?;
+        Ok(Template { data, images, older_images })
+    }
+}
