@@ -5,6 +5,12 @@ use std::path::PathBuf;
 
 use super::identity::IdentityError;
 
+/// What to do about a lost identity file. Starting with an empty directory is not offered, because a single
+/// member would then begin a new cluster.
+const IDENTITY_ADVICE: &str = "copy the file from a backup of this member's directory; without one, replace \
+    the member with `etcdctl member remove` and `etcdctl member add`, or run `kontiki utl snapshot restore` \
+    if it is the only member";
+
 /// The reason why a data directory cannot be used.
 ///
 /// Each message says what was found and what the operator can do. Unless noted otherwise, the first field is
@@ -65,8 +71,7 @@ pub enum DataDirError {
     UnknownFiles(PathBuf, Vec<String>),
     /// The directory has no identity file, but contains the listed files of a member.
     #[error(
-        "data directory {} has no identity file but still contains {}; restore the file from a backup, or \
-         set --data-dir to an empty directory",
+        "data directory {} has no identity file but still contains {}; {IDENTITY_ADVICE}",
         .0.display(),
         .1.join(", ")
     )]
@@ -78,7 +83,7 @@ pub enum DataDirError {
     )]
     IncompleteRestore(PathBuf),
     /// The identity file at the given path is invalid.
-    #[error("cannot read identity file {0}: {1}; restore it from a backup of this member")]
+    #[error("cannot read identity file {0}: {1}; {IDENTITY_ADVICE}")]
     Identity(PathBuf, IdentityError),
     /// Another process has locked the data directory or the WAL directory. Its ID is given if it is known.
     #[error(

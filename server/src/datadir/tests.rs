@@ -294,3 +294,14 @@ fn member_that_was_copied_over_another_is_rejected() {
     assert!(copy.unwrap().success());
     assert!(matches!(DataDir::open(&path, None, Duration::ZERO), Err(DataDirError::MixedMembers(_))));
 }
+
+#[test]
+fn errors_about_the_identity_file_name_the_next_command() {
+    let member = PathBuf::from("data/member");
+    let invalid = DataDirError::Identity(member.join(IDENTITY), Identity::decode(b"").unwrap_err());
+    for error in [invalid, DataDirError::IdentityMissing(member, vec![INDEX.to_owned()])] {
+        let message = error.to_string();
+        assert!(message.contains("`etcdctl member remove`"), "{message}");
+        assert!(message.contains("`kontiki utl snapshot restore`"), "{message}");
+    }
+}
