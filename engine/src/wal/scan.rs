@@ -277,7 +277,9 @@ fn read_head(disk: &mut dyn Disk, number: u64, len: u64) -> Result<Option<ValidB
     if len > SEGMENT_BYTES_MAX {
         return Err(RecoverError::SegmentLength { file, len });
     }
-    if !len.is_multiple_of(BLOCK_SIZE as u64) || len < 2 * HEAD_BLOCK_BYTES as u64 {
+    // The scan uses the whole blocks of a truncated segment, so their head block must be read too.
+    let len = len - len % BLOCK_SIZE as u64;
+    if len < 2 * HEAD_BLOCK_BYTES as u64 {
         return Ok(None);
     }
     let mut formats = Vec::new();

@@ -135,6 +135,24 @@ fn lost_segments_are_named_and_nothing_is_changed() {
     }
 }
 
+#[test]
+fn segment_that_is_truncated_within_a_block_keeps_its_head_block() {
+    let mut world = populated();
+    let all = files(&mut world);
+    for file in &all[..4] {
+        let mut disk = damaged(&world.disk, &[*file], |content| Some(content[..5 * 4096 + 7].to_vec()));
+        let recovered = recover(&mut disk, IDENTITY, world.applied, Voters::Multiple).unwrap();
+        let blames_the_disk = |warning: &String| warning.contains("misdirected");
+        assert!(!recovered.warnings.iter().any(blames_the_disk), "{file}: {:?}", recovered.warnings);
+
+        // The entries that were kept must stay readable without the help of any other segment's head block.
+        let others: Vec<FileName> = all.iter().copied().filter(|other| other > file).collect();
+        let mut alone = damaged(&disk, &others, DELETE);
+        let again = recover(&mut alone, IDENTITY, world.applied, Voters::Multiple).unwrap();
+        assert_eq!(again.entries, recovered.entries, "{file}");
+    }
+}
+
 /// The manifest lists a segment before its first write, and is not rewritten before that write is
 /// acknowledged.
 #[test]
