@@ -269,6 +269,9 @@ impl ConfChanges {
             return Err(ApiError::NotCapable);
         }
         if let MemberChange::Promote(id) = change {
+            if members.get(*id).is_some_and(|member| !member.is_learner) {
+                return Err(ApiError::MemberNotLearner);
+            }
             match raft.is_in_sync(MemberId(*id)) {
                 None => return Err(ApiError::MemberNotFound),
                 Some(false) => return Err(ApiError::LearnerNotReady),

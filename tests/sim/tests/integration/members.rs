@@ -187,13 +187,18 @@ fn invalid_changes_are_rejected_with_etcd_errors() {
 fn concurrent_changes_are_applied_one_at_a_time() {
     let mut world = healthy_cluster(6);
     let nodes = [world.add_node(), world.add_node()];
-    let numbers: Vec<usize> = (0..3)
-        .map(|node| {
-            world.select_node(node);
-            let change = nodes.get(node).map_or(MemberChange::Remove(id(1)), |new| add(*new, false));
-            world.request_change(change).unwrap()
-        })
-        .collect();
+    // The removed member is a follower, because a removed leader would leave the queued changes unanswered.
+    let (leader, removed) = (world.leader().unwrap(), follower(&world));
+    let other = 3 - leader - removed;
+    let changes = [
+        (leader, add(nodes[0], false)),
+        (other, add(nodes[1], false)),
+        (other, MemberChange::Remove(id(removed))),
+    ];
+    let numbers = changes.map(|(node, change)| {
+        world.select_node(node);
+        world.request_change(change).unwrap()
+    });
     world.run_until(|world| numbers.iter().all(|number| world.change_response(*number).is_some())).unwrap();
     let responses: Vec<ApplyResult> =
         numbers.iter().map(|number| world.change_response(*number).cloned().unwrap()).collect();
