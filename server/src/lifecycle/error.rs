@@ -65,10 +65,11 @@ pub(super) enum RunError {
     TooOld(TooOld),
     /// The field is the directory `member`.
     #[error(
-        "this member lost its data and founded a new cluster in {0}, but its old cluster still exists. To \
-         rejoin the old cluster, run `mv -T {0} {0}.refounded`, and start the member with \
-         --initial-cluster-state=existing and an --initial-cluster that lists all members. To keep the new \
-         cluster instead, stop the old members for good and start this one once with --force-new-cluster"
+        "this member lost its data and founded a new cluster in {0}, or that directory is a copy from a \
+         time when it was the only voter, but its old cluster still exists. To rejoin the old cluster, run \
+         `mv -T {0} {0}.refounded`, and start the member with --initial-cluster-state=existing and an \
+         --initial-cluster that lists all members. To keep the new cluster instead, stop the old members for \
+         good and start this one once with --force-new-cluster"
     )]
     Refounded(PathBuf),
     #[error("cannot restart the process to install the received Raft snapshot: {0}. Start the member again")]

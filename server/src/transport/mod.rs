@@ -264,8 +264,8 @@ fn handshake_error(refusal: Refusal) -> HandshakeError {
         Refusal::PeerTooOld(cluster) => return HandshakeError::TooOld { cluster },
         Refusal::OtherFounding(theirs) => return HandshakeError::Founding { theirs },
         Refusal::UnknownPeer => {
-            "the peer does not list this member, which is new; either the peer has not caught up yet, or it \
-             belongs to another founding of the cluster"
+            "the peer does not list this member; either the peer has not caught up yet, or it has lost its \
+             data or belongs to another founding of the cluster"
         }
         Refusal::MustStop(StopReason::TooOld(_)) => {
             "the peer's release is too old for the cluster, so the peer is stopping; upgrade it"

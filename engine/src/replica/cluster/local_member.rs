@@ -24,7 +24,8 @@ const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub enum StopReason {
     /// This member's release does not support the version of the cluster.
     TooOld(TooOld),
-    /// This member lost its data and founded a new cluster, although its old cluster still exists.
+    /// This member lost its data and founded a new cluster, or was rolled back to a time when it was the only
+    /// voter, although its old cluster still exists.
     Refounded {
         /// The member of the old cluster that has connected to this member.
         peer: u64,

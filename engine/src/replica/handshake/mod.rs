@@ -38,7 +38,7 @@ pub enum Refusal {
     PeerTooOld(ClusterVersion),
     /// The peer belongs to another founding than this member's, which is given.
     OtherFounding(FoundingId),
-    /// The peer knows no founding and is not a member, so nothing shows that it belongs to this cluster.
+    /// The peer is not a member, and either it knows no founding or this member is the only voter.
     UnknownPeer,
     /// The peer has shown that this member must stop.
     MustStop(StopReason),
@@ -138,11 +138,33 @@ impl Replica {
             is_sole_initial_member: self.config.is_sole_initial_member(),
             is_store_unused: self.store.revision() == StoreState::INITIAL.revision,
         };
-        let outcome = check.check(peer, state);
+        let outcome = check.check(peer, state).and_then(|()| self.check_sole_voter(peer, state));
         if let Err(Refusal::MustStop(reason)) = outcome {
             self.cluster.local_member.request_stop(reason);
         }
         outcome
+    }
+
+    /// Keeps a member that is the only voter apart from a peer of its own founding that it does not list.
+    ///
+    /// The only voter has every committed entry, so such a peer joined in a part of the log that this member
+    /// has lost. It cannot be repaired like another rolled-back member, because it elects itself at startup
+    /// and commits entries that conflict with the cluster's.
+    fn check_sole_voter(&self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
+        let members = self.members();
+        let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()]
+            && !self.raft.is_recovering()
+            && !self.is_quarantined();
+        let has_same_founding =
+            state.founding.is_some() && state.founding == members.attributes().founding_id();
+        if !is_sole_voter || !has_same_founding || members.get(peer).is_some() {
+            return Ok(());
+        }
+        // Until this member has caught up, it may be about to replay the entry that adds the peer.
+        if self.is_caught_up_leader() && state.receiver_has_run && state.speaks_for_cluster {
+            return Err(Refusal::MustStop(StopReason::Refounded { peer }));
+        }
+        Err(Refusal::UnknownPeer)
     }
 
     /// Returns whether an accepted handshake proves that this member has lost its data: the peer knows that

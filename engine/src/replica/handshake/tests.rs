@@ -371,3 +371,29 @@ fn emptied_member_helps_no_peer_to_become_the_leader() {
     cluster.run_until(|cluster| !cluster.running[&3].raft.is_recovering() && cluster.has_published());
     assert_eq!(cluster.propose_new_entry(1), Err(ApiError::LeaseExists));
 }
+
+#[test]
+fn only_voter_is_stopped_by_a_peer_that_joined_in_a_part_of_the_log_that_it_lost() {
+    let mut cluster = TestCluster::new([OLD; 3]);
+    for id in [2, 3] {
+        cluster.change_member(MemberChange::Remove(id)).unwrap();
+        cluster.kill(id);
+    }
+    cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(4) })).unwrap();
+    let state = PeerState { receiver_has_run: true, ..cluster.replica(1).handshake_state(5).unwrap() };
+    cluster.replica(1).stop();
+    cluster.run_until(|cluster| cluster.running[&1].is_stopped());
+    cluster.start(1, OLD).unwrap();
+    assert_eq!(cluster.replica(1).check_peer(5, &state), Err(Refusal::UnknownPeer));
+
+    cluster.settle();
+    let replica = cluster.replica(1);
+    assert_eq!(replica.check_peer(4, &state), Ok(()));
+    assert_eq!(replica.check_peer(2, &state), Err(Refusal::Removed));
+    let leftover = PeerState { speaks_for_cluster: false, ..state };
+    assert_eq!(replica.check_peer(5, &leftover), Err(Refusal::UnknownPeer));
+    assert_eq!(replica.stop_reason(), None);
+    let reason = StopReason::Refounded { peer: 5 };
+    assert_eq!(replica.check_peer(5, &state), Err(Refusal::MustStop(reason)));
+    assert_eq!(replica.stop_reason(), Some(reason));
+}
