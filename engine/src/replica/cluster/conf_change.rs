@@ -279,7 +279,12 @@ impl ConfChanges {
             }
         }
         if self.strict_reconfig {
-            guards::check(members, self.local_id, change, |id| liveness.health(now, id))?;
+            // A member that has just exited has not been silent for long, but it cannot complete a quorum.
+            let health = |id| match liveness.reachable_since(now, id) {
+                Some(_) => liveness.health(now, id),
+                None => guards::PeerHealth::Down,
+            };
+            guards::check(members, self.local_id, change, health)?;
         }
         // The entry carries the leader's limit on learners, so that every member applies the change in the
         // same way.
@@ -372,7 +377,31 @@ impl ActiveConf {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::record::Row;
     use crate::replica::tests::fixtures::{Clock, active_peers, config, leader};
+    use crate::types::Member;
+
+    #[test]
+    fn voter_that_has_just_disconnected_does_not_count_as_healthy() {
+        let (clock, changes) = (Clock::new(), ConfChanges::new(&config()));
+        let rows =
+            [1, 2, 3].map(|id| Row::Member(Member { id, name: format!("m{id}"), ..Member::default() }));
+        let members = ClusterMembers::from_rows(rows.to_vec());
+        let mut liveness = active_peers(clock.at(0), &[2, 3]);
+        for millis in (0..=10_000).step_by(500) {
+            liveness.on_message(clock.at(millis), 2);
+            liveness.on_message(clock.at(millis), 3);
+        }
+        let remove = |id, liveness: &PeerLiveness| {
+            let proposal =
+                MemberProposal { change: MemberChange::Remove(id), request: None, learners_max: 1 };
+            changes.validate_and_propose(clock.at(10_000), &proposal, &mut leader(), &members, liveness)
+        };
+        assert_eq!(remove(2, &liveness), Ok(()));
+        liveness.on_disconnected(3);
+        assert_eq!(remove(2, &liveness), Err(ApiError::UnhealthyCluster));
+        assert_eq!(remove(3, &liveness), Ok(()));
+    }
 
     #[test]
     fn leader_accepts_a_forwarded_change_once_and_only_in_its_own_term() {
