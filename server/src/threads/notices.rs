@@ -15,7 +15,8 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
         ),
         Notice::StillRecovering { awaited_voters } if awaited_voters.is_empty() => log.warn(
             "still recovering from data loss; waiting to catch up with a leader. If `etcdctl endpoint status \
-             --cluster` shows no leader, start the other voters",
+             --cluster` shows no leader, start the other voters. If the intact voters are not a majority, as \
+             in a cluster of two, restart one of them with --force-new-cluster and add the others again",
             &[],
         ),
         Notice::StillRecovering { awaited_voters } => log.warn(
