@@ -44,8 +44,10 @@ pub(super) struct StoppedMember {
 }
 
 impl StoppedMember {
+    /// Opens the member even if its WAL directory is empty. The tools then report the WAL as lost, and can
+    /// still check and export the checkpoint.
     pub fn open(dirs: &DirArgs) -> Result<StoppedMember, DataDirError> {
-        let dir = DataDir::open(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
+        let dir = DataDir::open_with_lost_wal(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
         let nonce = u64::from_le_bytes(server::lifecycle::random());
         let mut config = replica::Config::new(dir.identity().cluster_id, dir.identity().member_id, nonce);
         config.initial_members = dir.identity().initial_members.clone();
@@ -67,5 +69,27 @@ pub(super) fn progress_printer() -> impl FnMut(StageProgress) {
             return;
         }
         (last_stage, printed_at) = (stage, Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use server::datadir::Identity;
+
+    use super::*;
+
+    #[test]
+    fn member_opens_after_its_wal_volume_was_replaced() {
+        let parent = tempfile::tempdir().unwrap();
+        let (data_dir, wal) = (parent.path().join("data"), parent.path().join("wal"));
+        let identity = Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
+        DataDir::create(&data_dir, Some(&wal), identity).unwrap().commit(None).unwrap();
+        let dirs = DirArgs { data_dir, wal_dir: Some(wal.clone()) };
+        fs::remove_dir_all(&wal).unwrap();
+        assert!(matches!(StoppedMember::open(&dirs), Err(DataDirError::WalMissing(..))));
+        fs::create_dir(&wal).unwrap();
+        assert!(StoppedMember::open(&dirs).is_ok());
     }
 }
