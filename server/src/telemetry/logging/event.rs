@@ -1,8 +1,10 @@
 //! Formats one log message as JSON or as console text.
 //!
 //! The keys, their order, the timestamp and the abbreviated caller match etcd's zap configuration
-//! (`logutil/zap.go`). Formatting cannot fail. Strings are truncated at [`TEXT_BYTES_MAX`].
+//! (`logutil/zap.go`). Formatting cannot fail. Strings are truncated at [`TEXT_BYTES_MAX`], and the user
+//! name and password of every URL in them are removed.
 
+use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::panic::Location;
 use std::path::{Path, PathBuf};
@@ -134,7 +136,7 @@ impl Event<'_> {
         push_caller(out, self.caller);
         out.push('\t');
         // Newlines are escaped so that a message cannot appear to be several log lines.
-        out.push_str(&truncate(self.msg).replace('\n', "\\n"));
+        out.push_str(&truncate(&redact_urls(self.msg)).replace('\n', "\\n"));
         if self.fields.is_empty() {
             return;
         }
@@ -170,7 +172,26 @@ fn push_caller(out: &mut String, caller: &Location<'_>) {
     };
 }
 
-fn truncate(text: &str) -> std::borrow::Cow<'_, str> {
+/// Replaces the user name and password of each URL in `text`. Member URLs appear in many messages, so this is
+/// done here and not by each caller.
+fn redact_urls(text: &str) -> Cow<'_, str> {
+    if !text.contains('@') {
+        return text.into();
+    }
+    let mut parts = text.split("://");
+    let mut out = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let authority = part.split(['/', '?', '#', ',', '"', ' ']).next().unwrap_or_default();
+        out.push_str("://");
+        match authority.rfind('@') {
+            Some(at) => out.extend(["[redacted]", &part[at..]]),
+            None => out.push_str(part),
+        }
+    }
+    out.into()
+}
+
+fn truncate(text: &str) -> Cow<'_, str> {
     if text.len() <= TEXT_BYTES_MAX {
         return text.into();
     }
@@ -186,7 +207,7 @@ pub trait Value {
 impl Value for str {
     fn write_json(&self, out: &mut String) {
         out.push('"');
-        for c in truncate(self).chars() {
+        for c in truncate(&redact_urls(self)).chars() {
             match c {
                 '"' => out.push_str("\\\""),
                 '\\' => out.push_str("\\\\"),
@@ -308,6 +329,16 @@ mod tests {
             r#""m","path":"/x","f":0.5,"i":"inf"}"#,
         );
         check("m", &[("error", &format_args!("no {}", 1))], r#""m","error":"no 1"}"#);
+    }
+
+    #[test]
+    fn credentials_in_urls_are_never_written() {
+        let cluster = "a=http://u:hunter2@a:1,b@c=http://b:1/@,d=https://u:x@hunter2@d:1";
+        let expected = "a=http://[redacted]@a:1,b@c=http://b:1/@,d=https://[redacted]@d:1";
+        for format in [Format::Json, Format::Console] {
+            let line = render(format, "Z[UTC]", cluster, &[("initial-cluster", &cluster)]);
+            assert_eq!(line.matches(expected).count(), 2, "{line}");
+        }
     }
 
     #[test]
