@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::thread;
 
 use engine::mvcc::scan::Budget;
+use engine::pager::PagerError;
 use engine::replica::Fatal;
 use net::service::Dispatcher;
 use tokio::sync::Notify;
@@ -122,8 +123,8 @@ impl<S> ThreadContext<S> {
         if fatal.is_damage() {
             self.damage.handle(&self.log, fatal, self.is_draining.get());
         }
-        if let Fatal::TooOld(error) = fatal {
-            self.log.fatal("cannot apply the log of the cluster", &[("error", &error.to_string())]);
+        if matches!(fatal, Fatal::TooOld(_) | Fatal::Index(PagerError::Full)) {
+            self.log.fatal("cannot apply the log of the cluster", &[("error", &fatal.to_string())]);
         }
         self.log.fatal(
             "exiting after an unrecoverable error in the data directory; no request was acknowledged \

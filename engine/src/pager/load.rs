@@ -237,7 +237,7 @@ impl Writer {
     /// Copies a verified page into a new frame.
     fn install(&mut self, no: PageNo, bytes: &Page) -> Result<(), PagerError> {
         if self.frames.available() == 0 {
-            return Err(PagerError::OutOfFrames { frame_count_max: self.space.limits().frame_count_max });
+            return Err(PagerError::Full);
         }
         let frame = self.frames.allocate();
         // SAFETY: The frame was just allocated, so nothing else refers to it, and the writer is borrowed

@@ -192,12 +192,12 @@ pub enum PagerError {
         /// The maximum number of pages.
         page_count_max: u32,
     },
-    /// A page cannot be loaded because all frames are in use.
-    #[error("cannot load an index page: all {frame_count_max} page frames are in use")]
-    OutOfFrames {
-        /// The maximum number of frames.
-        frame_count_max: u32,
-    },
+    /// The index has used up the slots or the frames that its [`Limits`] allow.
+    #[error(
+        "the index has filled the address space that is reserved for it; raise the address space limit \
+         (ulimit -v, LimitAS=) if there is one, start the member again, and delete keys or compact"
+    )]
+    Full,
     /// The operating system could not provide memory or address space. The value is its error message.
     #[error("cannot allocate memory for the index: {0}")]
     Memory(String),
@@ -211,7 +211,7 @@ impl PagerError {
             PagerError::Corrupt { .. } => true,
             PagerError::Format { .. }
             | PagerError::TooLarge { .. }
-            | PagerError::OutOfFrames { .. }
+            | PagerError::Full
             | PagerError::Memory(_) => false,
         }
     }

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use super::PagerError;
 use super::alloc::SlotAllocator;
 use super::arena::{FrameArena, Prefault, Prefaulted};
 use super::checkpoint::Checkpoint;
@@ -30,6 +31,10 @@ const RECLAIM_STEP_MAX: usize = 4096;
 /// Each call to `trim_memory` reduces the estimated checkpoint size by one part in this many, which halves it
 /// in about 90 calls.
 const ESTIMATE_DECAY_DIVISOR: u32 = 128;
+
+/// One part in this many of the pages is kept for the work between two calls to [`Writer::check_capacity`].
+/// That is 4,096 pages with the smallest address space in which the server starts.
+const CAPACITY_RESERVE_DIVISOR: u32 = 32;
 
 /// The single writer of the index's pages. It runs on the replica thread.
 ///
@@ -188,9 +193,20 @@ impl Writer {
 
     /// Returns the number of pages that can still be allocated before slots or frames run out.
     ///
-    /// Allocating more than this panics, so admission control must keep a reserve.
+    /// Allocating more than this panics, so callers use [`Writer::check_capacity`] to keep a reserve.
     pub fn available_pages(&self) -> u32 {
         self.slots.available().min(self.frames.available())
+    }
+
+    /// Checks that enough pages are left for another bounded step of changes to the tree.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PagerError::Full`] if only the reserve is left.
+    pub fn check_capacity(&self) -> Result<(), PagerError> {
+        let limits = self.space.limits();
+        let reserve = limits.page_count_max.min(limits.frame_count_max) / CAPACITY_RESERVE_DIVISOR;
+        if self.available_pages() > reserve { Ok(()) } else { Err(PagerError::Full) }
     }
 
     /// Starts a checkpoint of the newest published version. `payload` is stored with it and is returned by

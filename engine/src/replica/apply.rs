@@ -204,6 +204,7 @@ impl Replica {
     pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut budget = self.config.apply_budget;
         while self.can_apply() && budget.0 > 0 {
+            self.store.pages().check_capacity().map_err(Fatal::Index)?;
             let was_partly_applied = self.applies.current.is_some();
             let Replica { applies, store, cluster, raft, loader, config, .. } = self;
             match applies.apply_first(&mut budget, store, &mut cluster.active_conf, raft, &config.versions)? {

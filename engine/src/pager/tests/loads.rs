@@ -87,6 +87,18 @@ fn slot_is_not_reused_while_it_is_being_loaded() {
 }
 
 #[test]
+fn full_index_is_reported_before_an_allocation_fails() {
+    let mut disk = MemDisk::default();
+    let mut writer = open_toy(&mut disk).writer;
+    while writer.check_capacity().is_ok() {
+        writer.allocate();
+    }
+    assert_eq!(writer.available_pages(), 32);
+    let error = writer.check_capacity().unwrap_err();
+    assert!(!error.is_damage() && error.to_string().contains("ulimit -v"), "{error}");
+}
+
+#[test]
 fn idle_store_prefaults_only_a_few_chunks() {
     let mut disk = MemDisk::default();
     let mut writer = open_toy(&mut disk).writer;
