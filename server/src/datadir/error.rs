@@ -43,6 +43,12 @@ pub enum DataDirError {
          it away"
     )]
     NotADirectory(PathBuf),
+    /// `--wal-dir` is at or below the given path, where Kontiki keeps the file that stops etcd.
+    #[error(
+        "--wal-dir cannot be in {0}, because Kontiki keeps a file with that name so that etcd does not start \
+         on its data; set --wal-dir to any other directory"
+    )]
+    WalInGuard(PathBuf),
     /// There is no member, but the WAL directory in the second field holds segments.
     #[error(
         "WAL directory {1} holds the WAL of a member, but {0} holds no member; to keep the data, mount or \

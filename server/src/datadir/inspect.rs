@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{self, Path};
 
 use super::{
     DataDirError, GUARD, IDENTITY, IDENTITY_NEW, INDEX, Identity, KNOWN_NAMES, MEMBER, RESTORING, has_wal,
@@ -72,6 +72,11 @@ pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<()
     let snap = member.join(GUARD);
     if snap.is_dir() && !list(&snap)?.is_empty() {
         return Err(DataDirError::Etcd(snap));
+    }
+    if let (Some(Ok(wal)), Ok(guard)) = (wal_dir.map(path::absolute), path::absolute(&snap))
+        && wal.starts_with(guard)
+    {
+        return Err(DataDirError::WalInGuard(snap));
     }
     for dir in [member.join(ETCD_WAL).as_path()].into_iter().chain(wal_dir) {
         if list(dir)?.iter().any(|name| is_etcd_segment(name)) {

@@ -167,6 +167,15 @@ fn missing_wal_is_rejected_without_creating_anything() {
 }
 
 #[test]
+fn wal_directory_in_place_of_the_guard_is_rejected() {
+    let (_parent, path) = dir();
+    for wal in ["member/snap", "member/snap/wal"] {
+        let error = inspect(&path, Some(&path.join(wal))).unwrap_err();
+        assert!(matches!(error, DataDirError::WalInGuard(_)), "{error}");
+    }
+}
+
+#[test]
 fn two_members_cannot_share_a_wal_directory() {
     let (_parent, path) = dir();
     let (other, wal) = (path.with_file_name("other"), path.with_file_name("wal"));
