@@ -111,7 +111,10 @@ pub fn identity_for_restore(config: &Config) -> Result<Identity, StartupError> {
 /// Implements [`bootstrap`] on top of `io`, and converts an error to the log messages that report it.
 fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), StartupError> {
     create_or_join(config, io).map_err(|error| match error {
-        BootstrapError::EtcdCluster(_) => StartupError::own(error.to_string()),
+        BootstrapError::EtcdCluster(_)
+        | BootstrapError::Membership { error: MembershipError::LocalMemberMissing(_), .. } => {
+            StartupError::own(error.to_string())
+        }
         _ => StartupError::start(hints(config, &error), error.to_string()),
     })
 }

@@ -138,6 +138,10 @@ fn validate_and_build(
     support::log_ineffective(&values, &mut deferred_logs);
     match build(&values, log, host, &mut deferred_logs) {
         Ok(config) => Ok(Config { deferred_logs, ..config }),
+        // etcd reports this error under a message of its own.
+        Err(error @ ConfigError::ZeroCertValidity) => {
+            Err(StartupError { deferred_logs, ..StartupError::own(error.to_string()) })
+        }
         Err(error) => Err(StartupError::start(deferred_logs, error.to_string())),
     }
 }

@@ -180,6 +180,12 @@ fn startup_errors_match_etcd() {
 }
 
 #[test]
+fn zero_certificate_validity_is_not_a_discovery_failure() {
+    let line = "--peer-auto-tls --listen-peer-urls=https://127.0.0.1:2 --self-signed-cert-validity=0";
+    assert_eq!(failure(line).error_log.msg, "failed to start");
+}
+
+#[test]
 fn unsupported_flags_that_are_unsafe_to_ignore_are_rejected() {
     for (line, flag) in [("--auth-token=none", "--auth-token=none"), ("--discovery=http://a", "--discovery")]
     {
