@@ -271,6 +271,18 @@ fn damage_in_several_files_is_listed_by_file() {
 }
 
 #[test]
+fn voters_are_known_although_the_index_is_damaged() {
+    let (mut disk, _) = killed_member();
+    let len = disk.content(FileName::Index).unwrap().len() as u64;
+    for page_start in (0..len).step_by(4096) {
+        disk.flip_bit(FileName::Index, page_start + 45, 0);
+    }
+    let report = run_verify(&mut disk);
+    assert_eq!(report.severity(), Some(Severity::StoreDamage), "{report:?}");
+    assert_eq!(report.voters, Some(wal::recover::Voters::Single), "{report:?}");
+}
+
+#[test]
 fn corrupt_wal_is_exported_only_if_the_loss_is_accepted() {
     let (mut disk, (revision, _)) = killed_member();
     flip_value(&mut disk, 70, |file| matches!(file, FileName::Wal(_)));

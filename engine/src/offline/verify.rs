@@ -412,7 +412,9 @@ impl Verifier<'_, '_> {
     /// together.
     fn check_startup(&mut self, config: Config, nonce: u64, now: Instant) {
         self.progress("checking that the member can start", 0, 0);
-        self.report.voters = open::find_voters(&config, &mut self.disk).ok();
+        self.report.voters = open::find_voters(&config, &mut self.disk)
+            .ok()
+            .or_else(|| open::find_voters_without_index(&config, &mut self.disk));
         let identity = wal::Identity { cluster: config.cluster, member: config.member };
         let is_explained = self.report.severity() > Some(Severity::Tolerated);
         let replica = match open::open(config, &mut self.disk, None, nonce, now) {

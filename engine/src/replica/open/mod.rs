@@ -59,6 +59,7 @@ use crate::types::LeaseId;
 use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use crate::wal::{self, EntryId, Recovered};
 
+pub(crate) use repair::find_voters_without_index;
 pub use repair::open_or_repair;
 
 /// The reason why a data directory cannot be opened. Each message is meant for the operator.

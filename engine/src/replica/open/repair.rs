@@ -81,6 +81,19 @@ fn install_replacement(
 /// Recovers the WAL without relying on the index. Returns `None` if the member cannot be repaired, because
 /// there is no other voter or no WAL that holds its vote.
 fn recover_for_repair(config: &Config, disk: &mut dyn Disk) -> Result<Option<Recovered>, Error> {
+    let recovered = recover_without_index(config, disk)?;
+    let has_other_voters = super::newest_voters(config, &recovered, None)? == Voters::Multiple;
+    Ok((has_other_voters && (!recovered.fresh || config.has_lost_data)).then_some(recovered))
+}
+
+/// Returns whether there are other voters, as [`open_or_repair`] decides it when the index is damaged.
+/// Returns `None` if the WAL is unreadable or has never been written.
+pub(crate) fn find_voters_without_index(config: &Config, disk: &mut dyn Disk) -> Option<Voters> {
+    let recovered = recover_without_index(config, disk).ok().filter(|recovered| !recovered.fresh)?;
+    super::newest_voters(config, &recovered, None).ok()
+}
+
+fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     // If the checkpoint's applied entry is still readable, corruption of the WAL before it does no harm.
     let payload = pager::read_checkpoint_payload(disk).ok().flatten();
@@ -91,8 +104,7 @@ fn recover_for_repair(config: &Config, disk: &mut dyn Disk) -> Result<Option<Rec
     if config.has_lost_data {
         recovered.mark_unknown_loss();
     }
-    let has_other_voters = super::newest_voters(config, &recovered, None)? == Voters::Multiple;
-    Ok((has_other_voters && (!recovered.fresh || config.has_lost_data)).then_some(recovered))
+    Ok(recovered)
 }
 
 fn open_quarantined(
