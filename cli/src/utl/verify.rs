@@ -41,8 +41,19 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     if report.omitted_problems > 0 {
         lines.push(format!("The same files have {} more problems.", report.omitted_problems));
     }
-    lines.push(next_step(&report, member, dirs));
-    Ok(ToolReport { text: lines.join("\n") + "\n", is_damaged: !report.problems.is_empty() })
+    let is_refounded = dir.is_refounded();
+    lines.push(if is_refounded {
+        format!(
+            "This member lost its data and founded a new cluster, but its old cluster still exists. Do not \
+             recover from this directory. To rejoin the old cluster, run:\n  mv -T {0} {0}.refounded\n\
+             Then start the member with --initial-cluster-state=existing and all members in \
+             --initial-cluster.",
+            dir.path().display()
+        )
+    } else {
+        next_step(&report, member, dirs)
+    });
+    Ok(ToolReport { text: lines.join("\n") + "\n", is_damaged: is_refounded || !report.problems.is_empty() })
 }
 
 /// Returns the verdict and the next command to run.

@@ -101,6 +101,12 @@ fn refounded_first_member_stops(binary: &Binary) -> Result<(), Failure> {
     expect_refounded_exit(&mut cluster, 0)?;
     (1..3).try_for_each(|index| cluster.pause(index, false))?;
 
+    let data_dir = cluster.members()[0].dir().join("data").display().to_string();
+    let exit = binary.run(&["utl", "verify", &data_dir], HANG_TIMEOUT)?;
+    ensure(!exit.status.success() && exit.output.iter().any(|line| line.contains(REFOUNDED)), || {
+        format!("utl verify did not report the new cluster: {:?}", exit.output)
+    })?;
+
     // These are the steps that its message gives.
     wipe(&mut cluster, 0)?;
     cluster.set_initial_cluster(0, "existing");
