@@ -2,6 +2,7 @@
 //!
 //! The checks are in `engine::offline::verify`.
 
+use std::path::PathBuf;
 use std::time::Instant;
 
 use engine::disk::DiskError;
@@ -14,6 +15,10 @@ use super::member::{DirArgs, StoppedMember, progress_printer};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VerifyError {
+    #[error(
+        "{0} is a file, not a data directory; to check a snapshot, run `kontiki utl snapshot status {0}`"
+    )]
+    NotADirectory(PathBuf),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
@@ -21,6 +26,9 @@ pub(crate) enum VerifyError {
 }
 
 pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
+    if dirs.data_dir.is_file() {
+        return Err(VerifyError::NotADirectory(dirs.data_dir.clone()));
+    }
     let StoppedMember { dir, mut disk, config, nonce } = StoppedMember::open(dirs)?;
     let (member, cluster) = (config.member, config.cluster);
     let report = verify(config, &mut disk, nonce, Instant::now(), &mut progress_printer())?;
@@ -90,5 +98,21 @@ fn next_step(report: &VerifyReport, member: u64, dirs: &DirArgs) -> String {
             "The data directory is damaged. If no other member is intact, restore a backup:\n{restore}\n\
              Otherwise replace this member with a new one, starting with:\n  etcdctl member remove {member:x}"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_file_is_referred_to_the_status_command() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error =
+            run(&DirArgs { data_dir: file.path().to_owned(), wal_dir: None }).unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("`kontiki utl snapshot status {}`", file.path().display())),
+            "{error}"
+        );
     }
 }
