@@ -77,6 +77,9 @@ pub(crate) const UNKNOWN_PROTOCOL: &str = "unknown protocol";
 /// Rejection reason: a message from another member could not be decoded.
 pub(crate) const MALFORMED_PEER_MESSAGE: &str = "malformed peer message";
 
+/// Rejection reason: a peer has another cluster ID.
+pub(crate) const OTHER_CLUSTER: &str = "the peer belongs to another cluster";
+
 /// Rejection reason: a peer has this cluster's ID, but its log is unrelated.
 pub(crate) const OTHER_FOUNDING: &str = "the peer belongs to another founding of the cluster";
 
@@ -117,6 +120,11 @@ fn remedy(reason: &str) -> &'static str {
              so many connections"
         }
         UNKNOWN_PROTOCOL => "check that the client is not using TLS on a plaintext port, or another protocol",
+        OTHER_CLUSTER => {
+            "compare the two members with `etcdctl member list`; if this member lost its data and founded a \
+             new cluster, stop it, move its data directory away, and start it with \
+             --initial-cluster-state=existing and all members in --initial-cluster; otherwise stop the peer"
+        }
         OTHER_FOUNDING => {
             "two clusters have the same ID; compare them with `etcdctl endpoint status`, then stop the \
              members whose data you do not need and move their data directories away"

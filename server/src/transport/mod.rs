@@ -39,7 +39,7 @@ use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane};
 use crate::runtime::{Runtime, Stream, reset_affinity};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
-use crate::telemetry::rate_limit::{OTHER_FOUNDING, RejectionLog};
+use crate::telemetry::rate_limit::{OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
 use crate::tls::TlsConnector;
 use crate::version;
 use dns_cache::DnsCache;
@@ -223,6 +223,8 @@ impl<P: PeerSink> Transport<P> {
         if let Err(reason) = self.validate_hello(&hello) {
             if matches!(reason, HandshakeError::Founding { .. }) {
                 self.receiver.rejections.record(OTHER_FOUNDING, remote);
+            } else if matches!(reason, HandshakeError::Cluster { .. }) {
+                self.receiver.rejections.record(OTHER_CLUSTER, remote);
             }
             return conn.reply(HelloResponse::Rejected { reason }).await;
         }

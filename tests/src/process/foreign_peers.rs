@@ -35,7 +35,7 @@ const PUTS: usize = 20;
 const EMPTY_CONNECTIONS: usize = 200;
 /// The number of log messages about rejected connections that a member may write in a minute: one for each
 /// kind of error.
-const LOG_LINES_MAX: usize = 3;
+const LOG_LINES_MAX: usize = 4;
 
 /// The result codes in the response to a handshake.
 const WELCOME: u8 = 0;
@@ -83,6 +83,10 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     let (after, expected) = (write_through_all(&cluster)?, revision + (MEMBERS * PUTS) as i64);
     ensure(after == expected, || format!("the revision is {after} and should be {expected}"))?;
     check_members(&mut cluster, after)?;
+    let log = cluster.members()[0].log();
+    ensure(log.iter().any(|line| line.contains("the peer belongs to another cluster")), || {
+        format!("the handshake from another cluster was not logged: {log:#?}")
+    })?;
     Ok(format!(
         "{handshakes} handshakes, {EMPTY_CONNECTIONS} empty connections per port, {} intact and {count} \
          corrupted replays",
