@@ -66,9 +66,9 @@ impl RepairKind {
                  follow the disaster recovery guide"
             }
             RepairKind::Wal => {
-                "The repair needs a leader, which the intact members must elect. Run `etcdctl endpoint \
-                 status --cluster`, and start the members that are down. If no majority is intact, follow \
-                 the disaster recovery guide"
+                "The repair needs a leader, which the intact members must elect. Start the members that are \
+                 down. If most members log this message, stop them all, run `kontiki utl verify` on each \
+                 data directory, and follow the disaster recovery guide"
             }
         }
     }
