@@ -271,7 +271,7 @@ pub(super) fn open_with_policy(
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
     // deleted or created before this point.
     store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
-    warnings.extend(remove_short_reserve(disk, config.reserve_bytes)?);
+    remove_short_reserve(disk, config.reserve_bytes)?;
     let state = RestoredState { recovered, raft, conf_index, store, loader, leases };
     Ok(OpenedReplica { warnings, discarded, ..start(config, disk, state, nonce, now)? })
 }
@@ -344,15 +344,14 @@ fn start(
 }
 
 /// Deletes the reserve file if it has fewer than `expected` bytes, so that the replica creates it again.
-/// Returns a warning in that case.
-fn remove_short_reserve(disk: &mut dyn Disk, expected: u64) -> Result<Option<String>, Error> {
+/// This needs no warning, because any restart can interrupt the writing of that file.
+fn remove_short_reserve(disk: &mut dyn Disk, expected: u64) -> Result<(), Error> {
     let disk_error = |error| Error::History(history::HistoryError::Disk(error));
-    let mut files = disk.list().map_err(disk_error)?.into_iter();
-    let Some((file, len)) = files.find(|&(file, len)| file == FileName::Reserve && len < expected) else {
-        return Ok(None);
-    };
-    disk.run(Op::Remove { file }).map_err(disk_error)?;
-    Ok(Some(format!("the {file} file has only {len} of its {expected} bytes, and is created again")))
+    if disk.list().map_err(disk_error)?.iter().any(|&(file, len)| file == FileName::Reserve && len < expected)
+    {
+        disk.run(Op::Remove { file: FileName::Reserve }).map_err(disk_error)?;
+    }
+    Ok(())
 }
 
 /// Reads the WAL of a member whose checkpoint has the configuration `members`.

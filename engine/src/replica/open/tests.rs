@@ -126,7 +126,7 @@ fn short_reserve_is_created_again() {
     let (config, mut disk, now) = started_member();
     disk.put(FileName::Reserve, Vec::new());
     let opened = open(config, &mut disk, None, 1 << 41, now).unwrap();
-    assert!(opened.warnings[0].contains("reserve file has only 0"), "{:?}", opened.warnings);
+    assert!(opened.warnings.is_empty(), "{:?}", opened.warnings);
     assert!(disk.content(FileName::Reserve).is_none());
 }
 
