@@ -160,6 +160,10 @@ impl FileDisk {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty()),
             outcome => outcome,
         };
+        let outcome = outcome.map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => truncated(),
+            _ => error,
+        });
         outcome.map_err(|error| {
             let op = Op::Read { file, offset, len, min_len: len };
             DiskError::from_read(format!("{op} in data directory {}", self.root.display()), &error)
@@ -186,7 +190,7 @@ impl FileDisk {
                 let handle = self.handle(*file)?;
                 // Check the length before allocating, because it may have been decoded from corrupt data.
                 if offset.saturating_add(*len as u64) > handle.file.metadata()?.len() {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
+                    return Err(truncated());
                 }
                 let mut bytes = BytesMut::zeroed(*len);
                 handle.file.read_exact_at(&mut bytes, *offset)?;
@@ -329,6 +333,11 @@ impl Disk for FileDisk {
 
 fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// Returns the error for a read beyond the end of a file.
+fn truncated() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the file is shorter than expected")
 }
 
 #[cfg(test)]
