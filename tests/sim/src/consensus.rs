@@ -47,7 +47,7 @@ pub struct ConsensusChecker {
     /// For each node and term, the highest acknowledged index that counts towards a quorum. Acknowledgements
     /// from a member that is recovering from WAL corruption do not count.
     counted: BTreeMap<(usize, Term), LogIndex>,
-    /// For each member that was wiped or rolled back, the entries of `counted` at that moment.
+    /// For each member that has lost entries, the entries of `counted` at that moment.
     counted_before_loss: BTreeMap<(MemberId, Term), LogIndex>,
     /// The nodes that were rolled back and have not replied to a leader since. They may not know of their
     /// loss.
@@ -62,10 +62,17 @@ impl ConsensusChecker {
         self.leaders.len() as u64
     }
 
-    /// Records that the disk of `node` was wiped or rolled back.
-    pub fn on_data_loss(&mut self, node: usize) {
+    /// Records that `node` may have lost entries. Its acknowledgements of them may still be in the network,
+    /// and the leader is right to count those.
+    pub fn on_entries_lost(&mut self, node: usize) {
         let counted = self.counted.range((node, Term(0))..(node + 1, Term(0)));
         self.counted_before_loss.extend(counted.map(|((_, term), index)| ((id_of(node), *term), *index)));
+    }
+
+    /// Records that `node` may have lost entries and votes, because its disk was wiped or rolled back, or a
+    /// WAL file was lost.
+    pub fn on_data_loss(&mut self, node: usize) {
+        self.on_entries_lost(node);
         // No other member need know of an election that the node started and did not win. The node may vote
         // again in that term, because its candidacy has ended with its data.
         let votes = &mut self.nodes.entry(node).or_default().votes;

@@ -88,6 +88,7 @@ impl World {
             let Some(location) = bit_rot::pick_bit(self, Region::Wal, index) else { return };
             if !bit_rot::is_in_unprotected_tail(self.disk_mut(), location.0, location.1) {
                 self.nodes[self.selected].disk_state.corruption = Corruption::Wal;
+                self.consensus.on_entries_lost(self.selected);
                 return self.flip(location);
             }
         }
@@ -110,6 +111,7 @@ impl World {
         self.trace.record(format_args!("{now} node {id} {file} {loss:?}\n"));
         if in_wal {
             node.disk_state.corruption = Corruption::Wal;
+            self.consensus.on_data_loss(id);
         } else {
             node.store_damage = StoreDamage::Latent;
         }
