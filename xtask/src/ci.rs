@@ -45,7 +45,8 @@ const CI_DAMAGE_CELLS: &str = "single/missing,follower/wal-active,leader/flipped
 
 /// One seeded bug of each kind. Finding them shows that the simulator's checkers work.
 const SEEDED_BUGS: &str = "AckBeforeSync,ForgetCompaction,SplitRevoke,SplitRevision,FreeVisibleVersion,\
-                           ReadAtFollower,CountMinority";
+                           ReadAtFollower,CountMinority,IgnoreLostSegment,RecoverWithoutReports,\
+                           IgnoreLostEntries,RepairDropsEntries";
 
 /// Runs the CI checks and stops at the first failure. With `full`, includes the checks that need Go.
 pub fn run(full: bool) -> bool {
@@ -97,6 +98,7 @@ fn rust_checks() -> Vec<Step> {
         build_programs(),
         built("sim", &["--seeds", "200..600"]),
         built("sim", &["--disk-faults", "0..60"]),
+        built("sim", &["--recovery", "0..300"]),
     ]
 }
 
