@@ -127,7 +127,7 @@ impl Member {
             match task.advance(&self.replica.view(), &mut Budget(u32::MAX)) {
                 Ok(Progress::Done(hash)) => return (hash.revision, hash.hash),
                 Ok(Progress::More) => {}
-                Err(miss) => drop(self.replica.fetch(&miss, CallId(2)).unwrap()),
+                Err(miss) => self.replica.fetch(&miss, CallId(2)).unwrap(),
             }
             self.run_once();
         }

@@ -154,7 +154,7 @@ impl TestCluster {
 
     fn start(&mut self, id: u64, versions: VersionSupport) -> Result<(), open::Error> {
         self.kill(id);
-        let (config, disk) = (self.config(id, versions), self.disks.entry(id).or_insert_with(MemDisk::new));
+        let (config, disk) = (self.config(id, versions), self.disks.entry(id).or_default());
         let opened = open::open(config, disk, None, self.starts << 40, self.now)?;
         self.running.insert(id, opened.replica);
         Ok(())
