@@ -75,8 +75,8 @@ impl Machine {
         let forward = |case: &Case| format!(",hostfwd=tcp:127.0.0.1:{0}-:{0}", case.port);
         let forwards: String = cases.iter().map(forward).collect();
         let mut qemu = Command::new("qemu-system-x86_64");
-        // One thread emulates all CPUs. That leaves the host's other CPUs to the clients, and lets the guest
-        // boot on a busy host with fewer CPUs than it has itself.
+        // One thread emulates all CPUs. That leaves the host's other CPUs to the clients, and lets the
+        // machine boot on a busy host that has fewer CPUs than the machine.
         qemu.current_dir(dir)
             .args(["-accel", "tcg,thread=single", "-machine", "q35", "-cpu", "Westmere", "-m", "2048"])
             .args(["-smp", &CPUS.to_string(), "-nodefaults", "-no-reboot", "-display", "none"])
