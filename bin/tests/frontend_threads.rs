@@ -82,6 +82,22 @@ impl Server {
         connection.read_to_string(&mut response).unwrap();
         response
     }
+
+    /// Sends the head and the body of a `POST` request in separate writes, and returns the response.
+    fn http_post(&self, path: &str, body: &str) -> String {
+        let mut connection = TcpStream::connect(&self.address).unwrap();
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
+        connection.write_all(head.as_bytes()).unwrap();
+        // A server that responds without reading the body may reset the connection afterwards. The response
+        // must have arrived by then, which the caller checks.
+        let mut response = Vec::new();
+        let _ = connection.write_all(body.as_bytes());
+        let _ = connection.read_to_end(&mut response);
+        String::from_utf8(response).unwrap()
+    }
 }
 
 #[test]
@@ -128,4 +144,32 @@ fn connections_are_spread_over_the_frontend_threads() {
         matches!(ticks[..], [.., second, first] if first >= 16 && second * 8 >= first)
     });
     assert!(is_spread, "one frontend thread did nearly all the work; CPU ticks per thread: {ticks:?}");
+}
+
+/// Regression test: a response that was sent before the request body had been read was often lost between the
+/// threads.
+#[test]
+fn response_arrives_even_if_the_request_body_is_not_read() {
+    let server = Server::start();
+    for (path, status) in [("/missing", 404), ("/version", 405), ("/health", 405)].repeat(200) {
+        let response = server.http_post(path, r#"{"key":"YQ=="}"#);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {response:?}");
+    }
+}
+
+#[test]
+fn http_endpoints_on_frontend_threads_report_the_current_state_of_the_replica() {
+    let server = Server::start();
+    for revision in 2..10 {
+        let put = server.http_post("/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#);
+        assert!(put.contains(&format!(r#""revision":"{revision}""#)), "{put}");
+        let range = server.http_post("/v3/kv/range", r#"{"key":"YQ=="}"#);
+        assert!(range.contains(&format!(r#""mod_revision":"{revision}""#)), "{range}");
+        let metrics = server.http_get("/metrics");
+        assert!(metrics.contains(&format!("etcd_debugging_mvcc_current_revision {revision}\n")), "{metrics}");
+    }
+    assert!(server.http_get("/readyz?verbose").contains("[+]linearizable_read ok"));
+    server.http_post("/v3/maintenance/alarm", r#"{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}"#);
+    let health = server.http_get("/health");
+    assert!(health.contains("ALARM NOSPACE"), "{health}");
 }

@@ -25,10 +25,14 @@ use crate::grpc::{HttpRequest, Status};
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
 
-/// The server behind the HTTP endpoints. It extends [`Probe`] with linearizable reads and the JSON gateway.
-pub trait HttpBackend: Probe {
+/// The server behind the HTTP endpoints. It provides a [`Probe`], linearizable reads and the JSON gateway.
+pub trait HttpBackend {
     /// The environment in which the JSON gateway runs.
     type Host: Host;
+
+    /// Returns the state of the server for one request to `path`, or `None` if the server is stopping. This
+    /// may wait for another thread.
+    fn probe(&self, path: &str) -> impl Future<Output = Option<impl Probe>>;
 
     /// Performs a linearizable read, subject to the server's request timeout.
     ///
@@ -183,9 +187,12 @@ pub async fn call_gateway_http2<H: Host>(
 /// Handles a request that is not for the gateway, performing a linearizable read if the endpoint needs one.
 /// Used for both HTTP/1.1 and HTTP/2.
 pub async fn call_endpoint(request: &Request<'_>, port: &Port, backend: &impl HttpBackend) -> Response {
-    let response = match port.respond(request, backend) {
-        Reply::Done(response) => response,
-        Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, backend),
+    let response = match backend.probe(request.path).await {
+        None => Response::text(503, &ApiError::Stopped.to_string()),
+        Some(probe) => match port.respond(request, &probe) {
+            Reply::Done(response) => response,
+            Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
+        },
     };
     backend.on_response(request.path, response.status);
     response
@@ -314,6 +321,10 @@ mod tests {
 
         fn host(&self) -> NoGateway {
             NoGateway
+        }
+
+        async fn probe(&self, _: &str) -> Option<impl Probe> {
+            Some(self.clone())
         }
 
         async fn linearizable_read(&self) -> Result<(), ApiError> {

@@ -62,7 +62,7 @@ pub(crate) async fn accept<H: ConnectionHandler>(
 /// # Errors
 ///
 /// Returns socket errors and protocol violations by the client.
-pub(crate) async fn serve_stream<H: ConnectionHandler>(
+async fn serve_stream<H: ConnectionHandler>(
     handler: Rc<H>,
     mut stream: Stream,
     remote: Option<SocketAddr>,

@@ -14,8 +14,7 @@ use super::connections::Connections;
 use super::http1::Http1Deadline;
 use crate::runtime::Stream;
 
-/// Serves the traffic that is not gRPC. The replica thread serves it itself, and a frontend thread forwards
-/// most of it to the replica thread.
+/// Serves the traffic that is not gRPC, on the thread that accepted the connection.
 pub(crate) trait ConnectionHandler: 'static {
     /// The thread's access to the data.
     type Store: StoreHandle;

@@ -141,9 +141,9 @@ impl Http1Deadline {
 
 /// A stream that reports its reads and writes to an [`Http1Deadline`].
 #[derive(Debug)]
-pub(crate) struct TimedStream<S> {
-    pub stream: S,
-    pub deadline: Rc<Http1Deadline>,
+struct TimedStream<S> {
+    stream: S,
+    deadline: Rc<Http1Deadline>,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {

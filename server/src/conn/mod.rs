@@ -22,7 +22,7 @@ mod slow_start;
 mod socket;
 mod table;
 
-pub(crate) use accept::{accept, serve_stream};
+pub(crate) use accept::accept;
 pub(crate) use balancer::AcceptBalancer;
 pub(crate) use connections::Connections;
 pub(crate) use handler::{ConnectionHandler, SniffedConn};

@@ -8,12 +8,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use net::grpc::{CallId, HttpRequest};
-use net::http::endpoints::{Port, Response};
+use net::http::endpoints::{Port, Request, Response};
 use net::http::gateway::{GatewayResponse, JsonStream};
 use net::http::serve;
 use net::service::ConnId;
 
 use super::gateway::GatewayHost;
+use super::probes::{HealthProbes, ReplicaQueries};
 use crate::conn::ConnectionHandler;
 use crate::context::ThreadContext;
 
@@ -26,15 +27,14 @@ const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// How often a paused response checks whether it may continue.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Responds to `request`, which arrived on `conn`. Requests for the JSON gateway are served through `host`,
-/// and all others by `fallback`.
-pub(crate) async fn serve_http2_request<H: ConnectionHandler>(
-    host: &GatewayHost<H>,
+/// Responds to `request`, which arrived on `conn`, from the JSON gateway or from the other `endpoints`.
+pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
+    endpoints: &HealthProbes<H>,
     conn: ConnId,
     port: &Port,
     mut request: HttpRequest,
-    fallback: impl AsyncFnOnce(&HttpRequest) -> Response,
 ) {
+    let host = &endpoints.host;
     let context = &*host.handler.connections().context;
     let body = std::mem::take(&mut request.body);
     let mut call =
@@ -55,7 +55,7 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler>(
             return stream_response(context, conn, request.call, head, lines).await;
         }
         Some(GatewayResponse::Complete(response)) => response,
-        None => fallback(&request).await,
+        None => serve::call_endpoint(&Request::from_http2(&request), port, endpoints).await,
     };
     context.state.borrow_mut().dispatcher.send_http_response(conn, &request, &response, &http_date());
     context.wake();

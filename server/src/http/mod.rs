@@ -10,4 +10,4 @@ mod probes;
 
 pub(crate) use gateway::{Gateway, GatewayHost};
 pub(crate) use http2::serve_http2_request;
-pub(crate) use probes::HealthProbes;
+pub(crate) use probes::{HealthProbes, ReplicaQueries};

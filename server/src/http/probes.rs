@@ -1,9 +1,8 @@
 //! Supplies the data for `/health`, `/livez`, `/readyz`, `/metrics` and the other informational endpoints.
 //!
-//! The endpoints always run on the replica thread. They see the replica only through its `ReplicaStatus`,
-//! and through the linearizable read that some health checks make.
-
-use std::rc::Rc;
+//! The endpoints run on the thread that accepted the connection. They see the replica only through
+//! [`ReplicaQueries`]: one `ReplicaStatus` for each request, and the linearizable read that some health checks
+//! make.
 
 use engine::error::ApiError;
 use engine::request::AlarmKind;
@@ -12,14 +11,26 @@ use net::http::serve;
 
 use super::gateway::GatewayHost;
 use crate::conn::ConnectionHandler;
-use crate::tasks::{InternalCalls, ReplicaMonitor};
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::ReplicaStatus;
 use crate::version;
+
+/// The queries that the HTTP endpoints of a thread make to the replica thread.
+pub(crate) trait ReplicaQueries {
+    /// Returns the current status of the replica, or `None` if the replica thread has stopped. With
+    /// `update_metrics`, the replica thread also brings its part of the metrics registry up to date.
+    async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus>;
+
+    /// Waits until a linearizable read could be served.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that a client's read would get, such as a timeout when there is no quorum.
+    async fn linearizable_read(&self) -> Result<(), ApiError>;
+}
 
 /// The server as the HTTP endpoints see it.
 pub(crate) struct HealthProbes<H> {
-    pub monitor: Rc<ReplicaMonitor>,
-    pub calls: Rc<InternalCalls>,
     /// Serves the JSON gateway requests of an HTTP/1 connection.
     pub host: GatewayHost<H>,
 }
@@ -30,22 +41,27 @@ impl<H: ConnectionHandler> HealthProbes<H> {
     }
 }
 
-impl<H: ConnectionHandler> Probe for HealthProbes<H> {
+/// The state of the server from which one request is answered.
+struct StatusProbe<'a, H> {
+    server: &'a HealthProbes<H>,
+    status: ReplicaStatus,
+}
+
+impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
     fn alarms(&self) -> Vec<AlarmKind> {
-        self.monitor.status().alarms.into_iter().map(|(_, kind)| kind).collect()
+        self.status.alarms.iter().map(|(_, kind)| *kind).collect()
     }
 
     fn has_leader(&self) -> bool {
-        self.monitor.status().has_leader
+        self.status.has_leader
     }
 
     fn is_learner(&self) -> bool {
-        self.monitor.status().is_learner
+        self.status.is_learner
     }
 
     fn serializable_read(&self) -> Result<(), ApiError> {
-        // This check runs on a thread that serves reads, so reaching this point shows that they are being
-        // served.
+        // This thread serves reads, and the replica thread has just provided its status, so both are running.
         Ok(())
     }
 
@@ -58,17 +74,16 @@ impl<H: ConnectionHandler> Probe for HealthProbes<H> {
     }
 
     fn cluster(&self) -> Cluster {
-        let status = self.monitor.status();
-        Cluster { id: status.cluster_id, members: status.members }
+        Cluster { id: self.status.cluster_id, members: self.status.members.clone() }
     }
 
     fn metrics(&self) -> String {
-        let (status, context) = (self.monitor.status(), &self.host.handler.connections().context);
-        context.metrics.scrape(&status, &context.state.borrow().dispatcher)
+        let context = &self.server.host.handler.connections().context;
+        context.metrics.scrape(&context.state.borrow().dispatcher)
     }
 
     fn on_checked(&self, kind: &'static str, name: &'static str, passed: bool) {
-        let metrics = self.registry();
+        let metrics = self.server.registry();
         metrics.healthcheck.with_label_values(&[name, kind]).set(f64::from(u8::from(passed)));
         let status = if passed { "success" } else { "error" };
         metrics.healthchecks.with_label_values(&[name, status, kind]).inc();
@@ -80,7 +95,7 @@ impl<H: ConnectionHandler> Probe for HealthProbes<H> {
     }
 }
 
-impl<H: ConnectionHandler> serve::HttpBackend for HealthProbes<H> {
+impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<H> {
     type Host = GatewayHost<H>;
 
     fn gateway_len_max(&self) -> Option<usize> {
@@ -91,8 +106,13 @@ impl<H: ConnectionHandler> serve::HttpBackend for HealthProbes<H> {
         self.host.clone()
     }
 
+    async fn probe(&self, path: &str) -> Option<impl Probe> {
+        let status = self.host.handler.status(path == "/metrics").await?;
+        Some(StatusProbe { server: self, status })
+    }
+
     async fn linearizable_read(&self) -> Result<(), ApiError> {
-        self.calls.linearizable_read().await
+        self.host.handler.linearizable_read().await
     }
 
     fn on_response(&self, path: &str, status: u16) {

@@ -1,17 +1,15 @@
 //! Forwards work from a frontend thread to the replica thread.
 //!
-//! There are three paths, one for each variant of [`Forwarded`]:
+//! There are two paths:
 //!
 //! - gRPC calls that need the replica, such as writes, travel over a *channel*. A channel is an HTTP/2
 //!   connection on a Unix socket pair, on which the frontend's dispatcher acts as one client on behalf of all
 //!   of its own.
-//! - An HTTP/1 connection is proxied byte for byte through a socket pair of its own.
-//! - A non-gRPC HTTP request that arrived over HTTP/2 is sent through a queue.
+//! - The HTTP endpoints request the replica's status or a read index through a queue.
 
 use std::cell::{Cell, RefCell};
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -19,33 +17,27 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
+use engine::error::ApiError;
 use engine::replica::view::ReadView;
 use futures_io::{AsyncRead, AsyncWrite};
-use futures_lite::io::split;
-use futures_lite::{AsyncReadExt, AsyncWriteExt, future};
 use net::dial::OutboundSocket;
-use net::grpc::HttpRequest;
-use net::http::endpoints::{Port, Response};
 use net::service::{ChannelId, Dispatcher};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::frontend_handles::FrontendSignals;
-use crate::conn::SniffedConn;
-use crate::conn::http1::TimedStream;
 use crate::context::ThreadContext;
+use crate::http::ReplicaQueries;
 use crate::runtime::{Runtime, Stream};
+use crate::telemetry::status::ReplicaStatus;
 
-/// Buffer size for each direction of a proxied connection.
-const PROXY_BUFFER_BYTES: usize = 16 << 10;
-
-/// A connection or request that a frontend thread hands to the replica thread.
+/// A channel or a query that a frontend thread hands to the replica thread.
 pub(super) enum Forwarded {
     /// The server end of a new channel.
     Channel(UnixStream),
-    /// The server end of a proxied HTTP/1 connection. `remote` and `port` describe the original connection.
-    Connection { stream: UnixStream, remote: Option<SocketAddr>, port: Port },
-    /// A non-gRPC HTTP request that arrived over HTTP/2.
-    Request { request: HttpRequest, port: Port, respond_to: oneshot::Sender<Response> },
+    /// A call of [`ReplicaQueries::status`].
+    Status { update_metrics: bool, respond_to: oneshot::Sender<Option<ReplicaStatus>> },
+    /// A call of [`ReplicaQueries::linearizable_read`].
+    ReadIndex { respond_to: oneshot::Sender<Result<(), ApiError>> },
 }
 
 /// A frontend thread's handle to the replica thread.
@@ -79,67 +71,29 @@ impl ReplicaHandle {
         self.wake.notify_one();
     }
 
-    /// Has the replica thread respond to `request`. The response is a 503 if that thread is shutting down.
-    pub async fn forward_request(&self, request: &HttpRequest, port: &Port) -> Response {
+    /// Sends the query that `build` returns and waits for its result. Returns `None` if the replica thread has
+    /// stopped.
+    async fn query<T>(&self, build: impl FnOnce(oneshot::Sender<T>) -> Forwarded) -> Option<T> {
         let (respond_to, response) = oneshot::channel();
-        let sent = self.forwarded.send(Forwarded::Request {
-            request: request.clone(),
-            port: port.clone(),
-            respond_to,
-        });
-        match (sent, response.await) {
-            (Ok(()), Ok(response)) => response,
-            _ => Response { status: 503, headers: Vec::new(), body: String::new() },
-        }
+        self.forwarded.send(build(respond_to)).ok()?;
+        response.await.ok()
     }
 
-    /// Proxies an HTTP/1 connection to the replica thread, until that thread closes it or it times out.
-    pub async fn proxy_connection(&self, runtime: Runtime, conn: SniffedConn) -> io::Result<()> {
-        let SniffedConn { stream, remote, port, head, deadline, .. } = conn;
-        // Only the replica thread parses the requests, so it enforces their timeouts. This thread can only
-        // detect a client that stops reading, which is the rule for streamed responses.
-        deadline.update(|timer| timer.on_streaming(Instant::now()));
-        let mut upstream =
-            self.connect(runtime, |stream| Forwarded::Connection { stream, remote, port: (*port).clone() })?;
-        upstream.send(&head).await?;
-        let client = TimedStream { stream, deadline: Rc::clone(&deadline) };
-        deadline.timeout(proxy(client, upstream)).await.transpose()?;
-        Ok(())
-    }
-
-    /// Creates a socket pair, sends one end to the replica thread wrapped by `wrap`, and returns the other.
-    fn connect(&self, runtime: Runtime, wrap: impl FnOnce(UnixStream) -> Forwarded) -> io::Result<Stream> {
+    /// Creates the socket pair of a channel, sends one end to the replica thread, and returns the other.
+    fn connect(&self, runtime: Runtime) -> io::Result<Stream> {
         let (client_end, server_end) = UnixStream::pair()?;
-        self.forwarded.send(wrap(server_end)).map_err(io::Error::other)?;
+        self.forwarded.send(Forwarded::Channel(server_end)).map_err(io::Error::other)?;
         runtime.dial(OutboundSocket::from_unix(client_end)?)
     }
 }
 
-/// Copies data in both directions until `upstream` closes or an error occurs.
-async fn proxy(client: TimedStream<Stream>, upstream: Stream) -> io::Result<()> {
-    let ((client_reader, client_writer), (upstream_reader, upstream_writer)) =
-        (split(client), split(upstream));
-    let requests = async {
-        copy_and_close(client_reader, upstream_writer).await?;
-        // A client that has finished sending may still be waiting for its response.
-        pending().await
-    };
-    future::or(requests, copy_and_close(upstream_reader, client_writer)).await
-}
+impl ReplicaQueries for ReplicaHandle {
+    async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus> {
+        self.query(|respond_to| Forwarded::Status { update_metrics, respond_to }).await?
+    }
 
-/// Copies `from` to `to` until the end of the stream, then closes `to` for writing.
-///
-/// Unlike `futures_lite::io::copy`, this flushes after every write. A TLS stream would otherwise hold back
-/// the data.
-async fn copy_and_close(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let mut buffer = vec![0; PROXY_BUFFER_BYTES];
-    loop {
-        let len = from.read(&mut buffer).await?;
-        if len == 0 {
-            return to.close().await;
-        }
-        to.write_all(&buffer[..len]).await?;
-        to.flush().await?;
+    async fn linearizable_read(&self) -> Result<(), ApiError> {
+        self.query(|respond_to| Forwarded::ReadIndex { respond_to }).await.unwrap_or(Err(ApiError::Stopped))
     }
 }
 
@@ -166,7 +120,7 @@ impl ForwardChannels {
 
     /// Opens the channel that `dispatcher` uses for new calls. Exits the process on failure.
     pub fn open_channel(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
-        let stream = self.replica.connect(self.context.runtime, Forwarded::Channel).unwrap_or_else(|error| {
+        let stream = self.replica.connect(self.context.runtime).unwrap_or_else(|error| {
             self.context
                 .log
                 .fatal("frontend thread cannot connect to the replica thread", &[("error", &error)])

@@ -1,31 +1,26 @@
 //! How the replica thread and the frontend threads handle traffic that is not gRPC.
 //!
-//! | traffic | replica thread | frontend thread |
-//! |---|---|---|
-//! | peer connection | passed to the transport | does not occur |
-//! | HTTP/1 connection | served | proxied to the replica thread |
-//! | JSON gateway request over HTTP/2 | served | served |
-//! | other HTTP request over HTTP/2 | served | forwarded to the replica thread |
+//! Every thread serves the HTTP requests of the connections that it has accepted. The threads differ only in
+//! how they reach the replica (see [`ReplicaQueries`]), and in that peers connect to the replica thread alone.
 
 use std::io;
 use std::rc::Rc;
 use std::time::Instant;
 
+use engine::error::ApiError;
 use engine::replica::Replica;
 use engine::replica::view::ReadView;
-use net::dial::OutboundSocket;
 use net::grpc::HttpRequest;
-use net::http::endpoints::{Port, Request, Response};
-use net::http::serve;
+use net::http::endpoints::Port;
 use net::http::sniff::Protocol;
 use net::service::{ConnId, ConnKind};
 
 use super::forward::{Forwarded, ReplicaHandle};
 use super::peers::ReplicaTransport;
 use crate::conn::{self, AcceptBalancer, ConnectionHandler, Connections, SniffedConn, http1};
-use crate::http::{Gateway, GatewayHost, HealthProbes, serve_http2_request};
+use crate::http::{Gateway, GatewayHost, HealthProbes, ReplicaQueries, serve_http2_request};
 use crate::tasks::{InternalCalls, ReplicaMonitor};
-use crate::telemetry::rate_limit::TOO_MANY_CONNECTIONS;
+use crate::telemetry::status::ReplicaStatus;
 
 /// Serves the connections of the replica thread.
 pub(crate) struct ReplicaHandler {
@@ -38,32 +33,36 @@ pub(crate) struct ReplicaHandler {
 
 impl ReplicaHandler {
     fn probes(self: &Rc<Self>) -> HealthProbes<ReplicaHandler> {
-        HealthProbes {
-            monitor: Rc::clone(&self.monitor),
-            calls: Rc::clone(&self.internal_calls),
-            host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone() },
-        }
+        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone() } }
     }
 
-    /// Responds to an HTTP request that is not for the JSON gateway.
-    async fn respond(self: &Rc<Self>, request: &HttpRequest, port: &Port) -> Response {
-        serve::call_endpoint(&Request::from_http2(request), port, &self.probes()).await
-    }
-
-    /// Serves a connection or request from a frontend thread.
+    /// Serves a channel or a query from a frontend thread.
     pub(super) async fn serve_forwarded(self: Rc<Self>, forwarded: Forwarded) -> io::Result<()> {
+        // Sending a result fails only if the frontend thread is no longer waiting for it.
         match forwarded {
-            Forwarded::Channel(stream) => conn::serve_internal(self, stream, ConnKind::Internal).await,
-            Forwarded::Connection { stream, remote, port } => {
-                let stream = self.connections.context.runtime.dial(OutboundSocket::from_unix(stream)?)?;
-                conn::serve_stream(self, stream, remote, Rc::new(port)).await
+            Forwarded::Channel(stream) => conn::serve_internal(self, stream, ConnKind::Internal).await?,
+            Forwarded::Status { update_metrics, respond_to } => {
+                let _ = respond_to.send(self.status(update_metrics).await);
             }
-            Forwarded::Request { request, port, respond_to } => {
-                // Sending fails only if the frontend thread is no longer waiting for the response.
-                let _ = respond_to.send(self.respond(&request, &port).await);
-                Ok(())
+            Forwarded::ReadIndex { respond_to } => {
+                let _ = respond_to.send(self.linearizable_read().await);
             }
         }
+        Ok(())
+    }
+}
+
+impl ReplicaQueries for ReplicaHandler {
+    async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus> {
+        let (status, context) = (self.monitor.status(), &self.connections.context);
+        if update_metrics {
+            context.metrics.report_replica(&status, &context.state.borrow().dispatcher);
+        }
+        Some(status)
+    }
+
+    async fn linearizable_read(&self) -> Result<(), ApiError> {
+        self.internal_calls.linearizable_read().await
     }
 }
 
@@ -85,9 +84,7 @@ impl ConnectionHandler for ReplicaHandler {
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        let host = GatewayHost { handler: Rc::clone(&self), gateway: self.gateway.clone() };
-        serve_http2_request(&host, conn, &port, request, async |request| self.respond(request, &port).await)
-            .await;
+        serve_http2_request(&self.probes(), conn, &port, request).await;
     }
 }
 
@@ -97,6 +94,22 @@ pub(super) struct FrontendHandler {
     pub gateway: Gateway,
     pub balancer: AcceptBalancer,
     pub replica: ReplicaHandle,
+}
+
+impl FrontendHandler {
+    fn probes(self: &Rc<Self>) -> HealthProbes<FrontendHandler> {
+        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone() } }
+    }
+}
+
+impl ReplicaQueries for FrontendHandler {
+    async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus> {
+        self.replica.status(update_metrics).await
+    }
+
+    async fn linearizable_read(&self) -> Result<(), ApiError> {
+        self.replica.linearizable_read().await
+    }
 }
 
 impl ConnectionHandler for FrontendHandler {
@@ -112,18 +125,11 @@ impl ConnectionHandler for FrontendHandler {
     }
 
     async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
-        let context = &self.connections.context;
-        // The proxy needs two more file descriptors, for its socket pair.
-        let Some(_permits) = self.connections.limit.try_acquire_pair() else {
-            context.rejections.record(TOO_MANY_CONNECTIONS, conn.remote);
-            return Ok(());
-        };
-        self.replica.proxy_connection(context.runtime, conn).await
+        // Frontend threads have only client ports, so the connection is not from a peer.
+        http1::serve(conn.stream, conn.head, conn.deadline, &conn.port, &self.probes()).await
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        let host = GatewayHost { handler: Rc::clone(&self), gateway: self.gateway.clone() };
-        let forward = async |request: &HttpRequest| self.replica.forward_request(request, &port).await;
-        serve_http2_request(&host, conn, &port, request, forward).await;
+        serve_http2_request(&self.probes(), conn, &port, request).await;
     }
 }

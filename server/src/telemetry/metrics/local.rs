@@ -143,13 +143,25 @@ impl ThreadMetrics {
         self.peers.flush();
     }
 
-    /// Returns the body of a `/metrics` response. Only the replica thread may call this.
-    pub fn scrape(&self, status: &ReplicaStatus, dispatcher: &Dispatcher) -> String {
+    /// Updates the registry with `status` and with the counts of this thread, in preparation for a scrape on
+    /// any thread. Only the replica thread may call this.
+    pub fn report_replica(&self, status: &ReplicaStatus, dispatcher: &Dispatcher) {
         self.flush(dispatcher);
+        let _guard = self.shared.lock();
         self.set_alarms(&status.alarms);
         self.shared.set_replica_status(status);
-        self.shared.set_process_stats(&ProcessStats::read());
-        // Scrapes are served one at a time, so this is the only one.
+    }
+
+    /// Returns the body of a `/metrics` response. The replica is described as of the latest call of
+    /// [`ThreadMetrics::report_replica`].
+    pub fn scrape(&self, dispatcher: &Dispatcher) -> String {
+        self.flush(dispatcher);
+        let process = ProcessStats::read();
+        {
+            let _guard = self.shared.lock();
+            self.shared.set_process_stats(&process);
+        }
+        // The registry is read by one scrape at a time.
         self.shared.scrapes_in_flight.set(1.0);
         self.shared.render()
     }

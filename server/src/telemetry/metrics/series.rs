@@ -44,7 +44,7 @@ impl OptionalGauge {
 pub(crate) struct OptionalCounter(pub(super) CounterVec);
 
 impl OptionalCounter {
-    /// Replaces the total. This is not atomic, so only the thread that serves scrapes may call it.
+    /// Replaces the total. This is not atomic, so the caller must hold the registry's lock.
     pub(super) fn set_or_omit(&self, total: Option<f64>) {
         self.0.reset();
         if let Some(total) = total {
