@@ -6,7 +6,7 @@
 //! rule that this crate does no I/O.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{BorrowedFd, FromRawFd, IntoRawFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -88,6 +88,19 @@ impl Listener {
     /// Returns an error if the file descriptor cannot be duplicated.
     pub fn try_clone(&self) -> io::Result<Listener> {
         self.0.try_clone().map(Listener)
+    }
+
+    /// Makes a TCP socket and all its duplicates refuse new connections. Pending and later calls of `accept`
+    /// fail with `InvalidInput`. Connections that have been accepted stay open.
+    ///
+    /// Closing the socket is not a substitute, because it keeps listening for as long as another thread or an
+    /// io_uring operation refers to it.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the socket has already stopped listening.
+    pub fn stop_listening(&self) -> io::Result<()> {
+        self.0.shutdown(Shutdown::Read)
     }
 
     /// Returns the bound address, including the port that the kernel chose if port 0 was requested.

@@ -1,7 +1,9 @@
 //! Starts real server processes with extreme flag values and under the limits of unusual hosts.
 //!
 //! In every case the server must either serve or refuse with a message. It must never panic or hang.
+//! `shutdown` uses the same harness to check how a server stops.
 
 mod flags;
 mod hosts;
 mod process;
+mod shutdown;

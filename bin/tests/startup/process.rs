@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use client::{Client, Endpoint, block_on};
 use net::pb::etcdserverpb::PutRequest;
+use rustix::process::{Pid, Signal, kill_process};
 
 pub const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
 
@@ -17,7 +18,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// A server that is ready for clients.
 pub struct Server {
     process: Child,
-    address: String,
+    /// The address of the first client listener.
+    pub address: String,
     lines: Receiver<String>,
     /// The log up to the moment at which the server became ready.
     pub log: String,
@@ -73,6 +75,17 @@ impl Server {
         let is_refusal = matches!(status.code(), Some(1 | 2)) && !server.log.contains("panicked");
         assert!(is_refusal, "{flags:?}: the server ended with {status}:\n{}", server.log);
         Err(std::mem::take(&mut server.log))
+    }
+
+    /// Sends SIGTERM to the server.
+    pub fn terminate(&self) {
+        kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
+    }
+
+    /// Waits for a log line that contains `text`, and returns the lines before it.
+    pub fn read_log_until(&self, text: &str) -> Vec<String> {
+        let next = || self.lines.recv_timeout(HANG_TIMEOUT).expect("the server logs the expected line");
+        std::iter::repeat_with(next).take_while(|line| !line.contains(text)).collect()
     }
 
     /// Writes a key over gRPC.

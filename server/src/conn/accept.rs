@@ -18,8 +18,8 @@ use crate::tls::TlsAcceptor;
 /// Delay after a failed `accept`. Without it, a persistent error would keep the thread busy.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts connections on `listener` until the process exits, and spawns a task for each. `acceptor` performs
-/// the TLS handshake if the port uses TLS.
+/// Accepts connections on `listener` until it stops listening, and spawns a task for each. `acceptor`
+/// performs the TLS handshake if the port uses TLS.
 pub(crate) async fn accept<H: ConnectionHandler>(
     handler: Rc<H>,
     listener: Listener,
@@ -31,6 +31,7 @@ pub(crate) async fn accept<H: ConnectionHandler>(
     loop {
         handler.wait_to_accept().await;
         match listener.accept().await {
+            // This connection was established just before the listener stopped.
             Ok(stream) if context.is_draining.get() => drop(stream),
             Ok(stream) => {
                 let remote = stream.peer_addr();
@@ -48,6 +49,8 @@ pub(crate) async fn accept<H: ConnectionHandler>(
                     drop(permit);
                 });
             }
+            // The listener has stopped because the server is shutting down.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
             Err(error) => {
                 context.log.warn("failed to accept a client connection", &[("error", &error.to_string())]);
                 context.runtime.sleep(ACCEPT_RETRY_DELAY).await;

@@ -30,17 +30,24 @@ pub(super) struct ListenAddress {
 pub(super) struct BoundListener {
     pub address: ListenAddress,
     pub listener: Listener,
-    /// The socket's file, if it is a Unix socket.
-    pub socket_file: Option<SocketFile>,
+    pub guard: ListenGuard,
 }
 
-/// Deletes the file of a Unix socket when it is dropped.
-pub(super) struct SocketFile(PathBuf);
+/// Makes new connections to a listener fail when it is dropped, whichever threads accept on that listener.
+pub(super) enum ListenGuard {
+    /// A duplicate of a TCP socket, which stops listening.
+    Tcp(Listener),
+    /// The file of a Unix socket, which is deleted.
+    Unix(PathBuf),
+}
 
-impl Drop for SocketFile {
+impl Drop for ListenGuard {
     fn drop(&mut self) {
-        // The file may already be gone.
-        let _ = std::fs::remove_file(&self.0);
+        // The file may already be gone. After any other error, the listener ends with the process.
+        let _ = match self {
+            ListenGuard::Tcp(listener) => listener.stop_listening(),
+            ListenGuard::Unix(path) => std::fs::remove_file(path),
+        };
     }
 }
 
@@ -50,24 +57,25 @@ pub(super) fn bind(urls: &[Url], config: &Config) -> Result<Vec<BoundListener>, 
 }
 
 fn bind_one(url: &Url, config: &Config) -> Result<BoundListener, RunError> {
-    let (address, listener, socket_file) = match url.scheme() {
+    let (address, listener, guard) = match url.scheme() {
         Scheme::Http | Scheme::Https => {
             let address = resolve(url)?;
             let listener = bind_with_retry(|| Listener::bind(address, config.socket.reuse_port))
                 .map_err(|error| bind_error("tcp", address.to_string(), &error))?;
-            (listener.local_address().unwrap_or(address).to_string(), listener, None)
+            let guard = ListenGuard::Tcp(listener.try_clone().map_err(RunError::Listener)?);
+            (listener.local_address().unwrap_or(address).to_string(), listener, guard)
         }
         Scheme::Unix | Scheme::Unixs => {
             let path = PathBuf::from(url.address());
             let listener = bind_with_retry(|| Listener::bind_unix(&path))
                 .map_err(|error| bind_error("unix", url.address().to_owned(), &error))?;
-            (url.address().to_owned(), listener, Some(SocketFile(path)))
+            (url.address().to_owned(), listener, ListenGuard::Unix(path))
         }
     };
     Ok(BoundListener {
         address: ListenAddress { address, is_tls: url.scheme().is_secure() },
         listener,
-        socket_file,
+        guard,
     })
 }
 

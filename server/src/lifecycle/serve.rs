@@ -13,7 +13,7 @@ use net::jwt::Jwt;
 use tuning::probe::limits::{DescriptorBudget, open_files};
 
 use super::error::RunError;
-use super::listeners::{BoundListener, ListenAddress, SocketFile};
+use super::listeners::{BoundListener, ListenAddress, ListenGuard};
 use super::reexec::reexec;
 use super::settings::{dispatcher_config, gateway_request_bytes_max, http_access, transport_config};
 use super::shutdown::{self, ExitReason};
@@ -101,7 +101,7 @@ pub(super) async fn serve(
     );
 
     // Join the cluster. The corruption check needs the peers, and must pass before clients are served.
-    let mut ports = Ports { replica: Rc::clone(&replica), socket_files: Vec::new() };
+    let mut ports = Ports { replica: Rc::clone(&replica), guards: Vec::new() };
     for peer in ports.accept(listeners.peer, &peer_acceptor, |_| Port::Peer)? {
         log.info("serving peer traffic", &[("address", &peer.address)]);
     }
@@ -137,7 +137,7 @@ pub(super) async fn serve(
     {
         log.warn("cannot record that this member must stay stopped", &[("error", &error.to_string())]);
     }
-    shutdown::shut_down(&replica, reason, config).await;
+    shutdown::shut_down(&replica, reason, ports.guards, config).await;
     Ok(reason)
 }
 
@@ -184,8 +184,8 @@ impl ThreadTemplate<'_> {
 /// Hands bound listeners to the threads that accept on them.
 struct Ports {
     replica: Rc<ReplicaThread>,
-    /// The files of Unix sockets, which are deleted when this value is dropped.
-    socket_files: Vec<SocketFile>,
+    /// The listeners refuse new connections once these are dropped.
+    guards: Vec<ListenGuard>,
 }
 
 impl Ports {
@@ -200,8 +200,8 @@ impl Ports {
     ) -> Result<Vec<ListenAddress>, RunError> {
         let runtime = self.replica.context().runtime;
         let mut addresses = Vec::new();
-        for BoundListener { address, listener, socket_file } in listeners {
-            self.socket_files.extend(socket_file);
+        for BoundListener { address, listener, guard } in listeners {
+            self.guards.push(guard);
             let listener = runtime.listen(listener).map_err(RunError::Listener)?;
             let acceptor = if address.is_tls { tls_acceptor.clone() } else { TlsAcceptor::plain() };
             let (replica, port) = (Rc::clone(&self.replica), Rc::new(port(address.is_tls)));
@@ -228,8 +228,8 @@ impl Ports {
     ) -> Result<Vec<ListenAddress>, RunError> {
         let mut addresses = Vec::new();
         let mut per_thread: Vec<Vec<_>> = (0..count).map(|_| Vec::new()).collect();
-        for BoundListener { address, listener, socket_file } in listeners {
-            self.socket_files.extend(socket_file);
+        for BoundListener { address, listener, guard } in listeners {
+            self.guards.push(guard);
             for listeners in &mut per_thread {
                 listeners.push((listener.try_clone().map_err(RunError::Listener)?, port(address.is_tls)));
             }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use engine::replica::handshake::StopReason;
 
+use super::listeners::ListenGuard;
 use super::signals::{Signal, Signals};
 use super::systemd;
 use crate::config::Config;
@@ -65,7 +66,7 @@ pub(super) async fn wait_for_exit_reason(thread: &ReplicaThread, signals: &Signa
 
 /// Logs `reason` and stops the member. After a received snapshot, nothing is drained or written, because the
 /// snapshot replaces the member's state.
-pub(super) async fn shut_down(thread: &ReplicaThread, reason: ExitReason, config: &Config) {
+pub(super) async fn shut_down(thread: &ReplicaThread, reason: ExitReason, listeners: Vec<ListenGuard>, config: &Config) {
     let log = &thread.context().log;
     match reason {
         ExitReason::SnapshotReceived => {
@@ -91,6 +92,8 @@ pub(super) async fn shut_down(thread: &ReplicaThread, reason: ExitReason, config
             thread.context().runtime.sleep(REMOVAL_GRACE_PERIOD).await;
         }
     }
+    // A proxy can safely retry a refused connection elsewhere, but not one that was accepted and then reset.
+    drop(listeners);
     systemd::report(log, systemd::ServiceState::Stopping);
     log.info(
         "closing etcd server",
