@@ -15,12 +15,8 @@ use crate::h2::abuse::WRITE_STALL_TIME_MAX;
 
 /// Time allowed for a new connection to send enough bytes to identify its protocol.
 pub const SNIFF_TIME_MAX: Duration = Duration::from_secs(10);
-/// Time allowed for the request line and headers, measured from their first byte. It is deliberately shorter
-/// than the idle timeout, so that a slow sender cannot hold a connection for long.
+/// Time allowed for the request line and headers, measured from their first byte.
 pub const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
-/// Maximum idle time between requests. It matches etcd's, because metrics scrapers keep their connections
-/// open.
-pub const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Time allowed for a response to start, and then between successive writes. It is longer than any
 /// linearizable read can take.
 pub const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -30,7 +26,7 @@ pub const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
 pub struct Http1Timer {
     state: State,
     since: Instant,
-    /// Whether the last write would have blocked.
+    /// Whether the last write or flush would have blocked.
     blocked: bool,
 }
 
@@ -38,6 +34,8 @@ pub struct Http1Timer {
 enum State {
     /// The protocol has not been detected yet.
     Unknown,
+    /// The connection is between two requests. As in etcd, there is no timeout, because clients keep their
+    /// connections in pools. TCP keep-alive detects a client that has vanished.
     Idle,
     Head,
     /// The request body is being read. Writing `100 Continue` in this state does not start the response.
@@ -71,10 +69,11 @@ impl Http1Timer {
         self.state = State::Head;
     }
 
-    /// Records that the server is trying to read. If a response has been written without blocking, the
-    /// connection becomes idle.
-    pub fn on_reading(&mut self, now: Instant) {
-        if self.state == (State::Response { started: true }) && !self.blocked {
+    /// Records an attempt to flush. `blocked` is true if some of the output is still buffered. Otherwise a
+    /// response that has been written is complete, and the connection becomes idle.
+    pub fn on_flushed(&mut self, now: Instant, blocked: bool) {
+        self.blocked = blocked;
+        if self.state == (State::Response { started: true }) && !blocked {
             self.enter(State::Idle, now);
         }
     }
@@ -107,6 +106,7 @@ impl Http1Timer {
         self.blocked = blocked;
         match self.state {
             State::Body => {}
+            State::Idle => self.enter(State::Response { started: true }, now),
             _ if blocked => {}
             State::Streaming => self.enter(State::Streaming, now),
             _ => self.enter(State::Response { started: true }, now),
@@ -118,15 +118,14 @@ impl Http1Timer {
         self.enter(State::Streaming, now);
     }
 
-    /// Returns the name of the timeout that has expired, if any. It is either [`IDLE`] or a limit name that
+    /// Returns the name of the timeout that has expired, if any. It is a limit name that
     /// [`abuse::remedy`](crate::h2::abuse::remedy) knows.
     pub fn expired(&self, now: Instant) -> Option<&'static str> {
         let (max, name) = match self.state {
             State::Unknown => (SNIFF_TIME_MAX, "handshake timeout"),
-            State::Idle => (IDLE_TIME_MAX, IDLE),
             State::Head => (HEAD_TIME_MAX, "header timeout"),
             State::Body => (RESPONSE_TIME_MAX, "header timeout"),
-            State::Call => return None,
+            State::Idle | State::Call => return None,
             State::Streaming if !self.blocked => return None,
             State::Streaming => (WRITE_STALL_TIME_MAX, "write stalled"),
             State::Response { .. } => (RESPONSE_TIME_MAX, "write stalled"),
@@ -139,9 +138,6 @@ impl Http1Timer {
         self.since = now;
     }
 }
-
-/// The name of the idle timeout. Closing an idle connection is normal and should not be logged as a problem.
-pub const IDLE: &str = "idle";
 
 #[cfg(test)]
 mod tests {
@@ -168,7 +164,7 @@ mod tests {
         const DETECTED: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, _| timer.on_http1_detected());
         const REQUEST: (u64, fn(&mut Http1Timer, Instant)) = (9, |timer, now| timer.on_request(now));
         const SENT: (u64, fn(&mut Http1Timer, Instant)) = (50, |timer, now| timer.on_sent(now, false));
-        const READING: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, now| timer.on_reading(now));
+        const FLUSHED: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, now| timer.on_flushed(now, false));
         const BYTE: (u64, fn(&mut Http1Timer, Instant)) = (9, |timer, now| timer.on_received(now));
         check(&[], 9, None);
         check(&[], 10, Some("handshake timeout"));
@@ -176,23 +172,25 @@ mod tests {
         check(&[DETECTED, REQUEST, (9, |timer, now| timer.on_call(now))], 100_000, None);
         // curl waits for `100 Continue` before it sends a large body.
         const BODY: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, now| timer.on_body(now));
-        check(&[DETECTED, REQUEST, BODY, SENT, READING], 9, None);
-        check(&[DETECTED, REQUEST, BODY, SENT, READING], 10, Some("header timeout"));
+        check(&[DETECTED, REQUEST, BODY, SENT, FLUSHED], 9, None);
+        check(&[DETECTED, REQUEST, BODY, SENT, FLUSHED], 10, Some("header timeout"));
         // Receiving more header bytes does not extend the header timeout.
         check(&[DETECTED, BYTE], 1, Some("header timeout"));
         check(&[DETECTED, REQUEST], 59, None);
         check(&[DETECTED, REQUEST], 60, Some("write stalled"));
         check(&[DETECTED, REQUEST, SENT, SENT, SENT], 59, None);
         check(
-            &[DETECTED, REQUEST, SENT, (0, |timer, now| timer.on_sent(now, true)), READING],
+            &[DETECTED, REQUEST, SENT, (0, |timer, now| timer.on_flushed(now, true))],
             60,
             Some("write stalled"),
         );
-        check(&[DETECTED, REQUEST, SENT, READING], 299, None);
-        check(&[DETECTED, REQUEST, SENT, READING], 300, Some(IDLE));
-        check(&[DETECTED, REQUEST, SENT, READING, BYTE], 10, Some("header timeout"));
-        // A read before the response has started does not make the connection idle.
-        check(&[DETECTED, REQUEST, READING], 60, Some("write stalled"));
+        const BLOCKED: (u64, TimerEvent) = (0, |timer, now| timer.on_sent(now, true));
+        check(&[DETECTED, REQUEST, SENT, BLOCKED], 60, Some("write stalled"));
+        check(&[DETECTED, REQUEST, SENT, FLUSHED, BLOCKED], 60, Some("write stalled"));
+        check(&[DETECTED, REQUEST, SENT, FLUSHED], 100_000, None);
+        check(&[DETECTED, REQUEST, SENT, FLUSHED, BYTE], 10, Some("header timeout"));
+        // A flush before the response has started does not make the connection idle.
+        check(&[DETECTED, REQUEST, FLUSHED], 60, Some("write stalled"));
     }
 
     #[test]

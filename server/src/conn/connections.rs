@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
 use engine::replica::view::StoreHandle;
-use net::http::timeouts;
 use net::service::ConnKind;
 
 use super::flush::Flusher;
@@ -121,11 +120,7 @@ impl<S: StoreHandle> Connections<S> {
             self.context.wake();
         }
         drop((state, table));
-        self.http1_timeouts.expire(now, |reason, remote| {
-            if reason != timeouts::IDLE {
-                rejections.record(reason, remote);
-            }
-        });
+        self.http1_timeouts.expire(now, |reason, remote| rejections.record(reason, remote));
     }
 
     /// Returns whether all calls on all HTTP/2 connections have finished. Used during shutdown.

@@ -154,7 +154,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
     ) -> Poll<io::Result<usize>> {
         // Forget an earlier end of stream. The read below finds it again.
         self.deadline.parked_reader.take();
-        self.deadline.update(|timer| timer.on_reading(Instant::now()));
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if matches!(read, Poll::Ready(Ok(0))) && self.deadline.park_reader_at_eof(context) {
             return Poll::Pending;
@@ -183,7 +182,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        self.deadline.update(|timer| timer.on_flushed(Instant::now(), flushed.is_pending()));
+        flushed
     }
 
     fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -213,6 +214,20 @@ mod tests {
             }
         }
         assert_eq!(reasons, ["handshake timeout"]);
+    }
+
+    /// Regression test: hyper does not read again after a response until more input arrives, so an idle
+    /// connection was closed as if its response had stalled.
+    #[test]
+    fn connection_stays_open_once_its_response_is_flushed() {
+        let (now, mut context) = (Instant::now(), Context::from_waker(Waker::noop()));
+        let timeouts = Http1Timeouts::default();
+        let deadline = timeouts.register(now, None);
+        let mut stream = TimedStream { stream: Vec::new(), deadline: Rc::clone(&deadline) };
+        deadline.update(|timer| timer.on_request(now));
+        assert!(Pin::new(&mut stream).poll_write(&mut context, b"response").is_ready());
+        assert!(Pin::new(&mut stream).poll_flush(&mut context).is_ready());
+        timeouts.expire(now + Duration::from_secs(86_400), |reason, _| panic!("closed with {reason}"));
     }
 
     /// Regression test: a lock was acquired for a client that had disconnected, if the connection had begun

@@ -66,7 +66,12 @@ pub(super) async fn wait_for_exit_reason(thread: &ReplicaThread, signals: &Signa
 
 /// Logs `reason` and stops the member. After a received snapshot, nothing is drained or written, because the
 /// snapshot replaces the member's state.
-pub(super) async fn shut_down(thread: &ReplicaThread, reason: ExitReason, listeners: Vec<ListenGuard>, config: &Config) {
+pub(super) async fn shut_down(
+    thread: &ReplicaThread,
+    reason: ExitReason,
+    listeners: Vec<ListenGuard>,
+    config: &Config,
+) {
     let log = &thread.context().log;
     match reason {
         ExitReason::SnapshotReceived => {
