@@ -17,7 +17,7 @@ use super::cache_miss::CacheLoader;
 use super::cluster::conf_change::ActiveConf;
 use super::view::ReadView;
 use super::{Fatal, Replica, WritableStore, tokens};
-use crate::apply::{ApplyResult, ApplyTask};
+use crate::apply::{ApplyResult, ApplyTask, quota};
 use crate::auth::AuthResponse;
 use crate::command::RequestId;
 use crate::membership::MemberChange;
@@ -272,8 +272,18 @@ impl Replica {
             // No peer needs these entries, and after a crash they are read from the WAL.
             self.raft.compact(LogIndex(published.index));
         }
+        // This member has checked its own requests against its quota, but not those of other members. Writes
+        // that are replayed at startup were checked when they were first applied.
+        let is_over_quota = self.maintenance.quota.is_reached(self.db_size())
+            && published.index > self.applies.replay_end
+            && results.iter().any(|(id, result)| {
+                result.as_ref().is_ok_and(quota::has_added_data) && !self.proposals.is_pending(*id)
+            });
         for (id, result) in results {
             self.deliver(now, id, result);
+        }
+        if is_over_quota {
+            self.raise_no_space_alarm(now);
         }
         self.handle_lost_proposals(published.term);
         if self.store.members().is_removed(self.config.member) {

@@ -90,6 +90,11 @@ impl Proposals {
         self.pending.len()
     }
 
+    /// Returns whether this member admitted request `id` and has not responded to it yet.
+    pub fn is_pending(&self, id: RequestId) -> bool {
+        self.pending.contains_key(&id)
+    }
+
     /// Returns how many admitted writes have timed out or been rejected before they were applied.
     pub fn failed_count(&self) -> u64 {
         self.failed_count

@@ -30,6 +30,11 @@ impl StorageQuota {
         fits
     }
 
+    /// Returns whether a database of `size` bytes has reached the quota.
+    pub fn is_reached(&self, size: u64) -> bool {
+        self.limit_bytes.is_some_and(|limit| size >= limit)
+    }
+
     /// Admits writes that fit again, even if nothing has been freed.
     pub fn on_alarm_disarmed(&mut self) {
         self.exceeded_at_bytes = None;

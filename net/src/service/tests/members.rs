@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use engine::request::AlarmKind;
 use engine::types::Member;
 
 use super::cluster::TestCluster;
 use super::node::{CallError, Node};
-use super::{PUT, RANGE, WINDOW, failure, get, put};
+use super::{ALARM, DELETE, PUT, RANGE, TXN, WINDOW, failure, get, put, put_op};
 use crate::pb::etcdserverpb as pb;
 
 const ADD: &str = "/etcdserverpb.Cluster/MemberAdd";
@@ -241,4 +242,40 @@ fn exceeded_quota_is_reported_without_a_leader() {
         let long = put("a", &"x".repeat(1_200_000));
         assert_eq!(node.call::<pb::PutResponse>(client, PUT, &long).unwrap_err(), full);
     }
+}
+
+#[test]
+fn member_raises_nospace_when_writes_through_another_member_exceed_its_quota() {
+    let member = |id, quota_bytes| {
+        Node::with(|config| {
+            *config = engine::replica::Config::new(7, id, id);
+            config.initial_members = [8, 9].map(|id| Member { id, ..Member::default() }).into();
+            config.quota_bytes = quota_bytes;
+        })
+    };
+    let mut cluster = TestCluster::new(vec![member(8, None), member(9, Some(200_000))]);
+    cluster.run_for(Duration::from_secs(5));
+    let client = cluster.connect(0);
+    let alarms = |cluster: &TestCluster| cluster.nodes[0].replica.store().alarms().collect::<Vec<_>>();
+    while cluster.nodes[1].replica.db_size() < 200_000 {
+        assert_eq!(alarms(&cluster), []);
+        cluster.call::<pb::PutResponse>(0, client, PUT, &put("a", &"x".repeat(10_000))).unwrap();
+    }
+    assert_eq!(alarms(&cluster), [(9, AlarmKind::NoSpace)]);
+    let rejected = cluster.call::<pb::PutResponse>(0, client, PUT, &put("a", ""));
+    assert_eq!(rejected, Err(failure(8, "etcdserver: mvcc: database space exceeded")));
+
+    // After the alarm has been disarmed, only a write that adds data raises it again.
+    let disarm = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Deactivate as i32,
+        member_id: 9,
+        alarm: pb::AlarmType::Nospace as i32,
+    };
+    cluster.call::<pb::AlarmResponse>(0, client, ALARM, &disarm).unwrap();
+    let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
+    cluster.call::<pb::DeleteRangeResponse>(0, client, DELETE, &delete).unwrap();
+    assert_eq!(alarms(&cluster), []);
+    let txn = pb::TxnRequest { success: vec![put_op("a", "")], ..Default::default() };
+    cluster.call::<pb::TxnResponse>(0, client, TXN, &txn).unwrap();
+    assert_eq!(alarms(&cluster), [(9, AlarmKind::NoSpace)]);
 }
