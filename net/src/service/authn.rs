@@ -1,8 +1,8 @@
 //! Authentication: determines which user is making a call.
 //!
 //! When authentication is enabled, a call identifies its user with a token or with the client certificate of
-//! its connection. A token takes precedence. The result is stored in `Dispatcher::caller` until the next call
-//! is handled, and `authz` decides what that user may do.
+//! its connection. A token takes precedence. The result is a [`Caller`], which is passed to the
+//! handler, and `authz` decides what that user may do.
 //!
 //! A simple token contains the index of the Raft entry that created it. If this member has not applied that
 //! entry yet, the call waits for a read index, after which every token that existed when the call arrived is
@@ -32,11 +32,30 @@ pub struct Credentials {
 /// It is honoured only on internal connections. Real tokens contain no space, so they cannot collide with it.
 pub(super) const VERIFIED_USER_PREFIX: &str = "certificate ";
 
+/// The authenticated user of a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// The call has no credentials, or it needs none.
+    Anonymous,
+    /// The user's name, and the auth revision at which the user was authenticated.
+    User(String, u64),
+}
+
+impl Caller {
+    /// Returns the caller in the form that the engine's permission checks take.
+    pub fn principal(&self) -> Principal<'_> {
+        match self {
+            Caller::Anonymous => Principal::Anonymous,
+            Caller::User(name, revision) => Principal::User(name, *revision),
+        }
+    }
+}
+
 /// The outcome of authenticating a call whose credentials were not rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthnResult {
     /// The caller has been determined (it may be anonymous), or the call needs no authentication.
-    Resolved,
+    Resolved(Caller),
     /// The token may have been issued by an entry that this member has not applied yet. The call must wait
     /// for a read index and try again.
     NeedsReadIndex,
@@ -78,7 +97,7 @@ impl Dispatcher {
         }
     }
 
-    /// Authenticates a call. [`Dispatcher::principal`] returns the result until the next call is handled.
+    /// Authenticates a call. The caller is anonymous if the call needs no authentication.
     pub(super) fn authenticate_call(
         &mut self,
         now: Instant,
@@ -86,7 +105,6 @@ impl Dispatcher {
         credentials: &Credentials,
         store: &mut impl ReadStore,
     ) -> Result<AuthnResult, ApiError> {
-        self.caller = None;
         // Clients send their old token when they request a new one, so `Authenticate` must ignore it. Health
         // checks need no credentials.
         let needs_auth = !matches!(
@@ -95,11 +113,11 @@ impl Dispatcher {
         );
         match store.local_auth().is_some_and(|auth| auth.enabled && needs_auth) {
             true => self.resolve_principal(now, credentials, store.replica()),
-            false => Ok(AuthnResult::Resolved),
+            false => Ok(AuthnResult::Resolved(Caller::Anonymous)),
         }
     }
 
-    /// Sets `self.caller` from a JWT, a simple token or, if there is no token, the certificate's common name.
+    /// Determines the caller from a JWT, a simple token or, if there is no token, the certificate's common name.
     fn resolve_principal(
         &mut self,
         now: Instant,
@@ -111,8 +129,7 @@ impl Dispatcher {
             None => credentials.common_name.clone(),
             Some(token) if let Some(checker) = &mut self.jwt_checker => {
                 let claims = checker.verify(token, unix_seconds).ok_or(ApiError::InvalidAuthToken)?;
-                self.caller = Some((claims.username.clone(), claims.revision));
-                return Ok(AuthnResult::Resolved);
+                return Ok(AuthnResult::Resolved(Caller::User(claims.username.clone(), claims.revision)));
             }
             Some(token) => match replica.lookup_token(now, token)? {
                 TokenLookup::User(name) => Some(name),
@@ -120,8 +137,7 @@ impl Dispatcher {
             },
         };
         let revision = replica.auth().revision;
-        self.caller = name.map(|name| (name, revision));
-        Ok(AuthnResult::Resolved)
+        Ok(AuthnResult::Resolved(name.map_or(Caller::Anonymous, |name| Caller::User(name, revision))))
     }
 
     /// Authenticates a message of a request stream with the credentials that opened the stream.
@@ -133,15 +149,14 @@ impl Dispatcher {
         now: Instant,
         credentials: &Credentials,
         replica: &mut Replica,
-    ) -> Result<(), ApiError> {
-        self.caller = None;
+    ) -> Result<Caller, ApiError> {
         match self.resolve_principal(now, credentials, replica)? {
-            AuthnResult::Resolved => Ok(()),
+            AuthnResult::Resolved(caller) => Ok(caller),
             AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
         }
     }
 
-    /// Authenticates a call again after it has waited, because other calls have overwritten `self.caller`.
+    /// Authenticates a call again after it has waited, because its token may have been revoked since.
     ///
     /// Every token that existed when the call arrived is known by now, so an unknown token is invalid.
     pub(super) fn reauthenticate_call(
@@ -150,28 +165,26 @@ impl Dispatcher {
         call_key: CallKey,
         method: Method,
         store: &mut impl ReadStore,
-    ) -> Result<(), ApiError> {
-        self.caller = None;
+    ) -> Result<Caller, ApiError> {
         let Some(auth) = store.local_auth() else {
             // This is a frontend thread. Authentication was disabled when the call arrived, or the call would
             // have been forwarded. If it has been enabled since, the call has no authenticated user.
-            return if store.status().auth_enabled { Err(ApiError::UserEmpty) } else { Ok(()) };
+            return if store.status().auth_enabled {
+                Err(ApiError::UserEmpty)
+            } else {
+                Ok(Caller::Anonymous)
+            };
         };
         if !auth.enabled {
-            return Ok(());
+            return Ok(Caller::Anonymous);
         }
-        let Some(connection) = self.conns.get_mut(call_key.conn.0) else { return Ok(()) };
+        let Some(connection) = self.conns.get_mut(call_key.conn.0) else { return Ok(Caller::Anonymous) };
         let (is_internal, common_name) = (connection.is_internal, connection.common_name.as_ref());
         let metadata = connection.server.metadata(call_key.call);
         let credentials = metadata.map(|metadata| Credentials::from_call(is_internal, common_name, metadata));
         match self.authenticate_call(now, method, &credentials.unwrap_or_default(), store)? {
-            AuthnResult::Resolved => Ok(()),
+            AuthnResult::Resolved(caller) => Ok(caller),
             AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
         }
-    }
-
-    /// Returns the user of the call that was authenticated most recently.
-    pub(super) fn principal(&self) -> Principal<'_> {
-        self.caller.as_ref().map_or(Principal::Anonymous, |(name, revision)| Principal::User(name, *revision))
     }
 }

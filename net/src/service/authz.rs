@@ -1,6 +1,6 @@
 //! Authorization: checks whether the authenticated caller may perform a request.
 //!
-//! The checks use the caller that `authn` determined most recently, and they all pass when authentication is
+//! The checks are methods of the [`Caller`] that `authn` determined, and they all pass when authentication is
 //! disabled. Writes are not checked here. They carry the user name into the Raft log and are authorized when
 //! they are applied.
 //!
@@ -15,13 +15,13 @@ use engine::replica::Replica;
 use engine::replica::view::ReadStore;
 use engine::types::LeaseId;
 
-use super::Dispatcher;
+use super::authn::Caller;
 use crate::api::kv::KvRequest;
 use crate::api::route::Method;
 use crate::api::{cluster, lease};
 use crate::concurrency::is_concurrency_method;
 
-impl Dispatcher {
+impl Caller {
     /// Checks that the caller may read every key that a range or a read-only transaction accesses.
     pub(super) fn authorize_read(
         &self,

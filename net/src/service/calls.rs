@@ -3,16 +3,16 @@
 //! A [`CallKey`] identifies a gRPC call within one dispatcher. When a call has to wait for the replica, the
 //! dispatcher stores a [`PendingCall`] that says how to continue it. [`Dispatcher::on_event`] removes that
 //! entry when the replica reports the outcome. The entry can outlive its call, so the code that continues a
-//! call first checks that it is still open.
+//! call first checks that it is still open. Resources belong in the call table (see `table`), which releases
+//! them as soon as the call ends.
 
-use std::collections::BTreeMap;
+use std::time::Instant;
 
 use bytes::Bytes;
 use engine::types::{Member, Revision};
 
-use super::scan::ScanTask;
-use super::{ConnId, Dispatcher};
-use crate::api::auth::OwnedAuthRequest;
+use super::authn::Caller;
+use super::{CallState, ConnId, Dispatcher};
 use crate::api::route::Method;
 use crate::grpc;
 use crate::slot_key::Key;
@@ -25,7 +25,7 @@ pub(super) struct CallKey {
 }
 
 impl CallKey {
-    /// Returns the key of this call in the dispatcher's ordered maps. The connection comes first, so that the
+    /// Returns the key of this call in the call table. The connection comes first, so that the
     /// calls of one connection form a contiguous range.
     pub fn map_key(self) -> (u64, u64) {
         (self.conn.0.to_u64(), self.call.to_u64())
@@ -34,6 +34,16 @@ impl CallKey {
     pub fn from_map_key((conn, call): (u64, u64)) -> CallKey {
         CallKey { conn: ConnId(Key::from_u64(conn)), call: grpc::CallId::from_u64(call) }
     }
+}
+
+/// The call that a handler is serving, and the user on whose behalf it runs.
+///
+/// A context lasts for one step of a call. A call that has waited is authenticated again and gets a new one.
+#[derive(Debug)]
+pub(super) struct CallContext {
+    pub now: Instant,
+    pub call_key: CallKey,
+    pub caller: Caller,
 }
 
 /// A call that waits for an event from the replica or for a password job, and how to continue it.
@@ -49,15 +59,15 @@ pub(super) enum PendingCall {
     MoveLeader(CallKey),
     /// A physical compaction at this revision waits to be applied. It then also waits for reclaim.
     PhysicalCompaction(CallKey, Revision),
-    /// A request waits until it can be retried. Its message is in `Dispatcher::held_requests`.
+    /// A request waits until it can be retried. Its message is in [`CallState::Held`].
     ///
     /// If `from_start` is set, the caller has not been authenticated or authorized yet, and the request is
     /// dispatched as if it had just arrived. Otherwise it only remains to be executed.
     Retry { call_key: CallKey, method: Method, from_start: bool },
     /// An Auth request waits for its password to be hashed or verified.
-    Password(CallKey, Box<OwnedAuthRequest>),
+    Password(CallKey),
     /// A scan waits for data to be loaded after a cache miss.
-    Scan(ScanTask),
+    Scan(CallKey),
     /// A streamed response or a watch stream waits for data to be loaded after a cache miss.
     Response(CallKey),
     /// The oldest unanswered request of a `LeaseKeepAlive` stream waits.
@@ -78,8 +88,8 @@ impl PendingCall {
             | PendingCall::MoveLeader(call_key)
             | PendingCall::PhysicalCompaction(call_key, _)
             | PendingCall::Retry { call_key, .. }
-            | PendingCall::Password(call_key, _)
-            | PendingCall::Scan(ScanTask { call_key, .. })
+            | PendingCall::Password(call_key)
+            | PendingCall::Scan(call_key)
             | PendingCall::Response(call_key)
             | PendingCall::KeepAlive(call_key)
             | PendingCall::StreamAuth(call_key) => *call_key,
@@ -92,27 +102,18 @@ impl Dispatcher {
     /// Keeps a copy of a request so that it can be executed again when the replica resumes it. Returns the
     /// key of the pending call.
     pub(super) fn hold_request(&mut self, call_key: CallKey, method: Method, message: &[u8]) -> Key {
-        self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
+        self.hold_message(call_key, message);
         self.pending.insert(PendingCall::Retry { call_key, method, from_start: false })
     }
 
     /// Undoes [`Dispatcher::hold_request`] for a request that does not need to wait after all.
     pub(super) fn release_request(&mut self, call_key: CallKey, key: Key) {
         self.pending.remove(key);
-        self.held_requests.remove(&call_key.map_key());
+        self.release_call(call_key);
     }
-}
 
-/// Removes the entries for the calls of `conn`, except those for which `keep` returns `true`.
-pub(super) fn retain_calls_of<T>(
-    map: &mut BTreeMap<(u64, u64), T>,
-    conn: ConnId,
-    keep: impl Fn(grpc::CallId) -> bool,
-) {
-    let conn_key = conn.0.to_u64();
-    let all = map.range((conn_key, 0)..=(conn_key, u64::MAX)).map(|(&key, _)| key);
-    let removed: Vec<_> = all.filter(|&(_, call)| !keep(grpc::CallId::from_u64(call))).collect();
-    for key in removed {
-        map.remove(&key);
+    /// Keeps a copy of the request message of a call that has to wait.
+    pub(super) fn hold_message(&mut self, call_key: CallKey, message: &[u8]) {
+        self.calls.insert(call_key, CallState::Held(Bytes::copy_from_slice(message)));
     }
 }

@@ -13,7 +13,6 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::range_stream::RangeStream;
@@ -25,7 +24,7 @@ use engine::types::Revision;
 
 use super::handlers::kv::is_serializable;
 use super::handlers::maintenance::store_hash;
-use super::{CallKey, Dispatcher, PendingCall};
+use super::{CallContext, CallKey, Dispatcher, PendingCall};
 use crate::api::route::{self, Method, OnLearner};
 use crate::api::snapshot::Snapshot;
 use crate::api::{RpcError, auth, cluster, health, kv, lease, maintenance};
@@ -49,6 +48,8 @@ pub enum HandlerResult {
     HealthWatch(Vec<u8>),
     /// The call is waiting and will get its response later.
     Pending,
+    /// The call waits for its write to be applied. It holds nothing, so it has no entry in the call table.
+    Proposed,
 }
 
 impl From<RpcError> for HandlerResult {
@@ -120,65 +121,62 @@ impl Dispatcher {
     /// Handles a newly arrived request whose caller has been authenticated.
     pub(super) fn dispatch(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         store: &mut impl ReadStore,
     ) -> Result<HandlerResult, Fatal> {
         match method {
             Method::Kv(kv_method) => match kv::decode(kv_method, message, self.config.txn_ops_max) {
-                Ok(request) => self.dispatch_kv(now, call_key, method, message, request, store),
+                Ok(request) => self.dispatch_kv(context, method, message, request, store),
                 Err(malformed) => Ok(RpcError::from(malformed).into()),
             },
-            _ => self.dispatch_on_replica(now, call_key, method, message, store.replica()),
+            _ => self.dispatch_on_replica(context, method, message, store.replica()),
         }
     }
 
     /// Authorizes and routes a request outside the KV service. Such requests run only on the replica thread.
     fn dispatch_on_replica(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
     ) -> Result<HandlerResult, Fatal> {
-        match self.authorize_method(method, message, replica) {
+        let CallContext { now, call_key, .. } = *context;
+        match context.caller.authorize_method(method, message, replica) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Ok(error.into()),
             Err(miss) => {
-                self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
+                self.hold_message(call_key, message);
                 let key = self.pending.insert(PendingCall::Retry { call_key, method, from_start: true });
                 return replica.fetch(&miss, CallId(key.to_u64())).map(|()| HandlerResult::Pending);
             }
         }
         match method {
             method if is_concurrency_method(method) => {
-                Ok(self.begin_concurrency_call(call_key, method, message))
+                Ok(self.begin_concurrency_call(context, method, message))
             }
-            method if auth::is_auth(method) => {
-                Ok(self.dispatch_auth(now, call_key, method, message, replica))
-            }
+            method if auth::is_auth(method) => Ok(self.dispatch_auth(context, method, message, replica)),
             Method::Alarm => match maintenance::decode_alarm(message) {
-                Ok(alarm) => Ok(self.propose(now, call_key, &Write::Alarm(alarm), message.len(), replica)),
+                Ok(alarm) => Ok(self.propose(context, &Write::Alarm(alarm), message.len(), replica)),
                 Err(error) => Ok(error.into()),
             },
             Method::LeaseGrant | Method::LeaseRevoke => {
-                Ok(self.propose_lease_request(now, call_key, method, message, replica))
+                Ok(self.propose_lease_request(context, method, message, replica))
             }
             Method::MemberList => match cluster::decode_member_list(message) {
                 Ok(true) => match self.begin_read_index(now, call_key, method, message, replica) {
-                    ReadStart::Ready => self.execute(now, call_key, method, message, replica),
+                    ReadStart::Ready => self.execute(context, method, message, replica),
                     ReadStart::Waiting => Ok(HandlerResult::Pending),
                 },
-                Ok(false) => self.execute(now, call_key, method, message, replica),
+                Ok(false) => self.execute(context, method, message, replica),
                 Err(malformed) => Ok(RpcError::from(malformed).into()),
             },
             // The attached keys are read from this member's store, so it must be up to date first.
             Method::LeaseTimeToLive if replica.raft().leader().is_some() => {
                 match self.begin_read_index(now, call_key, method, message, replica) {
-                    ReadStart::Ready => self.execute(now, call_key, method, message, replica),
+                    ReadStart::Ready => self.execute(context, method, message, replica),
                     ReadStart::Waiting => Ok(HandlerResult::Pending),
                 }
             }
@@ -193,15 +191,14 @@ impl Dispatcher {
                 Ok(self.change_member(now, call_key, cluster::decode_member_promote(message), replica))
             }
             Method::MoveLeader => Ok(self.move_leader(now, call_key, message, replica)),
-            _ => self.execute(now, call_key, method, message, replica),
+            _ => self.execute(context, method, message, replica),
         }
     }
 
     /// Executes a request that has been validated and whose read index, if it needed one, has been reached.
     pub(super) fn execute(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         store: &mut impl ReadStore,
@@ -210,27 +207,27 @@ impl Dispatcher {
             Method::Kv(kv_method) => {
                 let request = kv::decode(kv_method, message, self.config.txn_ops_max)
                     .expect("the request was decoded successfully when it arrived");
-                self.execute_read(call_key, method, message, &request, store)
+                self.execute_read(context, method, message, &request, store)
             }
-            _ => self.execute_on_replica(now, call_key, method, message, store.replica()),
+            _ => self.execute_on_replica(context, method, message, store.replica()),
         }
     }
 
     /// Executes a request outside the KV service that reads this member's state.
     fn execute_on_replica(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
     ) -> Result<HandlerResult, Fatal> {
+        let CallContext { now, call_key, .. } = *context;
         let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
         Ok(match method {
             Method::Authenticate => self.verify_password(now, call_key, message, replica),
             Method::LeaseTimeToLive => {
                 // Authorize again, because keys may have been attached while the call waited.
-                match self.authorize_method(method, message, replica) {
+                match context.caller.authorize_method(method, message, replica) {
                     Ok(Ok(())) => self.time_to_live(now, call_key, message, replica),
                     Ok(Err(error)) => error.into(),
                     Err(miss) => return self.retry_after_load(call_key, method, message, &miss, replica),
@@ -261,25 +258,25 @@ impl Dispatcher {
         })
     }
 
-    /// Proposes a write on behalf of the current caller. The response is sent when the write has been
+    /// Proposes a write on behalf of the caller. The response is sent when the write has been
     /// applied. `message_len` is the size of the request in bytes, which the replica checks against its
     /// limit.
     pub(super) fn propose(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         write: &Write<'_>,
         message_len: usize,
         replica: &mut Replica,
     ) -> HandlerResult {
+        let CallContext { now, call_key, .. } = *context;
         let key = self.pending.insert(match write {
             Write::Compact(compact) if compact.physical => {
                 PendingCall::PhysicalCompaction(call_key, Revision(compact.revision))
             }
             _ => PendingCall::Write(call_key),
         });
-        match replica.propose_as(now, CallId(key.to_u64()), self.principal(), write, message_len) {
-            Ok(()) => HandlerResult::Pending,
+        match replica.propose_as(now, CallId(key.to_u64()), context.caller.principal(), write, message_len) {
+            Ok(()) => HandlerResult::Proposed,
             Err(error) => {
                 self.pending.remove(key);
                 error.into()
@@ -301,7 +298,7 @@ impl Dispatcher {
         let key = self.pending.insert(PendingCall::Retry { call_key, method, from_start: false });
         let start = store.read_index(now, CallId(key.to_u64()));
         if start == ReadStart::Waiting {
-            self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
+            self.hold_message(call_key, message);
         } else {
             self.pending.remove(key);
         }

@@ -13,17 +13,21 @@ use std::time::Instant;
 use engine::apply::read_txn;
 
 use super::authn::Credentials;
-use super::{CallKey, ConnId, Dispatcher};
+use super::{CallKey, CallState, Dispatcher};
 use crate::api::kv::{self, KvMethod, KvRequest};
 use crate::api::route::{self, Method, ROUTES};
 use crate::grpc::client::{Client, ClientCallId, Event};
-use crate::grpc::{CallId, Code, MethodId, Status};
+use crate::grpc::{Code, MethodId, Status};
 use crate::h2::ConnectionError;
 use crate::hpack::encode::Field;
 
 /// Identifies a channel: an internal connection from a frontend thread to the replica thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChannelId(pub(super) u64);
+
+/// Identifies the call that forwards a client's call to the replica thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ForwardedCall(ChannelId, ClientCallId);
 
 /// The channels of a frontend thread and the forwarded calls that they carry.
 #[derive(Debug, Default)]
@@ -33,10 +37,8 @@ pub struct Forwarder {
     channels: BTreeMap<ChannelId, Client>,
     /// Number of channels opened so far, which is also the next channel ID.
     opened: u64,
-    /// Maps each client call to the call that forwards it.
-    client_calls: BTreeMap<(u64, u64), (ChannelId, ClientCallId)>,
     /// Maps each forwarding call back to its client call.
-    call_keys: HashMap<(ChannelId, ClientCallId), CallKey>,
+    call_keys: HashMap<ForwardedCall, CallKey>,
 }
 
 impl Forwarder {
@@ -57,7 +59,7 @@ impl Forwarder {
         route::method_of(method) != Method::Watch
     }
 
-    /// Starts forwarding an admitted call. Its messages follow through [`Forwarder::send`]. Returns `false`
+    /// Starts forwarding an admitted call. Its messages follow through [`Forwarder::send`]. Returns `None`
     /// if no channel to the replica thread is open.
     pub fn begin(
         &mut self,
@@ -65,70 +67,47 @@ impl Forwarder {
         method: MethodId,
         requires_leader: bool,
         credentials: &Credentials,
-    ) -> bool {
-        let Some(mut newest) = self.channels.last_entry() else { return false };
+    ) -> Option<ForwardedCall> {
+        let mut newest = self.channels.last_entry()?;
         let token = credentials.forwarded_token();
         let token = token.as_ref().map(|token| ("token", token.as_bytes()));
         // Pass on the leader requirement, so that a stream ends if the leader is lost later.
         let leader = requires_leader.then_some(("hasleader", &b"true"[..]));
         let fields: Vec<Field<'_>> = token.into_iter().chain(leader).collect();
         let client_call = newest.get_mut().begin(ROUTES[usize::from(method.0)].path, &fields);
-        let client_call = (*newest.key(), client_call);
-        self.client_calls.insert(call_key.map_key(), client_call);
-        self.call_keys.insert(client_call, call_key);
-        true
+        let call = ForwardedCall(*newest.key(), client_call);
+        self.call_keys.insert(call, call_key);
+        Some(call)
     }
 
     /// Forwards a request message. Returns the number of bytes of the call that are queued for the replica
-    /// thread, or `None` if the call is not forwarded.
-    pub fn send(&mut self, call_key: CallKey, message: &[u8], is_last: bool) -> Option<usize> {
-        let (client, client_call) = self.find(call_key)?;
-        client.send(client_call, message, is_last);
-        Some(client.queued(client_call))
+    /// thread.
+    pub fn send(&mut self, call: ForwardedCall, message: &[u8], is_last: bool) -> usize {
+        let Some(client) = self.channels.get_mut(&call.0) else { return 0 };
+        client.send(call.1, message, is_last);
+        client.queued(call.1)
     }
 
-    /// Forwards the end of the client's request stream. Returns `false` if the call is not forwarded.
-    pub fn end(&mut self, call_key: CallKey) -> bool {
-        self.find(call_key).map(|(client, client_call)| client.end(client_call)).is_some()
+    /// Forwards the end of the client's request stream.
+    pub fn end(&mut self, call: ForwardedCall) {
+        if let Some(client) = self.channels.get_mut(&call.0) {
+            client.end(call.1);
+        }
     }
 
     /// Cancels a forwarded call that ended before its response was complete.
-    pub fn cancel(&mut self, call_key: CallKey) {
-        if let Some((client, client_call)) = self.find(call_key) {
-            client.cancel(client_call);
+    pub fn cancel(&mut self, call: ForwardedCall) {
+        self.call_keys.remove(&call);
+        if let Some(client) = self.channels.get_mut(&call.0) {
+            client.cancel(call.1);
         }
-        if let Some(client_call) = self.client_calls.remove(&call_key.map_key()) {
-            self.call_keys.remove(&client_call);
-        }
-    }
-
-    /// Cancels the forwarded calls of `conn`, except those for which `keep` returns `true`.
-    pub fn cancel_calls_of(&mut self, conn: ConnId, keep: impl Fn(CallId) -> bool) {
-        let conn_key = conn.0.to_u64();
-        let calls = self
-            .client_calls
-            .range((conn_key, 0)..=(conn_key, u64::MAX))
-            .map(|(&key, _)| CallKey::from_map_key(key));
-        let removed: Vec<CallKey> = calls.filter(|call_key| !keep(call_key.call)).collect();
-        removed.into_iter().for_each(|call_key| self.cancel(call_key));
     }
 
     /// Reopens the flow-control window of a forwarded call after the client has taken the response so far.
-    pub fn release(&mut self, call_key: CallKey) {
-        if let Some((client, client_call)) = self.find(call_key) {
-            client.release(client_call);
+    pub fn reopen_window(&mut self, call: ForwardedCall) {
+        if let Some(client) = self.channels.get_mut(&call.0) {
+            client.release(call.1);
         }
-    }
-
-    fn find(&mut self, call_key: CallKey) -> Option<(&mut Client, ClientCallId)> {
-        let (channel, client_call) = self.client_calls.get(&call_key.map_key())?;
-        Some((self.channels.get_mut(channel)?, *client_call))
-    }
-
-    fn forget(&mut self, channel: ChannelId, client_call: ClientCallId) -> Option<CallKey> {
-        let call_key = self.call_keys.remove(&(channel, client_call))?;
-        self.client_calls.remove(&call_key.map_key());
-        Some(call_key)
     }
 }
 
@@ -210,9 +189,7 @@ impl Dispatcher {
     pub fn fail_channels(&mut self) {
         let Some(lost) = self.forwarder.replace(Forwarder::default()) else { return };
         for call_key in lost.call_keys.into_values() {
-            self.write_external_response(call_key, |server| {
-                server.finish(call_key.call, &unavailable_status());
-            });
+            self.end_call(call_key, &unavailable_status());
         }
     }
 
@@ -220,9 +197,9 @@ impl Dispatcher {
     fn on_forwarded_event(&mut self, forwarder: &mut Forwarder, channel: ChannelId, event: Event<'_>) {
         match event {
             Event::Message { call, len } => {
-                let Some(&call_key) = forwarder.call_keys.get(&(channel, call)) else { return };
+                let Some(&call_key) = forwarder.call_keys.get(&ForwardedCall(channel, call)) else { return };
                 let now = self.call_stats.now();
-                self.write_external_response(call_key, |server| {
+                self.with_open_call(call_key, |_, server| {
                     if let Some(stages) = server.timings(call_key.call) {
                         stages.responded = stages.responded.or(now);
                     }
@@ -230,10 +207,10 @@ impl Dispatcher {
                 });
             }
             Event::Bytes { call, bytes } => {
-                let Some(&call_key) = forwarder.call_keys.get(&(channel, call)) else { return };
+                let Some(&call_key) = forwarder.call_keys.get(&ForwardedCall(channel, call)) else { return };
                 let needs_window_update =
                     forwarder.channels.get(&channel).is_some_and(|client| client.needs_window_update(call));
-                self.write_external_response(call_key, |server| {
+                self.with_open_call(call_key, |_, server| {
                     server.push_chunk(call_key.call, |out| out.extend_from_slice(bytes));
                     if needs_window_update {
                         // Once the client has taken these bytes, `fill_call` reopens the forwarded call's
@@ -243,26 +220,24 @@ impl Dispatcher {
                 });
             }
             Event::End { call, status } => {
-                let Some(call_key) = forwarder.forget(channel, call) else { return };
-                self.write_external_response(call_key, |server| {
+                let Some(call_key) = forwarder.call_keys.remove(&ForwardedCall(channel, call)) else {
+                    return;
+                };
+                self.calls.take(call_key);
+                self.with_open_call(call_key, |_, server| {
                     server.finish(call_key.call, &status);
                 });
             }
         }
     }
 
-    /// Runs `write` with the gRPC server of a call whose response is produced outside this dispatcher. Does
-    /// nothing if the call has ended.
-    pub(super) fn write_external_response(
-        &mut self,
-        call_key: CallKey,
-        write: impl FnOnce(&mut crate::grpc::Server),
-    ) {
-        let Some(mut connection) = self.take_connection(call_key.conn) else { return };
-        if connection.server.is_live(call_key.call) {
-            write(&mut connection.server);
+    /// Returns the forwarder and the forwarding call of a client's call, or `None` if it is not forwarded.
+    pub(super) fn forwarded(&mut self, call_key: CallKey) -> Option<(&mut Forwarder, ForwardedCall)> {
+        let forwarder = self.forwarder.as_mut()?;
+        match self.calls.get(call_key)? {
+            CallState::Forwarded(call) => Some((forwarder, *call)),
+            _ => None,
         }
-        self.restore_connection(call_key.conn, connection);
     }
 }
 

@@ -16,7 +16,7 @@ pub const BUFFERED_BYTES_MAX: usize = 256 << 20;
 /// The total bytes buffered by client connections, and the connections evicted for exceeding the limit.
 #[derive(Debug, Default)]
 pub(super) struct MemoryAccount {
-    bytes: usize,
+    pub(super) bytes: usize,
     evicted: VecDeque<ConnId>,
 }
 

@@ -38,7 +38,9 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `dispatch` | admission checks and routing of requests |
-//! | `calls`, `streams` | the state of calls that wait, and of calls with a request stream |
+//! | `table` | the call table, which owns the state of every open call |
+//! | `calls`, `streams` | calls that wait for the replica, and calls with a request stream |
+//! | `require_leader` | ending streams when the member has no leader |
 //! | `authn`, `authz` | authentication and authorization |
 //! | [`handlers`] | the RPCs of each etcd service |
 //! | `scan`, `response` | scans, and sending responses |
@@ -54,18 +56,19 @@ mod forward;
 pub mod handlers;
 mod memory;
 mod pins;
+mod require_leader;
 mod response;
 mod scan;
 pub mod stats;
 mod streams;
+mod table;
 mod throttle;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use engine::error::ApiError;
 use engine::replica::view::ReadStore;
 use engine::replica::write_timings::WriteTimings;
@@ -77,26 +80,21 @@ use slotmap::SlotMap;
 use crate::api::header::HeaderIds;
 use crate::api::route::{self, RpcKind};
 use crate::api::{RpcError, maintenance};
-use crate::concurrency::cancel::CancelGuard;
 use crate::grpc;
 use crate::h2::{self, ConnectionError};
 use crate::jwt::{self, Jwt};
 use crate::slot_key::Key;
 use authn::{AuthnResult, Credentials};
-use calls::{CallKey, PendingCall, retain_calls_of};
+use calls::{CallContext, CallKey, PendingCall};
 pub use forward::ChannelId;
 use forward::Forwarder;
 pub use handlers::auth::{PasswordJob, PasswordResult};
 pub use handlers::concurrency::ConcurrencyCall;
-use handlers::keep_alive::KeepAlive;
-use handlers::maintenance::ReclaimWaiter;
 use handlers::watch::WatchCalls;
 use memory::MemoryAccount;
 use pins::Pins;
-use response::StreamedResponse;
-use scan::ScanTask;
 use stats::{ClientVersionCounts, OperationCounts};
-use streams::{StreamAction, StreamAwaitingAuth};
+use table::{CallState, CallTable};
 
 /// Identifies a connection of one [`Dispatcher`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -153,7 +151,7 @@ pub struct Config {
     pub clock: WallClock,
     /// Settings of the watch engine.
     pub watch: engine::watch::Config,
-    /// How long the member may be without a leader before it closes the watch streams that require one.
+    /// How long the member may be without a leader before it ends the streams that require one.
     pub no_leader_timeout: Duration,
     /// Whether the common name of a client certificate identifies the user (`--client-cert-auth`).
     pub client_cert_auth: bool,
@@ -184,30 +182,23 @@ pub struct Dispatcher {
     /// Open connections. They are boxed because each one is moved out of the table while it is being worked
     /// on.
     conns: SlotMap<Key, Box<Connection>>,
+    /// The state of every open call that holds any.
+    calls: CallTable,
+    /// When to end the streams that require a leader.
+    leader_check: require_leader::LeaderCheck,
     /// Calls that wait for the replica or for a password job.
     pending: SlotMap<Key, PendingCall>,
     /// Scans that are ready for their next slice, in round-robin order.
-    scans: VecDeque<ScanTask>,
-    /// Messages of requests that are waiting. Each counts against the memory limit of its connection and is
-    /// removed when its call ends.
-    held_requests: BTreeMap<(u64, u64), Bytes>,
-    /// Streamed responses that are being sent.
-    responses: BTreeMap<(u64, u64), StreamedResponse>,
+    scans: VecDeque<CallKey>,
     /// Revisions that scans and streamed responses still need.
     pins: Pins,
     /// Time of the last check for stalled responses.
     stall_checked_at: Option<Instant>,
-    /// Calls that complete when reclaim has finished.
-    reclaim_waiters: Vec<ReclaimWaiter>,
     /// Rate limit shared by all snapshots of this thread.
     snapshot_throttle: throttle::SnapshotThrottle,
     /// Snapshot tasks that wait for the rate limit. The task that was added last received the least of the
     /// previous budget, so it is at the front.
-    throttled_scans: VecDeque<ScanTask>,
-    /// Open `LeaseKeepAlive` streams.
-    keep_alives: BTreeMap<(u64, u64), KeepAlive>,
-    /// Open `Health/Watch` calls.
-    health_watches: BTreeSet<(u64, u64)>,
+    throttled_scans: VecDeque<CallKey>,
     watches: WatchCalls,
     /// Connections that may have output to send.
     dirty: Vec<ConnId>,
@@ -215,14 +206,9 @@ pub struct Dispatcher {
     internal_results: VecDeque<(u64, Result<(), ApiError>)>,
     /// Reusable buffer for encoding responses.
     scratch: Vec<u8>,
-    /// Request streams whose token cannot be resolved yet.
-    streams_awaiting_auth: BTreeMap<(u64, u64), StreamAwaitingAuth>,
     memory: MemoryAccount,
     /// Forwards calls to the replica thread. `None` on the replica thread itself.
     forwarder: Option<Forwarder>,
-    /// User name of the call that is being served, and the auth revision at which it was authenticated. Every
-    /// code path must set this, through a function in `authn`, before it authorizes or proposes anything.
-    caller: Option<(String, u64)>,
     /// Verifies tokens if JWTs are enabled.
     jwt_checker: Option<jwt::JwtVerifier>,
     /// Password jobs that the event loop has not taken yet.
@@ -231,8 +217,6 @@ pub struct Dispatcher {
     password_jobs_pending: usize,
     /// Lock and Election calls that the event loop has not taken yet.
     concurrency_calls: VecDeque<ConcurrencyCall>,
-    /// One guard for each Lock or Election call in progress. Removing the guard cancels the call.
-    cancel_guards: BTreeMap<(u64, u64), CancelGuard>,
     call_stats: Rc<grpc::CallStats>,
     operation_counts: OperationCounts,
     client_versions: ClientVersionCounts,
@@ -244,30 +228,24 @@ impl Dispatcher {
         Dispatcher {
             watches: WatchCalls::new(config.watch),
             conns: SlotMap::with_key(),
+            calls: CallTable::default(),
+            leader_check: require_leader::LeaderCheck::default(),
             pending: SlotMap::with_key(),
             scans: VecDeque::new(),
-            held_requests: BTreeMap::new(),
-            responses: BTreeMap::new(),
             snapshot_throttle: throttle::SnapshotThrottle::default(),
             throttled_scans: VecDeque::new(),
-            keep_alives: BTreeMap::new(),
-            health_watches: BTreeSet::new(),
             pins: Pins::default(),
             stall_checked_at: None,
-            reclaim_waiters: Vec::new(),
             dirty: Vec::new(),
             internal_results: VecDeque::new(),
             scratch: Vec::new(),
-            streams_awaiting_auth: BTreeMap::new(),
             memory: MemoryAccount::default(),
             forwarder: None,
-            caller: None,
             jwt_checker: config.jwt.clone().map(jwt::JwtVerifier::new),
             config,
             password_jobs: VecDeque::new(),
             password_jobs_pending: 0,
             concurrency_calls: VecDeque::new(),
-            cancel_guards: BTreeMap::new(),
             call_stats: Rc::default(),
             operation_counts: OperationCounts::default(),
             client_versions: ClientVersionCounts::default(),
@@ -350,14 +328,14 @@ impl Dispatcher {
                             || forwarder.should_forward(method, message, self.config.txn_ops_max))
                     {
                         match forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
-                            true => {
+                            Some(forwarded) => {
+                                self.calls.insert(call_key, CallState::Forwarded(forwarded));
                                 // The replica thread may hold the message for as long as the call waits, so
                                 // charge at least its length to the client's connection.
-                                let queued =
-                                    forwarder.send(call_key, message, true).unwrap_or(0).max(message.len());
+                                let queued = forwarder.send(forwarded, message, true).max(message.len());
                                 connection.server.charge(call, queued);
                             }
-                            false => drop(connection.server.finish(call, &forward::unavailable_status())),
+                            None => drop(connection.server.finish(call, &forward::unavailable_status())),
                         }
                         continue;
                     }
@@ -365,7 +343,9 @@ impl Dispatcher {
                     let authenticated =
                         admitted.and_then(|()| self.authenticate_call(now, method, &credentials, store));
                     let result = match authenticated {
-                        Ok(AuthnResult::Resolved) => self.dispatch(now, call_key, method, message, store)?,
+                        Ok(AuthnResult::Resolved(caller)) => {
+                            self.dispatch(&CallContext { now, call_key, caller }, method, message, store)?
+                        }
                         Ok(AuthnResult::NeedsReadIndex) => {
                             self.wait_for_token(now, call_key, method, message, store.replica())
                         }
@@ -389,51 +369,39 @@ impl Dispatcher {
                         && let Some(forwarder) = &mut self.forwarder
                         && (store.status().auth_enabled || forwarder.should_forward_stream(method))
                     {
-                        if !forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
-                            connection.server.finish(call, &forward::unavailable_status());
+                        match forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
+                            Some(forwarded) => self.calls.insert(call_key, CallState::Forwarded(forwarded)),
+                            None => drop(connection.server.finish(call, &forward::unavailable_status())),
                         }
                         continue;
                     }
-                    let action = match admitted {
-                        Ok(()) => self.open_call(
-                            now,
-                            call_key,
-                            route::method_of(method),
-                            metadata.requires_leader(),
-                            credentials,
-                            store,
-                        ),
-                        Err(error) => StreamAction::End(RpcError::from(error).into()),
-                    };
-                    streams::apply_action(call_key, action, &mut connection.server);
+                    match admitted {
+                        Ok(()) => self.open_call(now, call_key, route::method_of(method), credentials, store),
+                        Err(error) => drop(connection.server.finish(call, &RpcError::from(error).into())),
+                    }
                 }
                 grpc::Event::Message { call, method, message } => {
                     let call_key = CallKey { conn, call };
-                    if let Some(queued) =
-                        self.forwarder.as_mut().and_then(|forwarder| forwarder.send(call_key, message, false))
-                    {
+                    if let Some((forwarder, forwarded)) = self.forwarded(call_key) {
+                        let queued = forwarder.send(forwarded, message, false);
                         connection.server.charge(call, queued);
                         continue;
                     }
                     let method = route::method_of(method);
                     let action = self.handle_stream_message(now, call_key, method, message, store)?;
                     connection.server.charge(call, self.retained_bytes(call_key));
-                    streams::apply_action(call_key, action, &mut connection.server);
+                    self.apply_action(call_key, action, &mut connection.server);
                 }
                 grpc::Event::HalfClosed { call } => {
                     let call_key = CallKey { conn, call };
-                    if self.forwarder.as_mut().is_some_and(|forwarder| forwarder.end(call_key)) {
+                    if let Some((forwarder, forwarded)) = self.forwarded(call_key) {
+                        forwarder.end(forwarded);
                         continue;
                     }
-                    streams::apply_action(call_key, self.half_close(call_key), &mut connection.server);
+                    let action = self.half_close(call_key);
+                    self.apply_action(call_key, action, &mut connection.server);
                 }
-                grpc::Event::Cancelled { call } => {
-                    self.responses.remove(&CallKey { conn, call }.map_key());
-                    self.held_requests.remove(&CallKey { conn, call }.map_key());
-                    self.cancel_guards.remove(&CallKey { conn, call }.map_key());
-                    self.reclaim_waiters.retain(|waiter| waiter.call_key != CallKey { conn, call });
-                    self.cancel_call(CallKey { conn, call });
-                }
+                grpc::Event::Cancelled { call } => self.release_call(CallKey { conn, call }),
             }
         }
     }
@@ -477,7 +445,7 @@ impl Dispatcher {
 
     /// Returns the number of `Defragment` calls that are waiting for reclaim.
     pub fn pending_defragments(&self) -> usize {
-        self.reclaim_waiters.iter().filter(|waiter| waiter.is_defragment()).count()
+        self.calls.awaiting_reclaim().filter(|(_, waiter)| waiter.is_defragment()).count()
     }
 
     /// Returns the next connection that was evicted because all connections together used too much memory.
@@ -550,26 +518,26 @@ impl Dispatcher {
                 self.deliver_response(call_key, failure, store)
             }
             (PendingCall::Retry { call_key, .. }, Some(response)) => {
-                self.held_requests.remove(&call_key.map_key());
+                self.release_call(call_key);
                 self.deliver_response(call_key, response, store)
             }
             (PendingCall::Retry { call_key, method, from_start }, None) => {
                 // The message is gone if the call was cancelled or its connection was closed.
-                let Some(message) = self.held_requests.remove(&call_key.map_key()) else { return Ok(()) };
+                let Some(CallState::Held(message)) = self.calls.take(call_key) else { return Ok(()) };
                 let authenticated = self.reauthenticate_call(now, call_key, method, store);
                 self.with_call(call_key, |dispatcher, server| {
-                    let result = match authenticated {
-                        Ok(()) if from_start => {
-                            dispatcher.dispatch(now, call_key, method, &message, store)?
+                    let result = match authenticated.map(|caller| CallContext { now, call_key, caller }) {
+                        Ok(context) if from_start => {
+                            dispatcher.dispatch(&context, method, &message, store)?
                         }
-                        Ok(()) => dispatcher.execute(now, call_key, method, &message, store)?,
+                        Ok(context) => dispatcher.execute(&context, method, &message, store)?,
                         Err(error) => error.into(),
                     };
                     dispatcher.respond(call_key, result, server, store)
                 })
             }
-            (PendingCall::Scan(task), None) => {
-                self.scans.push_back(task);
+            (PendingCall::Scan(call_key), None) => {
+                self.scans.push_back(call_key);
                 Ok(())
             }
             (PendingCall::Response(call_key), None) => self.with_call(call_key, |_, server| {
@@ -602,12 +570,18 @@ impl Dispatcher {
         call_key: CallKey,
         work: impl FnOnce(&mut Dispatcher, &mut grpc::Server) -> Result<(), Fatal>,
     ) -> Result<(), Fatal> {
-        let Some(mut connection) = self.take_connection(call_key.conn) else { return Ok(()) };
-        let outcome = if connection.server.is_live(call_key.call) {
-            work(self, &mut connection.server)
-        } else {
-            Ok(())
-        };
+        self.with_open_call(call_key, work).unwrap_or(Ok(()))
+    }
+
+    /// Returns the result of running `work` with the gRPC server of a call's connection, or `None` if the
+    /// call or the connection has ended.
+    fn with_open_call<T>(
+        &mut self,
+        call_key: CallKey,
+        work: impl FnOnce(&mut Dispatcher, &mut grpc::Server) -> T,
+    ) -> Option<T> {
+        let mut connection = self.take_connection(call_key.conn)?;
+        let outcome = connection.server.is_live(call_key.call).then(|| work(self, &mut connection.server));
         self.restore_connection(call_key.conn, connection);
         outcome
     }
@@ -716,17 +690,12 @@ impl Dispatcher {
             closed.server.on_closed();
             self.memory.record(closed.accounted_bytes, 0);
         }
-        retain_calls_of(&mut self.responses, conn, |_| false);
-        retain_calls_of(&mut self.held_requests, conn, |_| false);
-        retain_calls_of(&mut self.cancel_guards, conn, |_| false);
-        self.retain_reclaim_waiters(conn, |_| false);
-        self.cancel_calls_of(conn);
+        self.release_calls_of(conn);
     }
 
     /// Starts a graceful shutdown of all client connections, and ends all `Watch` and `Health/Watch` streams.
     pub fn shutdown(&mut self, now: Instant) {
-        self.stop_watches();
-        self.stop_health_watches();
+        self.stop_streams();
         self.shutdown_connections(now, false);
     }
 
@@ -770,23 +739,10 @@ impl Dispatcher {
     ///
     /// Returns [`ConnectionError`] if the connection itself has timed out. The caller must close it.
     pub fn handle_timeout(&mut self, now: Instant, conn: ConnId) -> Result<(), ConnectionError> {
-        self.mark_dirty(conn);
-        let Some(connection) = self.conns.get_mut(conn.0) else { return Ok(()) };
-        if !connection.server.handle_timeout(now)? {
-            return Ok(());
-        }
-        // At least one call has passed its deadline. Release the state of every call that has ended.
-        retain_calls_of(&mut self.responses, conn, |call| connection.server.is_live(call));
-        retain_calls_of(&mut self.held_requests, conn, |call| connection.server.is_live(call));
-        retain_calls_of(&mut self.streams_awaiting_auth, conn, |call| connection.server.is_live(call));
-        retain_calls_of(&mut self.cancel_guards, conn, |call| connection.server.is_live(call));
-        if let Some(forwarder) = &mut self.forwarder {
-            forwarder.cancel_calls_of(conn, |call| connection.server.is_live(call));
-        }
-        self.reclaim_waiters
-            .retain(|waiter| waiter.call_key.conn != conn || connection.server.is_live(waiter.call_key.call));
-        self.close_ended_watches(conn);
-        Ok(())
+        let Some(mut connection) = self.take_connection(conn) else { return Ok(()) };
+        let outcome = connection.server.handle_timeout(now);
+        self.restore_connection(conn, connection);
+        outcome.map(drop)
     }
 
     /// Returns the number of open connections.
@@ -818,8 +774,12 @@ impl Dispatcher {
         self.conns.detach(conn.0)
     }
 
-    /// Returns a connection to the table, marks it dirty, and enforces the memory limit.
+    /// Returns a connection to the table, releases its aborted calls, marks it dirty, and enforces the memory
+    /// limit.
     fn restore_connection(&mut self, conn: ConnId, mut connection: Box<Connection>) {
+        while let Some(call) = connection.server.poll_cancelled() {
+            self.release_call(CallKey { conn, call });
+        }
         let is_over_limit = self.memory.update(&mut connection);
         self.conns.reattach(conn.0, connection);
         self.mark_dirty(conn);

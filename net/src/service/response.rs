@@ -10,7 +10,6 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
@@ -24,12 +23,11 @@ use engine::types::Seq;
 
 use super::dispatch::HandlerResult;
 use super::pins::{self, Pin};
-use super::scan::{ScanKind, ScanTask};
-use super::{CallKey, Dispatcher, PendingCall};
+use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::encoder::{Encoder, FillStatus};
-use crate::api::kv;
 use crate::api::records::{self, RecordRef, Records};
 use crate::api::snapshot::{Snapshot, SnapshotStep};
+use crate::api::{RpcError, kv};
 use crate::grpc::{self, Status};
 
 /// Number of records that a large range response looks up in the index at a time.
@@ -75,9 +73,10 @@ pub(super) enum ResponseBody {
 }
 
 impl StreamedResponse {
-    /// Creates a response of which nothing has been sent yet.
-    pub fn new(body: ResponseBody, pin: Pin) -> StreamedResponse {
-        StreamedResponse { body, _pin: pin, made_progress: true, progress_seen_at: None }
+    /// Returns the call state for a response of which nothing has been sent yet.
+    fn start(body: ResponseBody, pin: Pin) -> CallState {
+        let response = StreamedResponse { body, _pin: pin, made_progress: true, progress_seen_at: None };
+        CallState::Responding(Box::new(response))
     }
 
     fn is_stalled(&mut self, now: Instant) -> bool {
@@ -134,18 +133,19 @@ impl Dispatcher {
         server: &mut grpc::Server,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        if !matches!(result, HandlerResult::Pending)
+        if !matches!(result, HandlerResult::Pending | HandlerResult::Proposed)
             && let Some(stages) = server.timings(call_key.call)
         {
             stages.responded = stages.responded.or(self.call_stats.now());
         }
         match result {
+            HandlerResult::Proposed => server.charge(call_key.call, 0),
             HandlerResult::Pending => {
                 // Charge the held message to the connection. A forwarded call is charged to its client by the
                 // frontend thread instead. All of that thread's clients share the internal connection, so one
                 // of them could otherwise use up its limit and block the others.
-                let held = self.held_requests.get(&call_key.map_key()).filter(|_| !server.is_internal());
-                server.charge(call_key.call, held.map_or(0, Bytes::len));
+                let held = if server.is_internal() { 0 } else { self.retained_bytes(call_key) };
+                server.charge(call_key.call, held);
             }
             HandlerResult::Error(error) => {
                 server.reply_error(call_key.call, &error.into());
@@ -156,16 +156,13 @@ impl Dispatcher {
             HandlerResult::HealthWatch(message) => self.open_health_watch(call_key, &message, server),
             HandlerResult::Snapshot(snapshot) => {
                 let pin = self.pins.pin(snapshot.pinned_revision());
-                self.responses
-                    .insert(call_key.map_key(), StreamedResponse::new(ResponseBody::Snapshot(snapshot), pin));
+                self.calls.insert(call_key, StreamedResponse::start(ResponseBody::Snapshot(snapshot), pin));
                 server.want_writable(call_key.call);
             }
             HandlerResult::RangeStream(chunks) => {
                 let pin = self.pins.pin(chunks.pinned());
-                self.responses.insert(
-                    call_key.map_key(),
-                    StreamedResponse::new(ResponseBody::RangeStream(chunks, None), pin),
-                );
+                self.calls
+                    .insert(call_key, StreamedResponse::start(ResponseBody::RangeStream(chunks, None), pin));
                 server.want_writable(call_key.call);
             }
             HandlerResult::Response(response) => {
@@ -203,8 +200,7 @@ impl Dispatcher {
         if encoder.remaining() == 0 {
             server.finish(call_key.call, &Status::OK);
         } else {
-            self.responses
-                .insert(call_key.map_key(), StreamedResponse::new(ResponseBody::Message(encoder), pin));
+            self.calls.insert(call_key, StreamedResponse::start(ResponseBody::Message(encoder), pin));
         }
     }
 
@@ -229,8 +225,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Encodes about `capacity` more bytes for a writable call. A call without a streamed response is either
-    /// forwarded or a watch stream.
+    /// Encodes about `capacity` more bytes for a writable call.
     fn fill_call(
         &mut self,
         call_key: CallKey,
@@ -239,11 +234,17 @@ impl Dispatcher {
         server: &mut grpc::Server,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let Some(mut streamed) = self.responses.remove(&call_key.map_key()) else {
-            if let Some(forwarder) = &mut self.forwarder {
-                forwarder.release(call_key);
+        let mut streamed = match self.calls.take(call_key) {
+            Some(CallState::Responding(streamed)) => streamed,
+            Some(CallState::Watch(call)) => return self.fill_watch(call_key, call, capacity, server, store),
+            Some(state) => {
+                if let (CallState::Forwarded(call), Some(forwarder)) = (&state, &mut self.forwarder) {
+                    forwarder.reopen_window(*call);
+                }
+                self.calls.insert(call_key, state);
+                return Ok(());
             }
-            return self.fill_watch(call_key, capacity, server, store);
+            None => return Ok(()),
         };
         let before = server.output().len();
         let complete = match &mut streamed.body {
@@ -267,7 +268,7 @@ impl Dispatcher {
             server.finish(call_key.call, &Status::OK);
         } else {
             streamed.made_progress |= server.output().len() > before;
-            self.responses.insert(call_key.map_key(), streamed);
+            self.calls.insert(call_key, CallState::Responding(streamed));
         }
         Ok(())
     }
@@ -286,6 +287,11 @@ impl Dispatcher {
         *message = None;
         match chunks.advance(&store.view(), scan_budget) {
             Ok(Progress::Done(None)) => return Ok(true),
+            // A `RangeStream` response is between two messages only here, so the periodic check would miss it.
+            Ok(Progress::Done(Some(_))) if self.leader_check.must_end(call_key.call, server) => {
+                server.finish(call_key.call, &RpcError::from(ApiError::NoLeader).into());
+                return Ok(true);
+            }
             Ok(Progress::Done(Some(chunk))) => {
                 let encoder = Encoder::for_chunk(Dispatcher::header_ids(store), chunk);
                 if !server.begin_message(call_key.call, encoder.encoded_len()) {
@@ -294,7 +300,7 @@ impl Dispatcher {
                 server.charge(call_key.call, encoder.memory_bytes());
                 *message = Some(encoder);
             }
-            Ok(Progress::More) => self.scans.push_back(ScanTask::unpinned(call_key, ScanKind::Resume)),
+            Ok(Progress::More) => self.scans.push_back(call_key),
             Err(miss) => {
                 let key = self.pending.insert(PendingCall::Response(call_key));
                 store.fetch(&miss, CallId(key.to_u64()))?;
@@ -334,7 +340,7 @@ impl Dispatcher {
                     let list = encoder.scan().expect("the encoder requests a batch only for a scanned list");
                     match list.next(&store.view(), SCAN_BATCH_RECORDS, scan_budget) {
                         Ok(batch) if batch.is_empty() => {
-                            self.scans.push_back(ScanTask::unpinned(call_key, ScanKind::Resume));
+                            self.scans.push_back(call_key);
                             return Ok(false);
                         }
                         Ok(batch) => encoder.feed(&batch),
@@ -366,7 +372,7 @@ impl Dispatcher {
                     server.send_message(call_key.call, |out| out.extend_from_slice(&message));
                 }
                 Ok(SnapshotStep::BudgetExhausted) => {
-                    self.wait_for_slice(ScanTask::unpinned(call_key, ScanKind::Resume));
+                    self.wait_for_slice(call_key);
                     return Ok(false);
                 }
                 Ok(SnapshotStep::End) => return Ok(true),
@@ -400,20 +406,16 @@ impl Dispatcher {
 
     /// Fails every streamed response that has made no progress for [`STALL_TIMEOUT`].
     pub(super) fn abort_stalled_responses(&mut self, now: Instant) {
-        let all = self.responses.iter_mut();
-        let stalled: Vec<_> =
-            all.filter_map(|(key, streamed)| streamed.is_stalled(now).then_some(*key)).collect();
-        for key in stalled {
-            self.responses.remove(&key);
-            let call_key = CallKey::from_map_key(key);
-            if let Some(mut connection) = self.take_connection(call_key.conn) {
-                let status = Status::new(
-                    grpc::Code::DeadlineExceeded,
-                    "etcdserver: response aborted because the client read none of it for one minute",
-                );
-                connection.server.finish(call_key.call, &status);
-                self.restore_connection(call_key.conn, connection);
-            }
+        if self.calls.responding() == 0 {
+            return;
+        }
+        let stalled = self.calls.select(|state| match state {
+            CallState::Responding(streamed) => streamed.is_stalled(now),
+            _ => false,
+        });
+        for call_key in stalled {
+            let text = "etcdserver: response aborted because the client read none of it for one minute";
+            self.end_call(call_key, &Status::new(grpc::Code::DeadlineExceeded, text));
         }
     }
 }

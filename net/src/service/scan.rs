@@ -1,9 +1,12 @@
 //! Scans: reads that may visit too many keys to finish in one event-loop iteration.
 //!
 //! Ranges over several keys, read-only transactions, `HashKV`, the sizing of a snapshot and the listing of a
-//! lease's keys are queued as [`ScanTask`]s. In each iteration, [`Dispatcher::run_scans`] gives them one
+//! lease's keys are queued as [`Scan`]s. In each iteration, [`Dispatcher::run_scans`] gives them one
 //! bounded slice each, in round-robin order. After a cache miss, a task leaves the queue until the data has
 //! been loaded. The result of a finished scan is sent by `response`.
+//!
+//! The queue holds only call keys; the scans themselves are in the call table. A streamed response or a watch
+//! stream that has used up its budget also joins the queue, and is made writable again when its turn comes.
 
 use std::time::Instant;
 
@@ -19,7 +22,7 @@ use engine::types::Revision;
 use super::dispatch::HandlerResult;
 use super::handlers::lease::LeaseKeyScan;
 use super::pins::Pin;
-use super::{CallKey, Dispatcher, PendingCall};
+use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::maintenance;
 use crate::api::snapshot::Snapshot;
 use crate::grpc;
@@ -32,21 +35,13 @@ const SLICE_OVERHEAD_KEYS: u32 = 16;
 
 /// A scan in progress.
 #[derive(Debug)]
-pub struct ScanTask {
-    pub call_key: CallKey,
-    pub kind: ScanKind,
+pub struct Scan {
+    kind: ScanKind,
     /// Pins the revision that the scan reads. A streamed response has its own pin.
-    pub _pin: Option<Pin>,
+    _pin: Option<Pin>,
 }
 
-impl ScanTask {
-    /// Creates a task without a pin, for work that needs no old revision or that is pinned elsewhere.
-    pub fn unpinned(call_key: CallKey, kind: ScanKind) -> ScanTask {
-        ScanTask { call_key, kind, _pin: None }
-    }
-}
-
-/// The work that a [`ScanTask`] performs.
+/// The work that a [`Scan`] performs.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "the state of every variant is already boxed")]
 pub enum ScanKind {
@@ -60,9 +55,6 @@ pub enum ScanKind {
     SnapshotSize(Box<Snapshot>),
     /// Listing the keys attached to a lease.
     LeaseKeys(Box<LeaseKeyScan>),
-    /// Not a read: resumes a streamed response or a watch stream that used up its budget in an earlier
-    /// iteration.
-    Resume,
 }
 
 impl Dispatcher {
@@ -75,14 +67,25 @@ impl Dispatcher {
         kind: ScanKind,
     ) -> HandlerResult {
         let pin = Some(self.pins.pin(revision));
-        self.scans.push_back(ScanTask { call_key, kind, _pin: pin });
+        self.queue_scan(call_key, Scan { kind, _pin: pin })
+    }
+
+    /// Queues a scan that needs no old revision.
+    pub(super) fn start_unpinned_scan(&mut self, call_key: CallKey, kind: ScanKind) -> HandlerResult {
+        self.queue_scan(call_key, Scan { kind, _pin: None })
+    }
+
+    fn queue_scan(&mut self, call_key: CallKey, scan: Scan) -> HandlerResult {
+        self.calls.insert(call_key, CallState::Scanning(Box::new(scan)));
+        self.scans.push_back(call_key);
         HandlerResult::Pending
     }
 
     /// Returns whether any scan or streamed response is in progress. Watch streams do not count, because
     /// delivering events is as urgent as serving writes.
     pub fn has_bulk_reads(&self) -> bool {
-        !self.responses.is_empty() || self.scans.iter().any(|task| !matches!(task.kind, ScanKind::Resume))
+        let is_scanning = |&call_key| matches!(self.calls.get(call_key), Some(CallState::Scanning(_)));
+        self.calls.responding() > 0 || self.scans.iter().any(is_scanning)
     }
 
     /// Returns when [`Dispatcher::run_scans`] must be called again for snapshots that are waiting for the
@@ -112,20 +115,11 @@ impl Dispatcher {
             if left == 0 {
                 break;
             }
-            let task = self.scans.pop_front().expect("the loop runs at most once per queued scan");
-            let call_key = task.call_key;
-            // If the call has ended, the closure does not run and the task is dropped.
-            let mut slot = Some(task);
+            let call_key = self.scans.pop_front().expect("the loop runs at most once per queued scan");
             let slice = left.min(SLICE_KEYS);
             let mut budget = Budget(slice);
             self.with_call(call_key, |dispatcher, server| {
-                dispatcher.run_slice(
-                    now,
-                    slot.take().expect("the closure runs at most once"),
-                    &mut budget,
-                    server,
-                    store,
-                )
+                dispatcher.run_slice(now, call_key, &mut budget, server, store)
             })?;
             left = left.saturating_sub(slice - budget.0 + SLICE_OVERHEAD_KEYS);
         }
@@ -136,12 +130,16 @@ impl Dispatcher {
     fn run_slice(
         &mut self,
         now: Instant,
-        mut task: ScanTask,
+        call_key: CallKey,
         budget: &mut Budget,
         server: &mut grpc::Server,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let progress = match &mut task.kind {
+        let Some(CallState::Scanning(scan)) = self.calls.get_mut(call_key) else {
+            server.want_writable(call_key.call);
+            return Ok(());
+        };
+        let progress = match &mut scan.kind {
             ScanKind::Range(range) => range
                 .advance(&store.view(), budget)
                 .map(|progress| progress.map(Response::Range).map(HandlerResult::Response)),
@@ -165,21 +163,20 @@ impl Dispatcher {
             ScanKind::SnapshotSize(snapshot) => {
                 match snapshot.compute_size(&store.view(), &mut self.snapshot_throttle.budget) {
                     Ok(Progress::Done(())) => {
-                        let ScanKind::SnapshotSize(snapshot) = task.kind else {
-                            unreachable!("the task was just matched as a snapshot")
+                        let Some(CallState::Scanning(scan)) = self.calls.take(call_key) else {
+                            unreachable!("the call was just matched as a scan")
                         };
-                        return self.respond(task.call_key, HandlerResult::Snapshot(snapshot), server, store);
+                        let ScanKind::SnapshotSize(snapshot) = scan.kind else {
+                            unreachable!("the scan was just matched as a snapshot")
+                        };
+                        return self.respond(call_key, HandlerResult::Snapshot(snapshot), server, store);
                     }
                     Ok(Progress::More) => {
-                        self.wait_for_slice(task);
+                        self.wait_for_slice(call_key);
                         return Ok(());
                     }
                     Err(miss) => Err(miss),
                 }
-            }
-            ScanKind::Resume => {
-                server.want_writable(task.call_key.call);
-                return Ok(());
             }
         };
         match progress {
@@ -187,24 +184,25 @@ impl Dispatcher {
                 if let HandlerResult::Response(response) = &result {
                     self.operation_counts.count(response);
                 }
-                self.respond(task.call_key, result, server, store)
+                self.release_call(call_key);
+                self.respond(call_key, result, server, store)
             }
             Ok(Progress::More) => {
-                self.scans.push_back(task);
+                self.scans.push_back(call_key);
                 Ok(())
             }
             Err(miss) => {
-                let key = self.pending.insert(PendingCall::Scan(task));
+                let key = self.pending.insert(PendingCall::Scan(call_key));
                 store.fetch(&miss, CallId(key.to_u64()))
             }
         }
     }
 
     /// Requeues a snapshot task that has used up its budget. The task waits if the rate limit is active.
-    pub(super) fn wait_for_slice(&mut self, task: ScanTask) {
+    pub(super) fn wait_for_slice(&mut self, call_key: CallKey) {
         match self.snapshot_throttle.next_slice_at() {
-            Some(_) => self.throttled_scans.push_front(task),
-            None => self.scans.push_back(task),
+            Some(_) => self.throttled_scans.push_front(call_key),
+            None => self.scans.push_back(call_key),
         }
     }
 }

@@ -11,7 +11,7 @@ use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, ReadStart};
 
 use super::authn::{AuthnResult, Credentials};
-use super::{CallKey, ConnId, Dispatcher, PendingCall, retain_calls_of};
+use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::RpcError;
 use crate::api::route::Method;
 use crate::grpc::{self, Code, Status};
@@ -35,23 +35,6 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 const QUEUE_FULL_MESSAGE: &str =
     "too many messages are queued on this stream; the client must read its responses";
 
-/// Carries out a handler's [`StreamAction`] on the call.
-pub fn apply_action(call_key: CallKey, action: StreamAction, server: &mut grpc::Server) {
-    match action {
-        StreamAction::Nothing => {}
-        StreamAction::Message(_) if server.queued(call_key.call) > QUEUED_BYTES_MAX => {
-            server.abort(call_key.call, &Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE));
-        }
-        StreamAction::Message(message) => {
-            server.send_message(call_key.call, |out| out.extend_from_slice(&message));
-        }
-        StreamAction::Writable => server.want_writable(call_key.call),
-        StreamAction::End(status) => {
-            server.finish(call_key.call, &status);
-        }
-    }
-}
-
 /// Maximum bytes buffered for a stream that awaits authentication, including the overhead of each message.
 const AWAITING_AUTH_BYTES_MAX: usize = 1 << 20;
 /// Estimated memory overhead of buffering one message.
@@ -61,8 +44,10 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64;
 #[derive(Debug)]
 pub struct StreamAwaitingAuth {
     method: Method,
+    credentials: Credentials,
     messages: Vec<Vec<u8>>,
-    bytes: usize,
+    /// Memory used by `messages`, in bytes.
+    pub bytes: usize,
     half_closed: bool,
 }
 
@@ -74,22 +59,29 @@ impl Dispatcher {
         now: Instant,
         call_key: CallKey,
         method: Method,
-        requires_leader: bool,
         credentials: Credentials,
         store: &mut impl ReadStore,
-    ) -> StreamAction {
+    ) {
         if self.authenticate_call(now, method, &credentials, store) == Ok(AuthnResult::NeedsReadIndex) {
             let key = self.pending.insert(PendingCall::StreamAuth(call_key));
             if store.read_index(now, CallId(key.to_u64())) == ReadStart::Waiting {
-                let stream =
-                    StreamAwaitingAuth { method, messages: Vec::new(), bytes: 0, half_closed: false };
-                self.streams_awaiting_auth.insert(call_key.map_key(), stream);
-            } else {
-                self.pending.remove(key);
+                let stream = StreamAwaitingAuth {
+                    method,
+                    credentials,
+                    messages: Vec::new(),
+                    bytes: 0,
+                    half_closed: false,
+                };
+                return self.calls.insert(call_key, CallState::AwaitingAuth(Box::new(stream)));
             }
+            self.pending.remove(key);
         }
+        self.open_handler(now, call_key, method, credentials);
+    }
+
+    fn open_handler(&mut self, now: Instant, call_key: CallKey, method: Method, credentials: Credentials) {
         match method {
-            Method::Watch => self.open_watch(now, call_key, requires_leader, credentials),
+            Method::Watch => self.open_watch(now, call_key, credentials),
             Method::LeaseKeepAlive => self.open_keep_alive(call_key, credentials),
             method => unreachable!("method {method:?} has no request stream"),
         }
@@ -105,10 +97,9 @@ impl Dispatcher {
         message: &[u8],
         store: &mut impl ReadStore,
     ) -> Result<StreamAction, Fatal> {
-        if let Some(stream) = self.streams_awaiting_auth.get_mut(&call_key.map_key()) {
+        if let Some(CallState::AwaitingAuth(stream)) = self.calls.get_mut(call_key) {
             stream.bytes += message.len() + MESSAGE_OVERHEAD_BYTES;
             if stream.bytes > AWAITING_AUTH_BYTES_MAX {
-                self.cancel_call(call_key);
                 return Ok(StreamAction::End(Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE)));
             }
             stream.messages.push(message.to_vec());
@@ -121,19 +112,10 @@ impl Dispatcher {
         })
     }
 
-    /// Returns the bytes retained from a stream's requests: its buffered messages, or the keys of its
-    /// watchers.
-    pub(super) fn retained_bytes(&self, call_key: CallKey) -> usize {
-        match self.streams_awaiting_auth.get(&call_key.map_key()) {
-            Some(stream) => stream.bytes,
-            None => self.watcher_key_bytes(call_key),
-        }
-    }
-
     /// Handles the end of a client's request stream. As in etcd, a `Watch` call continues until the client
     /// resets it.
     pub(super) fn half_close(&mut self, call_key: CallKey) -> StreamAction {
-        if let Some(stream) = self.streams_awaiting_auth.get_mut(&call_key.map_key()) {
+        if let Some(CallState::AwaitingAuth(stream)) = self.calls.get_mut(call_key) {
             stream.half_closed = true;
             return StreamAction::Nothing;
         }
@@ -150,43 +132,60 @@ impl Dispatcher {
         server: &mut grpc::Server,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let Some(stream) = self.streams_awaiting_auth.remove(&call_key.map_key()) else { return Ok(()) };
+        let Some(CallState::AwaitingAuth(stream)) = self.calls.take(call_key) else { return Ok(()) };
         if let Err(error) = outcome {
-            self.cancel_call(call_key);
-            apply_action(call_key, StreamAction::End(RpcError::from(error).into()), server);
+            self.apply_action(call_key, StreamAction::End(RpcError::from(error).into()), server);
+            return Ok(());
         }
+        self.open_handler(now, call_key, stream.method, stream.credentials);
         for message in stream.messages {
             if !server.is_live(call_key.call) {
                 return Ok(());
             }
             let action = self.handle_stream_message(now, call_key, stream.method, &message, store)?;
-            apply_action(call_key, action, server);
+            self.apply_action(call_key, action, server);
         }
         if stream.half_closed {
-            apply_action(call_key, self.half_close(call_key), server);
+            let action = self.half_close(call_key);
+            self.apply_action(call_key, action, server);
         }
+        server.charge(call_key.call, self.retained_bytes(call_key));
         Ok(())
     }
 
-    /// Releases the stream and forwarding state of a call that ended before its response was complete.
-    pub(super) fn cancel_call(&mut self, call_key: CallKey) {
-        self.streams_awaiting_auth.remove(&call_key.map_key());
-        if let Some(forwarder) = &mut self.forwarder {
-            forwarder.cancel(call_key);
+    /// Carries out a handler's [`StreamAction`] on the call, and releases the call if that ends it.
+    pub(super) fn apply_action(
+        &mut self,
+        call_key: CallKey,
+        action: StreamAction,
+        server: &mut grpc::Server,
+    ) {
+        match action {
+            StreamAction::Nothing => {}
+            StreamAction::Message(_) if server.queued(call_key.call) > QUEUED_BYTES_MAX => {
+                self.release_call(call_key);
+                server.abort(call_key.call, &Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE));
+            }
+            StreamAction::Message(message) => {
+                server.send_message(call_key.call, |out| out.extend_from_slice(&message));
+            }
+            StreamAction::Writable => server.want_writable(call_key.call),
+            StreamAction::End(status) => {
+                self.release_call(call_key);
+                server.finish(call_key.call, &status);
+            }
         }
-        self.forget_keep_alive(call_key);
-        self.forget_health_watch(call_key);
-        self.close_watch(call_key);
     }
 
-    /// Releases the stream and forwarding state of every call of a closed connection.
-    pub(super) fn cancel_calls_of(&mut self, conn: ConnId) {
-        retain_calls_of(&mut self.streams_awaiting_auth, conn, |_| false);
-        if let Some(forwarder) = &mut self.forwarder {
-            forwarder.cancel_calls_of(conn, |_| false);
+    /// Ends the calls that would otherwise stay open for ever, because the server is shutting down.
+    pub(super) fn stop_streams(&mut self) {
+        let endless = self.calls.select(|state| match state {
+            CallState::Watch(_) | CallState::HealthWatch => true,
+            CallState::AwaitingAuth(stream) => stream.method == Method::Watch,
+            _ => false,
+        });
+        for call_key in endless {
+            self.end_call(call_key, &RpcError::from(ApiError::Stopped).into());
         }
-        self.forget_keep_alives_of(conn);
-        self.forget_health_watches_of(conn);
-        self.close_watches_of(conn);
     }
 }

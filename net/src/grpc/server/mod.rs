@@ -3,7 +3,7 @@
 
 mod receive;
 
-use super::call::{Call, CallId, CallPhase, RETAINED_BYTES_MAX, live_call_mut};
+use super::call::{Call, CallId, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
 use super::deadline::Deadlines;
 use super::frame::{self, PREFIX_LEN};
 use super::gzip;
@@ -378,6 +378,12 @@ impl Server {
         Ok(self.expire_incomplete_messages(now) || ended)
     }
 
+    /// Returns the next aborted call that has not been reported, without waiting for more input. The call is
+    /// then not reported as [`Event::Cancelled`].
+    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+        self.cancelled.pop_front()
+    }
+
     /// Starts a graceful shutdown. Calls in flight continue, and the client is told not to start new ones.
     pub fn shutdown(&mut self, now: Instant) {
         self.http.shutdown(now);
@@ -440,6 +446,17 @@ impl Server {
     /// Returns the request headers of a call, or `None` if the call has ended.
     pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
         live_call_mut(&mut self.calls, id).map(|call| &call.metadata)
+    }
+
+    /// Returns the method of a call, or `None` if the call has ended.
+    pub fn method(&self, id: CallId) -> Option<MethodId> {
+        live_call(&self.calls, id).map(|call| call.method)
+    }
+
+    /// Returns whether a message started with [`Self::begin_message`] is incomplete. No status can be sent
+    /// until it is complete.
+    pub fn is_sending_message(&self, id: CallId) -> bool {
+        live_call(&self.calls, id).is_some_and(|call| call.message_left > 0)
     }
 
     /// Returns the timings of a call for the caller to update, or `None` if the call has ended.

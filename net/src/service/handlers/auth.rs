@@ -10,7 +10,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use engine::auth::AuthResponse;
 use engine::error::{ApiError, Code};
 use engine::replica::{CallId, Fatal, ReadStart, Replica};
@@ -21,7 +20,7 @@ use crate::api::auth::{self, OwnedAuthRequest};
 use crate::api::route::Method;
 use crate::jwt::Jwt;
 use crate::service::dispatch::HandlerResult;
-use crate::service::{CallKey, Dispatcher, PendingCall};
+use crate::service::{CallContext, CallKey, CallState, Dispatcher, PendingCall};
 use crate::slot_key::Key;
 
 const VERIFY_ONLY_MESSAGE: &str = "auth: token signing attempted with verify-only key";
@@ -114,18 +113,18 @@ impl Dispatcher {
     /// Handles a request of the Auth service.
     pub(in crate::service) fn dispatch_auth(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
     ) -> HandlerResult {
+        let CallContext { now, call_key, .. } = *context;
         let request = match auth::decode(method, message) {
             Ok(request) => request,
             Err(error) => return error.into(),
         };
         match &request.password {
-            None => self.propose(now, call_key, &Write::Auth(request.request()), message.len(), replica),
+            None => self.propose(context, &Write::Auth(request.request()), message.len(), replica),
             Some(password) if password.len() > PASSWORD_LEN_MAX && method != Method::Authenticate => {
                 let text = "bcrypt: password length exceeds 72 bytes";
                 HandlerResult::Error(RpcError { code: Code::Unknown, message: text.into() })
@@ -140,7 +139,7 @@ impl Dispatcher {
             Some(password) => {
                 // Hashing is expensive, so reject unauthorized callers now instead of when the request is
                 // applied.
-                if let Err(error) = replica.auth().check_admin(self.principal()) {
+                if let Err(error) = replica.auth().check_admin(context.caller.principal()) {
                     return error.into();
                 }
                 let password = password.clone();
@@ -190,7 +189,8 @@ impl Dispatcher {
             return ApiError::TooManyRequests.into();
         }
         self.password_jobs_pending += 1;
-        let id = self.pending.insert(PendingCall::Password(call_key, Box::new(request)));
+        self.calls.insert(call_key, CallState::Password(Box::new(request)));
+        let id = self.pending.insert(PendingCall::Password(call_key));
         self.password_jobs.push_back(job(id));
         HandlerResult::Pending
     }
@@ -198,10 +198,8 @@ impl Dispatcher {
     /// Returns whether the call that queued `job` is still open. If it is not, the job is forgotten, and the
     /// caller should drop it without running it.
     pub fn is_password_job_needed(&mut self, job: &PasswordJob) -> bool {
-        let Some(PendingCall::Password(call_key, _)) = self.pending.get_mut(job.id) else { return false };
-        let call_key = *call_key;
-        let is_needed =
-            self.conns.get_mut(call_key.conn.0).is_some_and(|conn| conn.server.is_live(call_key.call));
+        let Some(&PendingCall::Password(call_key)) = self.pending.get(job.id) else { return false };
+        let is_needed = self.calls.get(call_key).is_some();
         if !is_needed {
             self.pending.remove(job.id);
             self.password_jobs_pending -= 1;
@@ -226,10 +224,11 @@ impl Dispatcher {
         finished: PasswordResult,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
-        let Some(PendingCall::Password(call_key, request)) = self.pending.remove(finished.id) else {
+        let Some(PendingCall::Password(call_key)) = self.pending.remove(finished.id) else {
             return Ok(());
         };
         self.password_jobs_pending -= 1;
+        let Some(CallState::Password(request)) = self.calls.take(call_key) else { return Ok(()) };
         let authenticated = self.reauthenticate_call(now, call_key, request.method, replica);
         self.with_call(call_key, |dispatcher, server| {
             let result = match (finished.outcome, authenticated) {
@@ -246,9 +245,10 @@ impl Dispatcher {
                     code: Code::Unknown,
                     message: VERIFY_ONLY_MESSAGE.into(),
                 }),
-                (PasswordOutcome::HashOrToken(text), Ok(())) => {
+                (PasswordOutcome::HashOrToken(text), Ok(caller)) => {
+                    let context = CallContext { now, call_key, caller };
                     let request = request.with_password_result(text);
-                    dispatcher.propose(now, call_key, &Write::Auth(request.request()), 0, replica)
+                    dispatcher.propose(&context, &Write::Auth(request.request()), 0, replica)
                 }
             };
             dispatcher.respond(call_key, result, server, replica)
@@ -270,7 +270,7 @@ impl Dispatcher {
             self.pending.remove(key);
             return ApiError::InvalidAuthToken.into();
         }
-        self.held_requests.insert(call_key.map_key(), Bytes::copy_from_slice(message));
+        self.hold_message(call_key, message);
         HandlerResult::Pending
     }
 }

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use crate::api::route::Method;
 use crate::concurrency::cancel::{CancelGuard, CancelToken};
 use crate::grpc::Status;
-use crate::service::authn::VERIFIED_USER_PREFIX;
+use crate::service::authn::{Caller, VERIFIED_USER_PREFIX};
 use crate::service::dispatch::HandlerResult;
-use crate::service::streams::{self, StreamAction};
-use crate::service::{CallKey, Dispatcher};
+use crate::service::streams::StreamAction;
+use crate::service::{CallContext, CallKey, CallState, Dispatcher};
 
 /// A Lock or Election call that the event loop must run with [`serve`](crate::concurrency::serve).
 #[derive(Debug)]
@@ -31,23 +31,26 @@ impl Dispatcher {
     /// Queues a Lock or Election call for the event loop.
     pub(in crate::service) fn begin_concurrency_call(
         &mut self,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
     ) -> HandlerResult {
+        let CallContext { call_key, .. } = *context;
         let guard = CancelGuard::default();
         let message = Bytes::copy_from_slice(message);
-        // The message stays in memory for as long as the call waits, so it counts against the connection's
-        // limit.
-        self.held_requests.insert(call_key.map_key(), message.clone());
+        let request_bytes = message.len();
+        let token = match &context.caller {
+            Caller::Anonymous => None,
+            Caller::User(name, _) => Some(VERIFIED_USER_PREFIX.to_owned() + name),
+        };
         self.concurrency_calls.push_back(ConcurrencyCall {
             call_key,
             method,
             message,
-            token: self.caller.as_ref().map(|(name, _)| VERIFIED_USER_PREFIX.to_owned() + name),
+            token,
             cancel: guard.token(),
         });
-        self.cancel_guards.insert(call_key.map_key(), guard);
+        self.calls.insert(call_key, CallState::Concurrency { request_bytes, _guard: guard });
         HandlerResult::Pending
     }
 
@@ -58,24 +61,14 @@ impl Dispatcher {
 
     /// Sends an encoded response message for a Lock or Election call. `Observe` sends any number of them.
     pub fn send_concurrency_response(&mut self, call: &ConcurrencyCall, message: &[u8]) {
-        let mut is_live = false;
-        self.write_external_response(call.call_key, |server| {
-            streams::apply_action(call.call_key, StreamAction::Message(message.to_vec()), server);
-            is_live = server.is_live(call.call_key.call);
+        self.with_open_call(call.call_key, |dispatcher, server| {
+            dispatcher.apply_action(call.call_key, StreamAction::Message(message.to_vec()), server);
         });
-        if !is_live {
-            // The client has gone away or does not read its responses. Dropping the guard cancels the call.
-            self.cancel_guards.remove(&call.call_key.map_key());
-        }
     }
 
     /// Ends a Lock or Election call with the status that corresponds to `outcome`.
     pub fn end_concurrency_call(&mut self, call: &ConcurrencyCall, outcome: Result<(), Status>) {
         let status = outcome.map_or_else(|status| status, |()| Status::OK);
-        self.cancel_guards.remove(&call.call_key.map_key());
-        self.held_requests.remove(&call.call_key.map_key());
-        self.write_external_response(call.call_key, |server| {
-            server.finish(call.call_key.call, &status);
-        });
+        self.end_call(call.call_key, &status);
     }
 }

@@ -21,7 +21,7 @@ use crate::api::{RpcError, lease};
 use crate::grpc::{self, Status};
 use crate::service::authn::Credentials;
 use crate::service::streams::StreamAction;
-use crate::service::{CallKey, ConnId, Dispatcher, PendingCall};
+use crate::service::{CallKey, CallState, Dispatcher, PendingCall};
 
 /// Maximum number of unanswered requests on one stream. A further request ends the call with a timeout error.
 const QUEUED_REQUESTS_MAX: usize = 1 << 16;
@@ -38,13 +38,9 @@ pub struct KeepAlive {
 
 impl Dispatcher {
     /// Registers a newly admitted `LeaseKeepAlive` call.
-    pub(in crate::service) fn open_keep_alive(
-        &mut self,
-        call_key: CallKey,
-        credentials: Credentials,
-    ) -> StreamAction {
-        self.keep_alives.insert(call_key.map_key(), KeepAlive { credentials, ..KeepAlive::default() });
-        StreamAction::Nothing
+    pub(in crate::service) fn open_keep_alive(&mut self, call_key: CallKey, credentials: Credentials) {
+        let call = KeepAlive { credentials, ..KeepAlive::default() };
+        self.calls.insert(call_key, CallState::KeepAlive(Box::new(call)));
     }
 
     /// Handles the next request of a stream. It is queued if an earlier request is still unanswered.
@@ -55,10 +51,7 @@ impl Dispatcher {
         message: &[u8],
         replica: &mut Replica,
     ) -> Result<StreamAction, Fatal> {
-        let call = self
-            .keep_alives
-            .get_mut(&call_key.map_key())
-            .expect("an open keep-alive call has an entry in the table");
+        let call = self.keep_alive_mut(call_key).expect("an open keep-alive call has an entry in the table");
         let outcome = match lease::decode_keep_alive(message) {
             Err(malformed) => Err(RpcError::malformed_stream_message(&malformed)),
             Ok(_) if call.queue.len() == QUEUED_REQUESTS_MAX => Err(ApiError::Timeout.into()),
@@ -70,17 +63,17 @@ impl Dispatcher {
         };
         Ok(match outcome {
             Ok(()) => StreamAction::Nothing,
-            Err(error) => self.end_keep_alive(call_key, error.into()),
+            Err(error) => StreamAction::End(error.into()),
         })
     }
 
     /// Handles the end of the request stream. The call ends once all requests have been answered. Returns
     /// `None` if the call is not `LeaseKeepAlive`.
     pub(in crate::service) fn half_close_keep_alive(&mut self, call_key: CallKey) -> Option<StreamAction> {
-        let call = self.keep_alives.get_mut(&call_key.map_key())?;
+        let call = self.keep_alive_mut(call_key)?;
         call.half_closed = true;
         Some(match call.queue.is_empty() {
-            true => self.end_keep_alive(call_key, Status::OK),
+            true => StreamAction::End(Status::OK),
             false => StreamAction::Nothing,
         })
     }
@@ -95,11 +88,11 @@ impl Dispatcher {
         server: &mut grpc::Server,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
-        let Some(call) = self.keep_alives.get_mut(&call_key.map_key()) else { return Ok(()) };
+        let Some(call) = self.keep_alive_mut(call_key) else { return Ok(()) };
         let id = call.queue.pop_front().expect("the forwarded renewal is at the front of the queue");
         let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
         let response = lease::keep_alive(header, id, times.map_or(0, |times| times.granted_ttl));
-        crate::service::streams::apply_action(call_key, StreamAction::Message(response), server);
+        self.apply_action(call_key, StreamAction::Message(response), server);
         self.resume_keep_alive(now, call_key, Ok(()), server, replica)
     }
 
@@ -114,19 +107,19 @@ impl Dispatcher {
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
         if let Err(error) = outcome {
-            let end = self.end_keep_alive(call_key, RpcError::from(error).into());
-            crate::service::streams::apply_action(call_key, end, server);
+            let end = StreamAction::End(RpcError::from(error).into());
+            self.apply_action(call_key, end, server);
         }
-        while let Some(call) = self.keep_alives.get_mut(&call_key.map_key()) {
+        while let Some(call) = self.keep_alive_mut(call_key) {
             let action = match call.queue.pop_front() {
-                None if call.half_closed => self.end_keep_alive(call_key, Status::OK),
+                None if call.half_closed => StreamAction::End(Status::OK),
                 None => break,
                 Some(id) => self.renew(now, call_key, id, replica)?,
             };
             if matches!(action, StreamAction::Nothing) {
                 break;
             }
-            crate::service::streams::apply_action(call_key, action, server);
+            self.apply_action(call_key, action, server);
         }
         Ok(())
     }
@@ -142,7 +135,7 @@ impl Dispatcher {
     ) -> Result<StreamAction, Fatal> {
         match self.authorize_renewal(now, call_key, id, replica) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return Ok(self.end_keep_alive(call_key, RpcError::from(error).into())),
+            Ok(Err(error)) => return Ok(StreamAction::End(RpcError::from(error).into())),
             Err(miss) => {
                 let call = self.wait_to_renew(call_key, id);
                 return replica.fetch(&miss, call).map(|()| StreamAction::Nothing);
@@ -160,11 +153,15 @@ impl Dispatcher {
         })
     }
 
+    fn keep_alive_mut(&mut self, call_key: CallKey) -> Option<&mut KeepAlive> {
+        match self.calls.get_mut(call_key)? {
+            CallState::KeepAlive(call) => Some(call),
+            _ => None,
+        }
+    }
+
     fn wait_to_renew(&mut self, call_key: CallKey, id: LeaseId) -> CallId {
-        let call = self
-            .keep_alives
-            .get_mut(&call_key.map_key())
-            .expect("an open keep-alive call has an entry in the table");
+        let call = self.keep_alive_mut(call_key).expect("an open keep-alive call has an entry in the table");
         call.queue.push_front(id);
         CallId(self.pending.insert(PendingCall::KeepAlive(call_key)).to_u64())
     }
@@ -180,29 +177,11 @@ impl Dispatcher {
         if !replica.auth().enabled {
             return Ok(Ok(()));
         }
-        let credentials = self.keep_alives[&call_key.map_key()].credentials.clone();
+        let call = self.keep_alive_mut(call_key).expect("an open keep-alive call has an entry in the table");
+        let credentials = call.credentials.clone();
         match self.authenticate_stream(now, &credentials, replica) {
-            Ok(()) => self.authorize_lease(Access::Write, id, replica),
+            Ok(caller) => caller.authorize_lease(Access::Write, id, replica),
             Err(error) => Ok(Err(error)),
-        }
-    }
-
-    fn end_keep_alive(&mut self, call_key: CallKey, status: Status) -> StreamAction {
-        self.keep_alives.remove(&call_key.map_key());
-        StreamAction::End(status)
-    }
-
-    /// Forgets a call that has ended.
-    pub(in crate::service) fn forget_keep_alive(&mut self, call_key: CallKey) {
-        self.keep_alives.remove(&call_key.map_key());
-    }
-
-    /// Forgets the calls of a closed connection.
-    pub(in crate::service) fn forget_keep_alives_of(&mut self, conn: ConnId) {
-        let conn_key = conn.0.to_u64();
-        let calls = self.keep_alives.range((conn_key, 0)..=(conn_key, u64::MAX)).map(|(&key, _)| key);
-        for key in calls.collect::<Vec<_>>() {
-            self.keep_alives.remove(&key);
         }
     }
 }

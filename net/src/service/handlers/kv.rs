@@ -5,8 +5,6 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
-use std::time::Instant;
-
 use engine::apply::read_txn::{self, ReadTxn};
 use engine::error::ApiError;
 use engine::mvcc::range::{self, RangeTask};
@@ -21,19 +19,19 @@ use crate::api::kv::{self, KvMethod, KvRequest};
 use crate::api::route::Method;
 use crate::service::dispatch::HandlerResult;
 use crate::service::scan::ScanKind;
-use crate::service::{CallKey, Dispatcher};
+use crate::service::{CallContext, Dispatcher};
 
 impl Dispatcher {
     /// Handles a decoded KV request: proposes a write, or runs a read after its read index if it needs one.
     pub(in crate::service) fn dispatch_kv(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         request: KvRequest<'_>,
         store: &mut impl ReadStore,
     ) -> Result<HandlerResult, Fatal> {
+        let CallContext { now, call_key, .. } = *context;
         let txn_ops_max = self.config.txn_ops_max;
         let read = match into_write(request) {
             Err(read) => read,
@@ -43,7 +41,7 @@ impl Dispatcher {
                 let checked =
                     replica.check_quota(now, &write).and_then(|()| check_write(&write, txn_ops_max));
                 return Ok(match checked {
-                    Ok(()) => self.propose(now, call_key, &write, message.len(), replica),
+                    Ok(()) => self.propose(context, &write, message.len(), replica),
                     Err(error) => error.into(),
                 });
             }
@@ -61,7 +59,7 @@ impl Dispatcher {
             false => self.begin_read_index(now, call_key, method, message, store),
         };
         match start {
-            ReadStart::Ready => self.execute_read(call_key, method, message, &read, store),
+            ReadStart::Ready => self.execute_read(context, method, message, &read, store),
             ReadStart::Waiting => Ok(HandlerResult::Pending),
         }
     }
@@ -70,13 +68,14 @@ impl Dispatcher {
     /// single key is read immediately. Other reads become a scan or a `RangeStream` response.
     pub(in crate::service) fn execute_read(
         &mut self,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         request: &KvRequest<'_>,
         store: &mut impl ReadStore,
     ) -> Result<HandlerResult, Fatal> {
-        match self.authorize_read(request, store) {
+        let CallContext { call_key, .. } = *context;
+        match context.caller.authorize_read(request, store) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Ok(error.into()),
             Err(miss) => return self.retry_after_load(call_key, method, message, &miss, store),

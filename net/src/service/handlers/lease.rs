@@ -20,8 +20,8 @@ use crate::api::RpcError;
 use crate::api::lease::{self, AttachedKeys};
 use crate::api::route::Method;
 use crate::service::dispatch::HandlerResult;
-use crate::service::scan::{ScanKind, ScanTask};
-use crate::service::{CallKey, Dispatcher, PendingCall};
+use crate::service::scan::ScanKind;
+use crate::service::{CallContext, CallKey, CallState, Dispatcher, PendingCall};
 use crate::slot_key::Key;
 
 /// A `LeaseTimeToLive` response in preparation, whose attached keys are collected by a scan.
@@ -67,12 +67,12 @@ impl Dispatcher {
     /// Handles `LeaseGrant` and `LeaseRevoke` by proposing them.
     pub(in crate::service) fn propose_lease_request(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         method: Method,
         message: &[u8],
         replica: &mut Replica,
     ) -> HandlerResult {
+        let CallContext { now, .. } = *context;
         let write = match method {
             Method::LeaseGrant => lease::decode_grant(message)
                 .map(|(id, ttl)| Write::LeaseGrant(replica.prepare_lease_grant(id, ttl))),
@@ -83,7 +83,7 @@ impl Dispatcher {
             Err(malformed) => return RpcError::from(malformed).into(),
         };
         match replica.check_quota(now, &write) {
-            Ok(()) => self.propose(now, call_key, &write, message.len(), replica),
+            Ok(()) => self.propose(context, &write, message.len(), replica),
             Err(error) => error.into(),
         }
     }
@@ -125,8 +125,7 @@ impl Dispatcher {
     ) -> HandlerResult {
         let listing = LeaseKeyScan { id, leader_times, last_key: None, keys: AttachedKeys::default() };
         if wants_keys {
-            self.scans.push_back(ScanTask::unpinned(call_key, ScanKind::LeaseKeys(Box::new(listing))));
-            return HandlerResult::Pending;
+            return self.start_unpinned_scan(call_key, ScanKind::LeaseKeys(Box::new(listing)));
         }
         HandlerResult::Message(listing.encode_response(now, replica))
     }
@@ -145,7 +144,7 @@ impl Dispatcher {
                 dispatcher.on_renewal_reply(now, call_key, times, server, replica)
             }),
             Some(PendingCall::Retry { call_key, .. }) => {
-                let Some(message) = self.held_requests.remove(&call_key.map_key()) else { return Ok(()) };
+                let Some(CallState::Held(message)) = self.calls.take(call_key) else { return Ok(()) };
                 self.with_call(call_key, |dispatcher, server| {
                     let request = lease::decode_time_to_live(&message)
                         .expect("the request was decoded successfully when it arrived");

@@ -16,15 +16,13 @@ use engine::types::Revision;
 use crate::api::route::Method;
 use crate::api::snapshot::{self, Snapshot};
 use crate::api::{RpcError, maintenance};
-use crate::grpc;
 use crate::service::dispatch::HandlerResult;
 use crate::service::scan::ScanKind;
-use crate::service::{CallKey, ConnId, Dispatcher};
+use crate::service::{CallKey, CallState, Dispatcher};
 
 /// A `Defragment` call or a physical compaction that completes when reclaim has finished.
 #[derive(Debug)]
 pub(in crate::service) struct ReclaimWaiter {
-    pub call_key: CallKey,
     /// The compaction revision up to which space must have been reclaimed.
     compacted: Revision,
     /// The response of a compaction, or `None` for `Defragment`.
@@ -125,7 +123,8 @@ impl Dispatcher {
         if replica.is_reclaimed(compacted) {
             return HandlerResult::Message(maintenance::defragment());
         }
-        self.reclaim_waiters.push(ReclaimWaiter { call_key, compacted, response: None });
+        let waiter = ReclaimWaiter { compacted, response: None };
+        self.calls.insert(call_key, CallState::AwaitingReclaim(Box::new(waiter)));
         HandlerResult::Pending
     }
 
@@ -137,7 +136,11 @@ impl Dispatcher {
         compacted: Revision,
         response: Response,
     ) {
-        self.reclaim_waiters.push(ReclaimWaiter { call_key, compacted, response: Some(response) });
+        let waiter = Box::new(ReclaimWaiter { compacted, response: Some(response) });
+        // The call may have ended while the compaction was being applied.
+        self.with_open_call(call_key, |dispatcher, _| {
+            dispatcher.calls.insert(call_key, CallState::AwaitingReclaim(waiter))
+        });
     }
 
     /// Responds to the calls for which reclaim has finished.
@@ -145,33 +148,17 @@ impl Dispatcher {
         &mut self,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        if self.reclaim_waiters.is_empty() {
-            return Ok(());
-        }
-        for waiter in std::mem::take(&mut self.reclaim_waiters) {
-            if !store.replica().is_reclaimed(waiter.compacted) {
-                self.reclaim_waiters.push(waiter);
-                continue;
-            }
+        let waiters = self.calls.awaiting_reclaim();
+        let finished = waiters.filter(|(_, waiter)| store.replica().is_reclaimed(waiter.compacted));
+        for call_key in finished.map(|(call_key, _)| call_key).collect::<Vec<_>>() {
+            let Some(CallState::AwaitingReclaim(waiter)) = self.calls.take(call_key) else { continue };
             let result = match waiter.response {
                 Some(response) => HandlerResult::Response(response),
                 None => HandlerResult::Message(maintenance::defragment()),
             };
-            let call_key = waiter.call_key;
-            self.with_call(call_key, |dispatcher, server| {
-                dispatcher.respond(call_key, result, server, store)
-            })?;
+            self.deliver_result(call_key, result, store)?;
         }
         Ok(())
-    }
-
-    /// Removes the reclaim waiters of `conn`, except those for which `keep` returns `true`.
-    pub(in crate::service) fn retain_reclaim_waiters(
-        &mut self,
-        conn: ConnId,
-        keep: impl Fn(grpc::CallId) -> bool,
-    ) {
-        self.reclaim_waiters.retain(|waiter| waiter.call_key.conn != conn || keep(waiter.call_key.call));
     }
 }
 

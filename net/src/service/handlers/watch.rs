@@ -28,9 +28,8 @@ use crate::api::watch::{
 use crate::api::{RpcError, header::HeaderIds};
 use crate::grpc::{self, Code, Status};
 use crate::service::authn::Credentials;
-use crate::service::scan::{ScanKind, ScanTask};
 use crate::service::streams::StreamAction;
-use crate::service::{CallKey, ConnId, Dispatcher, PendingCall};
+use crate::service::{CallKey, CallState, Dispatcher, PendingCall};
 
 /// Maximum number of new records matched against watchers per iteration. Records with many watchers cost
 /// more, so fewer of them are matched.
@@ -42,11 +41,10 @@ const CATCH_UP_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
 /// Number of records that each stream may visit even when other streams have used up [`CATCH_UP_BUDGET`].
 const CATCH_UP_RECORDS_MIN: u32 = 64;
 
-/// The state of the `Watch` calls of all connections.
+/// The state that all `Watch` calls share. The state of each call is in the call table.
 #[derive(Debug)]
 pub struct WatchCalls {
     pub watchers: Watchers,
-    calls: BTreeMap<(u64, u64), WatchCall>,
     /// Maps the engine's stream IDs to their gRPC calls.
     call_keys: BTreeMap<StreamId, CallKey>,
     event_cache: EventCache,
@@ -56,15 +54,12 @@ pub struct WatchCalls {
     pub has_more: bool,
     /// Total number of events sent.
     events_sent: u64,
-    leaderless_since: Option<Instant>,
 }
 
 /// The state of one `Watch` call.
 #[derive(Debug)]
-struct WatchCall {
+pub struct WatchCall {
     stream: StreamId,
-    /// Whether the client asked for the stream to fail when the member has no leader.
-    requires_leader: bool,
     credentials: Credentials,
     outgoing: Option<OutgoingBatch>,
 }
@@ -105,27 +100,23 @@ impl WatchCalls {
     pub fn new(config: watch::Config) -> WatchCalls {
         WatchCalls {
             watchers: Watchers::new(config),
-            calls: BTreeMap::new(),
             call_keys: BTreeMap::new(),
             event_cache: EventCache::default(),
             budget: CATCH_UP_BUDGET,
             has_more: false,
             events_sent: 0,
-            leaderless_since: None,
         }
     }
 
-    fn close(&mut self, call_key: CallKey) {
-        if let Some(call) = self.calls.remove(&call_key.map_key()) {
-            self.call_keys.remove(&call.stream);
-            self.watchers.close(call.stream);
-        }
+    /// Removes the watchers of a call that has left the call table.
+    pub(in crate::service) fn close(&mut self, call: &WatchCall) {
+        self.call_keys.remove(&call.stream);
+        self.watchers.close(call.stream);
     }
 
-    fn call_keys_of(&self, conn: ConnId) -> Vec<CallKey> {
-        let conn_key = conn.0.to_u64();
-        let calls = self.calls.range((conn_key, 0)..=(conn_key, u64::MAX));
-        calls.map(|(&(_, call), _)| CallKey { conn, call: grpc::CallId::from_u64(call) }).collect()
+    /// Returns the bytes used by the key ranges of a call's watchers.
+    pub(in crate::service) fn retained_bytes(&self, call: &WatchCall) -> usize {
+        self.watchers.key_bytes(call.stream)
     }
 }
 
@@ -135,16 +126,14 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         call_key: CallKey,
-        requires_leader: bool,
         credentials: Credentials,
-    ) -> StreamAction {
+    ) {
         let (conn, call) = call_key.map_key();
         // The second argument only spreads the progress notifications of different streams over time.
         let stream = self.watches.watchers.open(now, conn.wrapping_mul(31).wrapping_add(call));
-        let call = WatchCall { stream, requires_leader, credentials, outgoing: None };
-        self.watches.calls.insert(call_key.map_key(), call);
+        let call = WatchCall { stream, credentials, outgoing: None };
+        self.calls.insert(call_key, CallState::Watch(Box::new(call)));
         self.watches.call_keys.insert(stream, call_key);
-        StreamAction::Nothing
     }
 
     /// Handles a request of a `Watch` stream: creates or cancels a watcher, or requests a progress
@@ -159,7 +148,6 @@ impl Dispatcher {
         if self.forwarder.is_some() && store.status().auth_enabled {
             // Authentication was enabled after this stream was opened, and a frontend thread cannot authorize
             // watchers. End the stream; the client's next one is forwarded to the replica thread.
-            self.watches.close(call_key);
             return StreamAction::End(Status::new(Code::Unavailable, EVENTS_LOST_MESSAGE));
         }
         let request = wire::decode(message);
@@ -167,7 +155,7 @@ impl Dispatcher {
             Ok(Request::Create(create)) => self.authorize_watch(now, call_key, create.keys, store),
             _ => Ok(()),
         };
-        let Some(call) = self.watches.calls.get(&call_key.map_key()) else { return StreamAction::Nothing };
+        let Some(CallState::Watch(call)) = self.calls.get(call_key) else { return StreamAction::Nothing };
         let (stream, watchers, view) = (call.stream, &mut self.watches.watchers, store.view());
         match request {
             Ok(Request::Create(create)) => match allowed {
@@ -178,12 +166,10 @@ impl Dispatcher {
             Ok(Request::Progress) => watchers.request_progress(stream, view.revision),
             Ok(Request::Unknown) => {}
             Err(malformed) => {
-                self.watches.close(call_key);
                 return StreamAction::End(RpcError::malformed_stream_message(&malformed).into());
             }
         }
         if self.watches.watchers.is_flooded(stream) {
-            self.watches.close(call_key);
             return StreamAction::End(Status::new(Code::ResourceExhausted, FLOODED_MESSAGE));
         }
         StreamAction::Writable
@@ -201,40 +187,11 @@ impl Dispatcher {
         if !store.local_auth().is_some_and(|auth| auth.enabled) {
             return Ok(());
         }
-        let Some(call) = self.watches.calls.get(&call_key.map_key()) else { return Ok(()) };
-        self.authenticate_stream(now, &call.credentials.clone(), store.replica())?;
+        let Some(CallState::Watch(call)) = self.calls.get(call_key) else { return Ok(()) };
+        let caller = self.authenticate_stream(now, &call.credentials.clone(), store.replica())?;
         // As in etcd, an empty key stands for the smallest possible key.
         let key = if keys.key.is_empty() { &[0][..] } else { keys.key };
-        store.replica().auth().check(self.principal(), Access::Read, KeyRange { key, ..keys })
-    }
-
-    /// Returns the bytes used by the key ranges of a call's watchers, or 0 if the call is not a `Watch`.
-    pub(in crate::service) fn watcher_key_bytes(&self, call_key: CallKey) -> usize {
-        let call = self.watches.calls.get(&call_key.map_key());
-        call.map_or(0, |call| self.watches.watchers.key_bytes(call.stream))
-    }
-
-    /// Removes the watchers of a call that has ended. Does nothing if the call is not a `Watch`.
-    pub(in crate::service) fn close_watch(&mut self, call_key: CallKey) {
-        self.watches.close(call_key);
-    }
-
-    /// Removes the watch streams of a closed connection.
-    pub(in crate::service) fn close_watches_of(&mut self, conn: ConnId) {
-        for call_key in self.watches.call_keys_of(conn) {
-            self.watches.close(call_key);
-        }
-    }
-
-    /// Removes the watch streams of a connection whose calls have ended, for example at their deadline.
-    pub(in crate::service) fn close_ended_watches(&mut self, conn: ConnId) {
-        let call_keys = self.watches.call_keys_of(conn);
-        let Some(connection) = self.conns.get_mut(conn.0) else { return };
-        for call_key in call_keys {
-            if !connection.server.is_live(call_key.call) {
-                self.watches.close(call_key);
-            }
-        }
+        store.replica().auth().check(caller.principal(), Access::Read, KeyRange { key, ..keys })
     }
 
     /// Matches newly published changes against the watchers, and schedules output for the streams that have
@@ -265,50 +222,21 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Ends the streams that require a leader if there has been none for `Config::no_leader_timeout`.
-    fn check_leader(&mut self, now: Instant, store: &impl ReadStore) {
-        if store.status().leader.is_some() {
-            self.watches.leaderless_since = None;
-            return;
-        }
-        let since = *self.watches.leaderless_since.get_or_insert(now);
-        if now.saturating_duration_since(since) > self.config.no_leader_timeout {
-            self.end_watches(ApiError::NoLeader, |call| call.requires_leader);
-        }
-    }
-
-    /// Ends all `Watch` calls because the server is shutting down.
-    pub(in crate::service) fn stop_watches(&mut self) {
-        self.end_watches(ApiError::Stopped, |_| true);
-    }
-
-    fn end_watches(&mut self, error: ApiError, which: impl Fn(&WatchCall) -> bool) {
-        let ends = self.watches.calls.values().filter(|call| which(call)).map(|call| call.stream);
-        for stream in ends.collect::<Vec<_>>() {
-            let call_key = self.watches.call_keys[&stream];
-            self.watches.close(call_key);
-            if let Some(connection) = self.conns.get_mut(call_key.conn.0) {
-                connection.server.finish(call_key.call, &RpcError::from(error).into());
-            }
-            self.mark_dirty(call_key.conn);
-        }
-    }
-
     /// Returns the engine's counts of streams and watchers, and the total number of events sent.
     pub fn watch_counts(&self) -> (WatchCounts, u64) {
         (self.watches.watchers.counts(), self.watches.events_sent)
     }
 
-    /// Sends about `capacity` bytes of a watch stream's pending responses. Does nothing if the call is not a
-    /// `Watch`.
+    /// Sends about `capacity` bytes of a watch stream's pending responses. The caller has taken `call` from
+    /// the call table, and this function puts it back.
     pub(in crate::service) fn fill_watch(
         &mut self,
         call_key: CallKey,
+        mut call: Box<WatchCall>,
         capacity: usize,
         server: &mut grpc::Server,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let Some(mut call) = self.watches.calls.remove(&call_key.map_key()) else { return Ok(()) };
         // Guarantee a minimum, so that unsynced watchers cannot starve other streams in every iteration.
         self.watches.budget.0 = self.watches.budget.0.max(CATCH_UP_RECORDS_MIN);
         let mut writer = WatchWriter {
@@ -320,20 +248,18 @@ impl Dispatcher {
             server,
         };
         let stop = writer.fill(&mut call, &mut self.watches, store);
-        self.watches.calls.insert(call_key.map_key(), call);
+        self.calls.insert(call_key, CallState::Watch(call));
         match stop {
             StopReason::Full => server.want_writable(call_key.call),
             StopReason::Idle => {}
-            StopReason::BudgetExhausted => {
-                self.scans.push_back(ScanTask::unpinned(call_key, ScanKind::Resume))
-            }
+            StopReason::BudgetExhausted => self.scans.push_back(call_key),
             StopReason::CacheMiss(miss) => {
                 let key = self.pending.insert(PendingCall::Response(call_key));
                 store.fetch(&miss, CallId(key.to_u64()))?;
             }
             StopReason::Lost => {
                 // The client will reconnect and then learn that its revision has been compacted.
-                self.watches.close(call_key);
+                self.release_call(call_key);
                 server.finish(call_key.call, &Status::new(Code::Unavailable, EVENTS_LOST_MESSAGE));
             }
         }

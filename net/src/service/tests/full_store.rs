@@ -162,7 +162,7 @@ fn snapshot_respects_flow_control_and_can_be_cancelled() {
     let stream = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
     node.close(client);
     node.run_until_idle();
-    assert!(stream > 0 && node.dispatcher.responses.is_empty() && node.dispatcher.scans.is_empty());
+    assert!(stream > 0 && node.open_calls() == 0 && node.dispatcher.scans.is_empty());
 }
 
 /// A `HashKV` request with an unknown field, which makes the message large.
@@ -205,7 +205,7 @@ fn held_request_counts_against_the_memory_limit_until_its_call_ends() {
     assert_eq!(node.buffered_bytes(client), before);
     let stream = begin(&mut node, 5000);
     node.cancel(client, stream);
-    assert!(node.buffered_bytes(client) < before + LEN && node.dispatcher.held_requests.is_empty());
+    assert!(node.buffered_bytes(client) < before + LEN && node.open_calls() == 0);
     node.run_until_idle();
     assert_eq!(node.buffered_bytes(client), before);
     assert!(node.dispatcher.pending.is_empty());

@@ -8,6 +8,7 @@
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 mod auth;
+mod call_table;
 mod cluster;
 mod corruption;
 mod frontend;
@@ -202,13 +203,13 @@ fn health_watch_gets_one_message_and_ends_at_shutdown() {
         assert_eq!(node.stream(client, stream).status, None, "the call must stay open");
         node.cancel(client, stream);
     }
-    assert!(node.dispatcher.health_watches.is_empty(), "cancelled calls must be forgotten");
+    assert!(node.open_calls() == 0, "cancelled calls must be forgotten");
     node.send(client, WATCH, &health::HealthCheckRequest::default());
     node.run_until_idle();
-    assert_eq!(node.dispatcher.health_watches.len(), 1);
+    assert_eq!(node.open_calls(), 1);
     let now = node.now;
     node.dispatcher.shutdown(now);
-    assert!(node.dispatcher.health_watches.is_empty(), "shutdown must end the call");
+    assert!(node.open_calls() == 0, "shutdown must end the call");
 }
 
 /// Puts `count` keys with values of `len` bytes, in batches of 500.
@@ -247,7 +248,7 @@ fn large_response_is_streamed_in_bounded_memory() {
         let held = node.dispatcher.conns.get_mut(key).unwrap().server.memory_bytes();
         assert!(held <= 512 << 10, "{held} bytes held");
         assert!(node.dispatcher.scratch.capacity() <= 512 << 10);
-        assert!(node.dispatcher.responses.len() <= 1 && node.dispatcher.scans.len() <= 1);
+        assert!(node.dispatcher.calls.responding() <= 1 && node.dispatcher.scans.len() <= 1);
     }
     let response: pb::RangeResponse = node.take_response(reader, stream).unwrap();
     assert_eq!((response.count, response.kvs.len(), response.more), (KEYS as i64, KEYS, false));
@@ -255,7 +256,7 @@ fn large_response_is_streamed_in_bounded_memory() {
     for (n, kv) in response.kvs.iter().enumerate() {
         assert_eq!((kv.key.as_ref(), kv.value.len()), (format!("k{n:06}").as_bytes(), 250));
     }
-    assert!(node.dispatcher.responses.is_empty() && node.dispatcher.scans.is_empty());
+    assert!(node.dispatcher.calls.responding() == 0 && node.dispatcher.scans.is_empty());
     assert!(node.output_len_max <= 512 << 10);
 }
 
@@ -293,14 +294,14 @@ fn cancelled_large_range_releases_its_state() {
             node.run_once();
         }
         assert_eq!(
-            node.dispatcher.responses.len() + node.dispatcher.scans.len(),
+            node.dispatcher.calls.responding() + node.dispatcher.scans.len(),
             1,
             "cancellation method {n} after {iterations} iterations"
         );
         cancel[n](&mut node, reader, stream);
         node.run_until_idle();
         assert_eq!(
-            node.dispatcher.responses.len() + node.dispatcher.scans.len(),
+            node.dispatcher.calls.responding() + node.dispatcher.scans.len(),
             0,
             "cancellation method {n} after {iterations} iterations"
         );
@@ -488,7 +489,7 @@ fn defragment_waits_until_a_stalled_response_is_aborted() {
         node.run_until_idle();
     });
     node.run_until_idle();
-    assert_eq!(node.dispatcher.responses.len(), 1);
+    assert_eq!(node.dispatcher.calls.responding(), 1);
     let first = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     let second = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     for _ in 0..50 {
@@ -496,14 +497,14 @@ fn defragment_waits_until_a_stalled_response_is_aborted() {
         node.run_until_idle();
     }
     assert!(node.stream(client, second).status.is_none(), "the stalled response must hold back reclaim");
-    assert_eq!(node.dispatcher.reclaim_waiters.len(), 2);
+    assert_eq!(node.dispatcher.calls.awaiting_reclaim().count(), 2);
     node.cancel(client, first);
-    assert_eq!(node.dispatcher.reclaim_waiters.len(), 1);
+    assert_eq!(node.dispatcher.calls.awaiting_reclaim().count(), 1);
     for _ in 0..20 {
         node.advance_time(Duration::from_secs(1));
         node.run_until_idle();
     }
-    assert!(node.dispatcher.responses.is_empty() && node.dispatcher.reclaim_waiters.is_empty());
+    assert!(node.dispatcher.calls.responding() == 0 && node.open_calls() == 0);
     node.take_response::<pb::DefragmentResponse>(client, second).unwrap();
     // Nothing is left to reclaim, so both calls complete immediately.
     node.call::<pb::DefragmentResponse>(client, DEFRAGMENT, &pb::DefragmentRequest {}).unwrap();
@@ -535,7 +536,7 @@ fn responses_blocked_by_flow_control_are_not_buffered() {
     let response: pb::RangeResponse = node.take_response(reader, one).unwrap();
     assert_eq!(response.kvs[0].value.len(), VALUE_LEN);
     assert_eq!(node.buffered_bytes(reader), 0);
-    assert!(node.dispatcher.responses.is_empty());
+    assert!(node.dispatcher.calls.responding() == 0);
 }
 
 #[test]
@@ -566,7 +567,7 @@ fn streamed_response_stays_within_its_byte_budget_per_iteration() {
     fill(&mut node, client, 1000, 300);
     let stream = node.send(client, RANGE, &range("k", "l"));
     let conn = node.conn(client);
-    while node.dispatcher.responses.is_empty() {
+    while node.dispatcher.calls.responding() == 0 {
         node.replica.advance(node.now).unwrap();
         node.dispatcher.run_scans(node.now, Budget::SLICE, &mut node.replica).unwrap();
     }
@@ -622,7 +623,7 @@ fn cold_data_is_loaded_on_demand_after_a_restart() {
     assert_eq!((response.deleted, response.prev_kvs.len()), (1000, 1000));
     let response: pb::RangeResponse = node.call(client, RANGE, &range("k", "l")).unwrap();
     assert_eq!((response.kvs.len(), response.count), (16_900, 16_900));
-    assert!(node.dispatcher.pending.is_empty() && node.dispatcher.responses.is_empty());
+    assert!(node.dispatcher.pending.is_empty() && node.dispatcher.calls.responding() == 0);
 }
 
 /// Regression test: ten clients that listed 1 MiB values made every event-loop iteration take 100 ms.

@@ -400,6 +400,17 @@ impl Node {
         self.blocked_ops.0 = owner;
     }
 
+    /// Returns the dispatcher of the clients and, if that is on a frontend thread, the replica thread's.
+    pub fn dispatchers(&mut self) -> impl Iterator<Item = &mut Dispatcher> {
+        let replica_dispatcher = self.frontend.as_mut().map(|frontend| &mut frontend.replica_dispatcher);
+        std::iter::once(&mut self.dispatcher).chain(replica_dispatcher)
+    }
+
+    /// Returns the number of entries in the call tables of all threads.
+    pub fn open_calls(&mut self) -> usize {
+        self.dispatchers().map(|dispatcher| dispatcher.calls.select(|_| true).len()).sum()
+    }
+
     /// Returns the number of forwarded calls that are open on the replica thread.
     pub fn forwarded_calls(&mut self) -> usize {
         let frontend = self.frontend.as_mut().expect("the clients are on a frontend thread");
