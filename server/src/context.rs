@@ -9,11 +9,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread;
+use std::time::Instant;
 
 use engine::mvcc::scan::Budget;
 use engine::pager::PagerError;
 use engine::replica::Fatal;
-use net::service::Dispatcher;
+use net::grpc::{LocalCall, Status};
+use net::service::{Dispatcher, LocalCaller};
 use tokio::sync::Notify;
 
 use crate::damage::DamageHandler;
@@ -53,7 +55,7 @@ pub(crate) struct ThreadContext<S> {
     pub is_draining: Cell<bool>,
     /// Number of WAL writes and syncs in flight. It is always 0 on a frontend thread.
     pub wal_writes_in_flight: Cell<usize>,
-    work: LocalNotify,
+    work: Rc<LocalNotify>,
     ticks: Notify,
 }
 
@@ -61,12 +63,15 @@ impl<S> ThreadContext<S> {
     /// Creates the context of the current thread.
     pub fn new(
         runtime: Runtime,
-        state: LoopState<S>,
+        mut state: LoopState<S>,
         log: Logger,
         metrics: ThreadMetrics,
         slow_thresholds: SlowThresholds,
         damage: Arc<DamageHandler>,
     ) -> Rc<ThreadContext<S>> {
+        let work = Rc::new(LocalNotify::default());
+        let local_work = Rc::clone(&work);
+        state.dispatcher.set_local_waker(move || local_work.notify());
         Rc::new(ThreadContext {
             runtime,
             state: RefCell::new(state),
@@ -78,7 +83,7 @@ impl<S> ThreadContext<S> {
             read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES])),
             is_draining: Cell::new(false),
             wal_writes_in_flight: Cell::new(0),
-            work: LocalNotify::default(),
+            work,
             ticks: Notify::new(),
         })
     }
@@ -86,6 +91,15 @@ impl<S> ThreadContext<S> {
     /// Requests another iteration of the event loop.
     pub fn wake(&self) {
         self.work.notify();
+    }
+
+    /// Opens a gRPC call to this thread's dispatcher, without a connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Unimplemented` if `path` names no method.
+    pub fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+        self.state.borrow_mut().dispatcher.call_local(Instant::now(), path, caller)
     }
 
     /// Waits for [`ThreadContext::wake`]. Only the event loop may call this.

@@ -20,8 +20,17 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 8] =
-    ["flags", "data-dir", "leader-transfer", "snapshot", "no-io-uring", "bootstrap", "lost-member", "tls"];
+const CI_DEFAULT_BACKEND: [&str; 9] = [
+    "flags",
+    "data-dir",
+    "leader-transfer",
+    "snapshot",
+    "no-io-uring",
+    "bootstrap",
+    "lost-member",
+    "tls",
+    "locks",
+];
 
 /// Process checks that CI also runs with a frontend thread.
 const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9", "race"];

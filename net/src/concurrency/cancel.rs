@@ -41,11 +41,16 @@ impl Drop for CancelGuard {
 }
 
 impl CancelToken {
+    /// Returns whether the call has been cancelled.
+    pub fn is_cancelled(&self) -> bool {
+        self.0.is_cancelled.get()
+    }
+
     /// Runs `work` and returns its output, or drops it and returns `None` if the call is cancelled first.
     pub async fn run_until_cancelled<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         poll_fn(|context| {
-            if self.0.is_cancelled.get() {
+            if self.is_cancelled() {
                 return Poll::Ready(None);
             }
             *self.0.waiter.borrow_mut() = Some(context.waker().clone());

@@ -1,10 +1,7 @@
 //! The Election service. The candidate with the oldest key is the leader, and that key holds the leader's
 //! value.
 
-use std::io;
-
-use futures_io::{AsyncRead, AsyncWrite};
-
+use super::Host;
 use super::cancel::CancelToken;
 use super::error::ConcurrencyError;
 use super::lock::{create_revision_of, range_response_at};
@@ -21,11 +18,7 @@ use crate::pb::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 
-impl<C, D> Session<D>
-where
-    C: AsyncRead + AsyncWrite + Unpin,
-    D: Fn() -> io::Result<C>,
-{
+impl<H: Host> Session<'_, H> {
     /// Handles `Campaign`: creates the candidate's key, or updates its value if it exists, and returns once
     /// the candidate is the leader.
     pub async fn campaign(
@@ -48,13 +41,11 @@ where
             }
             self.wait_for_older(&prefix, leader.rev - 1).await
         };
-        match cancel.run_until_cancelled(waited).await {
-            Some(Ok(())) => Ok(CampaignResponse { header: response.header, leader: Some(leader) }),
-            Some(Err(error)) => Err(error),
-            None => {
-                // Withdraw the candidacy. If this fails, the key is deleted when its lease expires.
-                let _ = self.delete_leader_key(&leader).await;
-                Err(ConcurrencyError::Cancelled)
+        match cancel.run_until_cancelled(waited).await.unwrap_or(Err(ConcurrencyError::Cancelled)) {
+            Ok(()) => Ok(CampaignResponse { header: response.header, leader: Some(leader) }),
+            Err(error) => {
+                self.withdraw(&leader.key, leader.rev).await;
+                Err(error)
             }
         }
     }
@@ -85,16 +76,10 @@ where
     /// or recreated.
     pub async fn resign(&self, message: &[u8]) -> Result<ResignResponse, ConcurrencyError> {
         let request: ResignRequest = pb::decode(message)?;
-        let header = self.delete_leader_key(&request.leader.ok_or(ConcurrencyError::MissingLeader)?).await?;
-        Ok(ResignResponse { header })
-    }
-
-    async fn delete_leader_key(
-        &self,
-        leader: &LeaderKey,
-    ) -> Result<Option<ResponseHeader>, ConcurrencyError> {
+        let leader = request.leader.ok_or(ConcurrencyError::MissingLeader)?;
         let end = Request::RequestDeleteRange(delete(&leader.key));
-        Ok(self.txn(&if_create_revision(&leader.key, leader.rev, vec![end], Vec::new())).await?.header)
+        let response = self.txn(&if_create_revision(&leader.key, leader.rev, vec![end], Vec::new())).await?;
+        Ok(ResignResponse { header: response.header })
     }
 
     /// Handles `Leader`: returns the current leader's key and value.

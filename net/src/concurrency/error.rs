@@ -1,7 +1,5 @@
 //! The error type of the Lock and Election services.
 
-use std::io;
-
 use crate::grpc::Status;
 use crate::pb::wire::Malformed;
 
@@ -13,9 +11,6 @@ pub enum ConcurrencyError {
     /// The client's request could not be decoded.
     #[error(transparent)]
     MalformedRequest(#[from] Malformed),
-    /// An internal connection to this server could not be opened.
-    #[error(transparent)]
-    Connect(#[from] io::Error),
     /// A KV, Lease or Watch call to this server failed.
     #[error("{}", .0.message)]
     Call(Status),

@@ -1,9 +1,6 @@
 //! The Lock service. The contender with the oldest key holds the lock.
 
-use std::io;
-
-use futures_io::{AsyncRead, AsyncWrite};
-
+use super::Host;
 use super::cancel::CancelToken;
 use super::error::ConcurrencyError;
 use super::session::{
@@ -15,11 +12,7 @@ use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{RangeResponse, TxnResponse, response_op};
 use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-impl<C, D> Session<D>
-where
-    C: AsyncRead + AsyncWrite + Unpin,
-    D: Fn() -> io::Result<C>,
-{
+impl<H: Host> Session<'_, H> {
     /// Handles `Lock`: creates the contender's key unless it exists, and returns once the lock is held.
     pub async fn lock(&self, message: &[u8], cancel: &CancelToken) -> Result<LockResponse, ConcurrencyError> {
         let request: LockRequest = pb::decode(message)?;
@@ -34,21 +27,22 @@ where
         let own_revision = create_revision_of(&response);
         let holder = range_response_at(&response, 1).and_then(|range| range.kvs.first());
         if holder.is_none_or(|holder| holder.create_revision == own_revision) {
+            // The client will never learn that it got the lock. A key from an earlier call is still its own.
+            if cancel.is_cancelled() && response.succeeded {
+                self.withdraw(&key, own_revision).await;
+                return Err(ConcurrencyError::Cancelled);
+            }
             return Ok(LockResponse { header: response.header, key: key.into() });
         }
-        let waited = cancel.run_until_cancelled(self.wait_for_older(&prefix, own_revision - 1)).await;
-        let held = match waited {
-            Some(Ok(())) => self.range(&get(&key)).await,
-            Some(Err(error)) => Err(error),
-            None => Err(ConcurrencyError::Cancelled),
-        };
-        match held {
+        let waited = cancel.run_until_cancelled(async {
+            self.wait_for_older(&prefix, own_revision - 1).await?;
+            self.range(&get(&key)).await
+        });
+        match waited.await.unwrap_or(Err(ConcurrencyError::Cancelled)) {
             Ok(held) if held.kvs.is_empty() => Err(ConcurrencyError::SessionExpired),
             Ok(held) => Ok(LockResponse { header: held.header, key: key.into() }),
             Err(error) => {
-                // Delete the key so that it does not block later contenders. If this fails, the key is
-                // deleted when its lease expires.
-                let _ = self.delete(&key).await;
+                self.withdraw(&key, own_revision).await;
                 Err(error)
             }
         }

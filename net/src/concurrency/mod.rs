@@ -17,17 +17,30 @@ mod error;
 mod lock;
 mod session;
 
-use std::io;
+use std::time::Duration;
 
 use engine::error::ApiError;
-use futures_io::{AsyncRead, AsyncWrite};
 use prost::Message;
 
 use crate::api::route::Method;
-use crate::grpc::{Code, Status};
+use crate::grpc::{Code, LocalCall, Status};
+use crate::service::LocalCaller;
 use cancel::CancelToken;
 use error::ConcurrencyError;
 use session::Session;
+
+/// The services that locks and elections need from the event loop.
+pub trait Host {
+    /// Opens a call with [`Dispatcher::call_local`](crate::service::Dispatcher::call_local).
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of that method.
+    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status>;
+
+    /// Waits until `duration` has passed.
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+}
 
 /// Returns whether a method belongs to the Lock or Election service.
 pub fn is_concurrency_method(method: Method) -> bool {
@@ -45,9 +58,9 @@ pub fn is_concurrency_method(method: Method) -> bool {
 
 /// Serves one Lock or Election call whose encoded request is `message`.
 ///
-/// `connect` opens a connection to this server, and `token` authenticates the calls made on it. Each encoded
-/// response is passed to `send`: any number of them for `Observe`, and one for the other methods. If `cancel`
-/// fires while `Lock` or `Campaign` is waiting, the contender's key is deleted.
+/// Every step is authorized as `user`. Each encoded response is passed to `send`: any number of them for
+/// `Observe`, and one for the other methods. If `Lock` or `Campaign` fails while it waits, or `cancel` fires
+/// before it returns, the contender's key is deleted.
 ///
 /// # Errors
 ///
@@ -57,15 +70,15 @@ pub fn is_concurrency_method(method: Method) -> bool {
 /// # Panics
 ///
 /// Panics if `method` does not satisfy [`is_concurrency_method`].
-pub async fn serve<C: AsyncRead + AsyncWrite + Unpin>(
+pub async fn serve(
     method: Method,
     message: &[u8],
-    connect: impl Fn() -> io::Result<C>,
-    token: Option<&str>,
+    host: &impl Host,
+    user: Option<&str>,
     cancel: &CancelToken,
     mut send: impl FnMut(Vec<u8>),
 ) -> Result<(), Status> {
-    let session = Session::new(connect, token);
+    let session = Session { host, user };
     let outcome = match method {
         Method::Lock => session.lock(message, cancel).await.map(|response| response.encode_to_vec()),
         Method::Unlock => session.unlock(message).await.map(|response| response.encode_to_vec()),

@@ -1,49 +1,50 @@
 //! The client that locks and elections use to call this server, and builders for its requests.
 //!
-//! Every call opens its own connection.
+//! Every step is a local call, so a waiter needs no connection and no file descriptor.
 
 use std::future::poll_fn;
-use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_io::{AsyncRead, AsyncWrite};
+use engine::error::ApiError;
 use prost::Message;
 
+use super::Host;
 use super::error::ConcurrencyError;
-use crate::grpc::client_call::ClientCall;
-use crate::hpack::encode::Field;
+use crate::grpc::LocalCall;
 use crate::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest,
     RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
     WatchResponse, compare, range_request, request_op, watch_request::RequestUnion,
 };
 use crate::pb::mvccpb::{Event, event::EventType};
+use crate::service::LocalCaller;
 
 /// TTL in seconds of the lease that is granted when a request does not name one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
 
+/// Delay before the deletion of a contender's key is proposed again to an overloaded member.
+const WITHDRAW_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Maximum number of such retries. Together they last about as long as a request may.
+const WITHDRAW_RETRIES_MAX: u32 = 140;
+
 /// Makes calls to this server on behalf of one user.
-pub struct Session<D> {
-    connect: D,
-    token: Option<Vec<u8>>,
+pub struct Session<'a, H> {
+    pub host: &'a H,
+    /// The name of the authenticated user, or `None` if the caller is anonymous.
+    pub user: Option<&'a str>,
 }
 
 /// An open `Watch` call with one watcher.
-pub struct WatchStream<C>(ClientCall<C>);
+pub struct WatchStream(LocalCall);
 
-impl<C, D> Session<D>
-where
-    C: AsyncRead + AsyncWrite + Unpin,
-    D: Fn() -> io::Result<C>,
-{
-    pub fn new(connect: D, token: Option<&str>) -> Session<D> {
-        Session { connect, token: token.map(|token| token.as_bytes().to_vec()) }
-    }
-
-    fn begin(&self, path: &str, request: &impl Message) -> Result<ClientCall<C>, ConcurrencyError> {
-        let connection = (self.connect)()?;
-        let fields: Option<Field<'_>> = self.token.as_ref().map(|token| ("token", &token[..]));
-        Ok(ClientCall::begin(connection, path, fields.as_slice(), &[request.encode_to_vec()]))
+impl<H: Host> Session<'_, H> {
+    fn begin(&self, path: &str, request: &impl Message) -> Result<LocalCall, ConcurrencyError> {
+        let caller = LocalCaller::Delegated(self.user.map(str::to_owned));
+        let call = self.host.call_local(path, caller).map_err(ConcurrencyError::Call)?;
+        call.send(request.encode_to_vec());
+        Ok(call)
     }
 
     async fn call<A: Message + Default>(
@@ -69,6 +70,26 @@ where
         self.call("/etcdserverpb.KV/DeleteRange", &delete(key)).await
     }
 
+    /// Deletes the key of a contender that has failed or was cancelled, so that it does not block later
+    /// contenders. The key is kept if it no longer has `create_revision`.
+    ///
+    /// The deletion is retried while the member is overloaded, as it is when thousands of waiters give up at
+    /// once. It is not retried after a timeout. By the time that the cluster has a quorum again, the client
+    /// may have used the same key to acquire the lock through another member. In that case, the key remains
+    /// until its lease ends.
+    pub async fn withdraw(&self, key: &[u8], create_revision: i64) {
+        let remove = vec![request_op::Request::RequestDeleteRange(delete(key))];
+        let request = if_create_revision(key, create_revision, remove, Vec::new());
+        for _ in 0..=WITHDRAW_RETRIES_MAX {
+            match self.txn(&request).await {
+                Err(ConcurrencyError::Call(status)) if status.message == ApiError::TooManyRequests.text() => {
+                    self.host.sleep(WITHDRAW_RETRY_DELAY).await;
+                }
+                _ => return,
+            }
+        }
+    }
+
     /// Returns `id`, or the ID of a newly granted lease if `id` is 0.
     pub async fn lease(&self, id: i64) -> Result<i64, ConcurrencyError> {
         if id != 0 {
@@ -85,7 +106,7 @@ where
         key: &[u8],
         range_end: &[u8],
         start_revision: i64,
-    ) -> Result<WatchStream<C>, ConcurrencyError> {
+    ) -> Result<WatchStream, ConcurrencyError> {
         let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
         let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -108,7 +129,7 @@ where
     }
 }
 
-impl<C: AsyncRead + AsyncWrite + Unpin> WatchStream<C> {
+impl WatchStream {
     /// Waits for the next response. Fails if the stream ends or the watcher is cancelled.
     pub async fn next(&mut self) -> Result<WatchResponse, ConcurrencyError> {
         let response = poll_fn(|context| self.0.poll_message(context)).await;

@@ -40,10 +40,7 @@ pub fn parse(body: &[u8], message_len_max: usize) -> Result<Parsed<'_>, Status> 
     };
     let flag = prefix[0];
     let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-    if len > message_len_max {
-        let text = format!("grpc: received message larger than max ({len} vs. {message_len_max})");
-        return Err(Status::new(Code::ResourceExhausted, text));
-    }
+    check_len(len, message_len_max)?;
     let Some((message, rest)) = rest.split_at_checked(len) else {
         return Ok(Parsed::Incomplete { missing: len - rest.len() });
     };
@@ -51,6 +48,25 @@ pub fn parse(body: &[u8], message_len_max: usize) -> Result<Parsed<'_>, Status> 
         return Err(Status::new(Code::Internal, format!("grpc: received unexpected payload format {flag}")));
     }
     Ok(Parsed::Message { compressed: flag == 1, message, rest })
+}
+
+/// Fails with grpc-go's error if a request message of `len` bytes exceeds `message_len_max`.
+#[inline]
+pub(super) fn check_len(len: usize, message_len_max: usize) -> Result<(), Status> {
+    if len > message_len_max {
+        let text = format!("grpc: received message larger than max ({len} vs. {message_len_max})");
+        return Err(Status::new(Code::ResourceExhausted, text));
+    }
+    Ok(())
+}
+
+/// Fails with grpc-go's error if a response message of `len` bytes exceeds [`SENT_LEN_MAX`].
+pub(super) fn check_sent_len(len: u64) -> Result<(), Status> {
+    if len > SENT_LEN_MAX {
+        let text = format!("grpc: trying to send message larger than max ({len} vs. {SENT_LEN_MAX})");
+        return Err(Status::new(Code::ResourceExhausted, text));
+    }
+    Ok(())
 }
 
 /// Returns the prefix for a message of `len` bytes.

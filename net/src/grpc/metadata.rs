@@ -54,6 +54,27 @@ pub struct Metadata {
 }
 
 impl Metadata {
+    /// Builds the metadata of a local call. `header` returns the value of the gRPC header with the given
+    /// lowercase name.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Internal`, as grpc-go does, if `grpc-timeout` is malformed.
+    pub fn from_headers<'a>(header: impl Fn(&'static str) -> Option<&'a [u8]>) -> Result<Metadata, Status> {
+        let timeout = header("grpc-timeout").map(parse_timeout).transpose();
+        let mut metadata = Metadata {
+            requires_leader: header("hasleader") == Some(b"true"),
+            from_gateway: header("grpcgateway-accept").is_some(),
+            timeout: timeout
+                .map_err(|text| Status::new(Code::Internal, format!("malformed grpc-timeout: {text}")))?,
+            ..Metadata::default()
+        };
+        metadata.token = header("token").and_then(|value| metadata.store(value));
+        metadata.authorization = header("authorization").and_then(|value| metadata.store(value));
+        metadata.client_api_version = header("client-api-version").and_then(|value| metadata.store(value));
+        Ok(metadata)
+    }
+
     /// Returns whether the client sent `hasleader: true`, which asks for the call to fail if this member has
     /// no leader.
     pub fn requires_leader(&self) -> bool {
@@ -193,6 +214,15 @@ pub(super) fn read(
         }
     };
     Ok(found)
+}
+
+/// Looks up the method at `path`, such as `/etcdserverpb.KV/Range`.
+///
+/// # Errors
+///
+/// Returns `Unimplemented` with grpc-go's text if the path is malformed or unknown.
+pub fn lookup_path(path: &str, route: Route) -> Result<(MethodId, MethodKind), Status> {
+    find_method(path.as_bytes(), route).map_err(|error| error.status)
 }
 
 fn find_method(path: &[u8], route: Route) -> Result<(MethodId, MethodKind), RpcError> {

@@ -6,8 +6,8 @@
 //!
 //! [`metadata`] parses request headers, [`frame`] parses the message prefix, [`status`] encodes the outcome
 //! of a call, and [`stats`] counts calls for the metrics. [`http`] handles requests on the same connection
-//! that are not gRPC. [`client`] and [`client_call`] implement the client side, for calls that the server
-//! makes to itself.
+//! that are not gRPC. [`client`] is the client side, which a frontend thread uses to forward calls. [`local`]
+//! carries a call within one thread, without HTTP/2.
 //!
 //! # Driving a connection
 //!
@@ -73,11 +73,11 @@
 
 pub mod call;
 pub mod client;
-pub mod client_call;
 mod deadline;
 pub mod frame;
 mod gzip;
 pub mod http;
+pub mod local;
 pub mod metadata;
 pub mod server;
 pub mod stats;
@@ -86,6 +86,7 @@ pub mod status;
 pub use call::CallId;
 pub use client::Client;
 pub use http::HttpRequest;
+pub use local::LocalCall;
 pub use metadata::{Lookup, Metadata, MethodId, MethodKind, Route};
 pub use server::{Config, Event, Server};
 pub use stats::CallStats;

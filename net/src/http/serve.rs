@@ -300,9 +300,11 @@ mod tests {
     pub struct NoGateway;
 
     impl Host for NoGateway {
-        type Connection = FakeClient<'static>;
-
-        fn connect(&self) -> io::Result<FakeClient<'static>> {
+        fn call_local(
+            &self,
+            _: &str,
+            _: crate::service::LocalCaller,
+        ) -> Result<crate::grpc::LocalCall, Status> {
             unreachable!("the gateway is disabled in these tests")
         }
 

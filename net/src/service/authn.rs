@@ -30,7 +30,7 @@ pub struct Credentials {
 
 /// Prefix of a pseudo-token that carries an already verified user name, such as a certificate's common name.
 /// It is honoured only on internal connections. Real tokens contain no space, so they cannot collide with it.
-pub(super) const VERIFIED_USER_PREFIX: &str = "certificate ";
+const VERIFIED_USER_PREFIX: &str = "certificate ";
 
 /// The authenticated user of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]

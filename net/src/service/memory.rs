@@ -1,13 +1,12 @@
 //! A limit on the memory that all connections of one thread hold in partial requests and unsent responses.
 //!
-//! Each connection has its own limit ([`abuse::MEMORY_BYTES_MAX`]). This module protects against many
+//! Each connection has its own limit (`abuse::MEMORY_BYTES_MAX`). This module protects against many
 //! connections that each stay within it. When the total is too large, the connection that holds the most is
 //! evicted. A well-behaved client reads its responses and holds almost nothing, so it is not the one chosen.
 
 use std::collections::VecDeque;
 
 use super::{ConnId, Connection, Dispatcher};
-use crate::h2::{Reason, abuse};
 
 /// Maximum bytes buffered by all connections of a thread. A hundred clients that each upload a message of the
 /// maximum size at the same time need about two thirds of this.
@@ -55,7 +54,7 @@ impl Dispatcher {
         let Some(key) = conns.into_iter().max_by_key(|key| accounted(self, *key)) else { return };
         let Some(connection) = self.conns.get_mut(key) else { return };
         self.memory.record(std::mem::take(&mut connection.accounted_bytes), 0);
-        connection.server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes());
+        connection.server.evict();
         self.memory.evicted.push_back(ConnId(key));
         self.mark_dirty(ConnId(key));
     }

@@ -45,6 +45,7 @@
 //! | [`handlers`] | the RPCs of each etcd service |
 //! | `scan`, `response` | scans, and sending responses |
 //! | `pins`, `throttle`, `memory` | revision pins, the snapshot rate limit, and the memory limit |
+//! | `local`, `transport` | calls from this thread, and the interface that they share with connections |
 //! | `forward` | forwarding from a frontend thread to the replica thread |
 //! | [`stats`] | counters for metrics |
 
@@ -54,6 +55,7 @@ mod calls;
 mod dispatch;
 mod forward;
 pub mod handlers;
+mod local;
 mod memory;
 mod pins;
 mod require_leader;
@@ -63,6 +65,7 @@ pub mod stats;
 mod streams;
 mod table;
 mod throttle;
+mod transport;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -91,10 +94,13 @@ use forward::Forwarder;
 pub use handlers::auth::{PasswordJob, PasswordResult};
 pub use handlers::concurrency::ConcurrencyCall;
 use handlers::watch::WatchCalls;
+pub use local::LocalCaller;
+use local::LocalCalls;
 use memory::MemoryAccount;
 use pins::Pins;
 use stats::{ClientVersionCounts, OperationCounts};
 use table::{CallState, CallTable};
+use transport::Transport;
 
 /// Identifies a connection of one [`Dispatcher`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -159,18 +165,25 @@ pub struct Config {
     pub jwt: Option<Arc<Jwt>>,
 }
 
-/// The state of one HTTP/2 connection.
+/// The state of one HTTP/2 connection, or of one local call.
 #[derive(Debug)]
 struct Connection {
-    server: grpc::Server,
-    /// Whether the connection was accepted as [`ConnKind::Internal`].
+    server: Transport,
+    /// Whether the connection was accepted as [`ConnKind::Internal`], or is a delegated local call.
     is_internal: bool,
-    /// Common name of the client certificate, if client certificate authentication is enabled.
+    /// Common name of the client certificate, if client certificate authentication is enabled. For a
+    /// delegated local call, the name of its user.
     common_name: Option<String>,
     /// Whether the connection is in `Dispatcher::dirty`.
     dirty: bool,
     /// Bytes that the [`MemoryAccount`] currently attributes to this connection.
     accounted_bytes: usize,
+}
+
+impl Connection {
+    fn new(server: Transport, is_internal: bool) -> Connection {
+        Connection { server, is_internal, common_name: None, dirty: false, accounted_bytes: 0 }
+    }
 }
 
 /// Serves the gRPC calls of all client connections of one thread.
@@ -202,6 +215,7 @@ pub struct Dispatcher {
     watches: WatchCalls,
     /// Connections that may have output to send.
     dirty: Vec<ConnId>,
+    local: LocalCalls,
     /// Results of completed internal operations, with their IDs.
     internal_results: VecDeque<(u64, Result<(), ApiError>)>,
     /// Reusable buffer for encoding responses.
@@ -237,6 +251,7 @@ impl Dispatcher {
             pins: Pins::default(),
             stall_checked_at: None,
             dirty: Vec::new(),
+            local: LocalCalls::default(),
             internal_results: VecDeque::new(),
             scratch: Vec::new(),
             memory: MemoryAccount::default(),
@@ -264,9 +279,8 @@ impl Dispatcher {
             config.http = h2::Config { is_internal, max_concurrent_streams: None, ..config.http };
         }
         let call_stats = if is_internal { Rc::default() } else { Rc::clone(&self.call_stats) };
-        let server = grpc::Server::with_stats(config, now, call_stats);
-        let connection =
-            Connection { server, is_internal, common_name: None, dirty: false, accounted_bytes: 0 };
+        let server = Transport::Http2(grpc::Server::with_stats(config, now, call_stats));
+        let connection = Connection::new(server, is_internal);
         ConnId(self.conns.insert(Box::new(connection)))
     }
 
@@ -568,7 +582,7 @@ impl Dispatcher {
     fn with_call(
         &mut self,
         call_key: CallKey,
-        work: impl FnOnce(&mut Dispatcher, &mut grpc::Server) -> Result<(), Fatal>,
+        work: impl FnOnce(&mut Dispatcher, &mut Transport) -> Result<(), Fatal>,
     ) -> Result<(), Fatal> {
         self.with_open_call(call_key, work).unwrap_or(Ok(()))
     }
@@ -578,7 +592,7 @@ impl Dispatcher {
     fn with_open_call<T>(
         &mut self,
         call_key: CallKey,
-        work: impl FnOnce(&mut Dispatcher, &mut grpc::Server) -> T,
+        work: impl FnOnce(&mut Dispatcher, &mut Transport) -> T,
     ) -> Option<T> {
         let mut connection = self.take_connection(call_key.conn)?;
         let outcome = connection.server.is_live(call_key.call).then(|| work(self, &mut connection.server));
@@ -755,16 +769,19 @@ impl Dispatcher {
         self.conns.is_empty()
     }
 
-    /// Returns whether scans or watchers have work left, in which case the event loop should not sleep.
+    /// Returns whether scans, watchers or local calls have work left, so the event loop should not sleep.
     pub fn has_pending_work(&self) -> bool {
-        !self.scans.is_empty() || self.watches.has_more
+        !self.scans.is_empty() || self.watches.has_more || self.local.has_pending_work()
     }
 
     fn mark_dirty(&mut self, conn: ConnId) {
         if let Some(connection) = self.conns.get_mut(conn.0)
             && !std::mem::replace(&mut connection.dirty, true)
         {
-            self.dirty.push(conn);
+            match connection.server {
+                Transport::Http2(_) => self.dirty.push(conn),
+                Transport::Local(_) => self.local.dirty.push_back(conn),
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use engine::error::ApiError;
 use engine::replica::view::ReadStore;
 
+use super::transport::Transport;
 use super::{CallState, Dispatcher};
 use crate::api::RpcError;
 use crate::api::route::{ROUTES, RpcKind};
@@ -44,7 +45,7 @@ impl LeaderCheck {
 
     /// Returns whether a call must end with [`ApiError::NoLeader`] now. A call first completes the message
     /// that it is sending, because the client would otherwise see a reset instead of the status.
-    pub fn must_end(&self, call: grpc::CallId, server: &mut grpc::Server) -> bool {
+    pub fn must_end(&self, call: grpc::CallId, server: &mut Transport) -> bool {
         self.passed_at.is_some()
             && server.metadata(call).is_some_and(grpc::Metadata::requires_leader)
             && server.method(call).is_some_and(|method| ROUTES[usize::from(method.0)].kind != RpcKind::Unary)

@@ -23,6 +23,7 @@ use engine::types::Seq;
 
 use super::dispatch::HandlerResult;
 use super::pins::{self, Pin};
+use super::transport::Transport;
 use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::encoder::{Encoder, FillStatus};
 use crate::api::records::{self, RecordRef, Records};
@@ -130,7 +131,7 @@ impl Dispatcher {
         &mut self,
         call_key: CallKey,
         result: HandlerResult,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         if !matches!(result, HandlerResult::Pending | HandlerResult::Proposed)
@@ -188,7 +189,7 @@ impl Dispatcher {
         &mut self,
         call_key: CallKey,
         response: Response,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &impl ReadStore,
     ) {
         let pin = self.pins.pin(pins::revision_to_pin(&response));
@@ -209,7 +210,7 @@ impl Dispatcher {
     pub(super) fn fill_responses(
         &mut self,
         conn: super::ConnId,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
         bytes_left: &mut usize,
     ) -> Result<(), Fatal> {
@@ -217,9 +218,9 @@ impl Dispatcher {
         while *bytes_left > 0
             && let Some((call, offered)) = server.poll_writable()
         {
-            let (capacity, before) = (offered.min(*bytes_left), server.output().len());
+            let (capacity, before) = (offered.min(*bytes_left), server.output_position());
             self.fill_call(CallKey { conn, call }, capacity, &mut scan_budget, server, store)?;
-            let filled = server.output().len() - before;
+            let filled = server.output_position() - before;
             *bytes_left = bytes_left.saturating_sub(filled);
         }
         Ok(())
@@ -231,7 +232,7 @@ impl Dispatcher {
         call_key: CallKey,
         capacity: usize,
         scan_budget: &mut Budget,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let mut streamed = match self.calls.take(call_key) {
@@ -246,7 +247,7 @@ impl Dispatcher {
             }
             None => return Ok(()),
         };
-        let before = server.output().len();
+        let before = server.output_position();
         let complete = match &mut streamed.body {
             ResponseBody::Message(encoder) => {
                 self.fill_message(call_key, encoder, capacity, scan_budget, server, store)?
@@ -267,7 +268,7 @@ impl Dispatcher {
         if complete {
             server.finish(call_key.call, &Status::OK);
         } else {
-            streamed.made_progress |= server.output().len() > before;
+            streamed.made_progress |= server.output_position() > before;
             self.calls.insert(call_key, CallState::Responding(streamed));
         }
         Ok(())
@@ -281,7 +282,7 @@ impl Dispatcher {
         chunks: &mut RangeStream,
         message: &mut Option<Encoder>,
         scan_budget: &mut Budget,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         *message = None;
@@ -317,7 +318,7 @@ impl Dispatcher {
         encoder: &mut Encoder,
         mut capacity: usize,
         scan_budget: &mut Budget,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         loop {
@@ -362,7 +363,7 @@ impl Dispatcher {
         call_key: CallKey,
         snapshot: &mut Snapshot,
         mut capacity: usize,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         loop {

@@ -22,10 +22,10 @@ use engine::types::Revision;
 use super::dispatch::HandlerResult;
 use super::handlers::lease::LeaseKeyScan;
 use super::pins::Pin;
+use super::transport::Transport;
 use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::maintenance;
 use crate::api::snapshot::Snapshot;
-use crate::grpc;
 
 /// Maximum number of keys that one scan visits before the next scan runs.
 const SLICE_KEYS: u32 = 1024;
@@ -132,7 +132,7 @@ impl Dispatcher {
         now: Instant,
         call_key: CallKey,
         budget: &mut Budget,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let Some(CallState::Scanning(scan)) = self.calls.get_mut(call_key) else {

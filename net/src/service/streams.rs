@@ -11,10 +11,11 @@ use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, ReadStart};
 
 use super::authn::{AuthnResult, Credentials};
+use super::transport::Transport;
 use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::RpcError;
 use crate::api::route::Method;
-use crate::grpc::{self, Code, Status};
+use crate::grpc::{Code, Status};
 
 /// The action that a handler requests for a streaming call.
 #[derive(Debug)]
@@ -129,7 +130,7 @@ impl Dispatcher {
         now: Instant,
         call_key: CallKey,
         outcome: Result<(), ApiError>,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let Some(CallState::AwaitingAuth(stream)) = self.calls.take(call_key) else { return Ok(()) };
@@ -154,12 +155,7 @@ impl Dispatcher {
     }
 
     /// Carries out a handler's [`StreamAction`] on the call, and releases the call if that ends it.
-    pub(super) fn apply_action(
-        &mut self,
-        call_key: CallKey,
-        action: StreamAction,
-        server: &mut grpc::Server,
-    ) {
+    pub(super) fn apply_action(&mut self, call_key: CallKey, action: StreamAction, server: &mut Transport) {
         match action {
             StreamAction::Nothing => {}
             StreamAction::Message(_) if server.queued(call_key.call) > QUEUED_BYTES_MAX => {

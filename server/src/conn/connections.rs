@@ -119,13 +119,15 @@ impl<S: StoreHandle> Connections<S> {
             }
             self.context.wake();
         }
+        state.dispatcher.handle_local_timeouts(now);
         drop((state, table));
         self.http1_timeouts.expire(now, |reason, remote| rejections.record(reason, remote));
     }
 
-    /// Returns whether all calls on all HTTP/2 connections have finished. Used during shutdown.
+    /// Returns whether all local calls and all calls on HTTP/2 connections have finished. Used during shutdown.
     pub fn is_drained(&self) -> bool {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
-        self.table.borrow().ids().all(|conn| dispatcher.is_drained(conn))
+        dispatcher.local_call_count() == 0
+            && self.table.borrow().ids().all(|conn| dispatcher.is_drained(conn))
     }
 }

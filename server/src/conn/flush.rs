@@ -80,7 +80,8 @@ impl<S: StoreHandle> Flusher<S> {
     }
 
     /// Closes the connections that the dispatcher has evicted to free memory, then flushes every connection
-    /// with new output and updates its timer. `now` is the start of the current iteration.
+    /// with new output and updates its timer. The local calls together get one quantum. `now` is the start of
+    /// the current iteration.
     pub fn flush(
         self: &Rc<Self>,
         now: Instant,
@@ -110,6 +111,7 @@ impl<S: StoreHandle> Flusher<S> {
                 time_left = deadline.saturating_duration_since(Instant::now());
             }
         }
+        state.dispatcher.flush_local_calls(&mut state.store.pin(), quantum)?;
         self.send_quantum.set(quantum);
         self.send_time.set(time_left);
         Ok(())

@@ -2,8 +2,8 @@
 //!
 //! Each connection has one task that only reads. Output is sent by the event loop (see `flush`).
 //!
-//! An *internal connection* is a Unix socket pair with both ends in this process. The JSON gateway, the Lock
-//! and Election services and the frontend threads use such connections to make gRPC calls to a dispatcher.
+//! An *internal connection* is a Unix socket pair with both ends in this process. Frontend threads use such
+//! connections to forward gRPC calls to the replica thread.
 
 use std::future::poll_fn;
 use std::io;
@@ -22,7 +22,6 @@ use super::slow_start;
 use super::socket::Http2Socket;
 use crate::context::LoopState;
 use crate::runtime::Stream;
-use crate::telemetry::rate_limit::TOO_MANY_CONNECTIONS;
 
 /// Number of consecutive reads that did not have to wait, after which the task yields.
 ///
@@ -63,27 +62,6 @@ pub(crate) async fn serve_internal<H: ConnectionHandler>(
     let stream = handler.connections().context.runtime.dial(OutboundSocket::from_unix(server_end)?)?;
     let port = Rc::new(Port::Client(Default::default(), Traffic::Grpc));
     serve(handler, stream, None, port, kind, Vec::new()).await
-}
-
-/// Opens an internal connection to this thread's dispatcher and returns the client end. It counts as two
-/// client connections, one for each file descriptor.
-///
-/// # Errors
-///
-/// Fails if the connection limit has been reached or the socket pair cannot be created.
-pub(crate) fn connect_internal<H: ConnectionHandler>(handler: &Rc<H>, kind: ConnKind) -> io::Result<Stream> {
-    let connections = handler.connections();
-    let permits =
-        connections.limit.try_acquire_pair().ok_or_else(|| io::Error::other(TOO_MANY_CONNECTIONS))?;
-    let (server_end, client_end) = UnixStream::pair()?;
-    let served = serve_internal(Rc::clone(handler), server_end, kind);
-    let runtime = connections.context.runtime;
-    runtime.spawn_local(async move {
-        // The caller sees any error on its own end of the connection.
-        let _ = served.await;
-        drop(permits);
-    });
-    runtime.dial(OutboundSocket::from_unix(client_end)?)
 }
 
 /// The state of a connection's reading task.

@@ -26,4 +26,4 @@ pub(crate) use accept::accept;
 pub(crate) use balancer::AcceptBalancer;
 pub(crate) use connections::Connections;
 pub(crate) use handler::{ConnectionHandler, SniffedConn};
-pub(crate) use http2::{connect_internal, serve_internal};
+pub(crate) use http2::serve_internal;

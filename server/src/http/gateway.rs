@@ -1,17 +1,16 @@
-//! Provides the JSON gateway with in-process gRPC connections and with background threads.
+//! Provides the JSON gateway with local gRPC calls and with background threads.
 //!
 //! The gateway (`net::http::gateway`) serves etcd's API as JSON over HTTP, under `/v3/`. It translates each
-//! request into a gRPC call, but cannot open a connection or start a thread itself. [`GatewayHost`] does both
-//! for it. The connection leads to the dispatcher, which routes gRPC calls, of the thread that received the
-//! HTTP request.
+//! request into a gRPC call, but cannot reach the dispatcher or start a thread itself. [`GatewayHost`] does both
+//! for it. The call goes to the dispatcher of the thread that received the HTTP request.
 
-use std::io;
 use std::rc::Rc;
 
-use net::service::ConnKind;
+use net::grpc::{LocalCall, Status};
+use net::service::LocalCaller;
 
-use crate::conn::{ConnectionHandler, connect_internal};
-use crate::runtime::{BlockingLimit, CONVERSIONS_MAX, Stream};
+use crate::conn::ConnectionHandler;
+use crate::runtime::{BlockingLimit, CONVERSIONS_MAX};
 
 /// The JSON gateway's settings and limits on one thread. Clones share the limits.
 #[derive(Clone)]
@@ -29,10 +28,10 @@ impl Gateway {
     }
 }
 
-/// Opens gRPC connections to this thread for the gateway, and runs its large JSON conversions on background
+/// Opens gRPC calls on this thread for the gateway, and runs its large JSON conversions on background
 /// threads.
 pub(crate) struct GatewayHost<H> {
-    /// The thread's connection handler, which serves the gateway's gRPC connections.
+    /// The thread's connection handler, which leads to its dispatcher.
     pub handler: Rc<H>,
     pub gateway: Gateway,
 }
@@ -44,10 +43,8 @@ impl<H> Clone for GatewayHost<H> {
 }
 
 impl<H: ConnectionHandler> net::http::gateway::Host for GatewayHost<H> {
-    type Connection = Stream;
-
-    fn connect(&self) -> io::Result<Stream> {
-        connect_internal(&self.handler, ConnKind::Grpc)
+    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+        self.handler.connections().context.call_local(path, caller)
     }
 
     async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {

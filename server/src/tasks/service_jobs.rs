@@ -1,53 +1,47 @@
 //! Runs the parts of client calls that the dispatcher cannot do itself.
 //!
 //! Hashing or verifying a password takes about 100 ms and must run on a blocking thread. A call of the Lock
-//! or Election service is a sequence of KV and watch requests, which a task makes over an internal
-//! connection.
+//! or Election service is a sequence of KV and watch requests, which a task makes as local calls.
 
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
 use net::concurrency;
-use net::service::{ConcurrencyCall, ConnKind, Dispatcher, PasswordJob};
+use net::grpc::{LocalCall, Status};
+use net::service::{ConcurrencyCall, Dispatcher, LocalCaller, PasswordJob};
 use tokio::sync::Semaphore;
 
-use crate::conn::{ConnectionHandler, connect_internal};
 use crate::context::{LoopState, ThreadContext};
 use crate::runtime::{PASSWORDS_MAX, half_of_cpus, random, run_off_replica_cpu};
 
 /// Spawns a task for each job that the replica thread's dispatcher emits.
-pub(crate) struct ServiceJobs<H> {
-    /// Serves the internal connections of Lock and Election calls.
-    handler: Rc<H>,
+pub(crate) struct ServiceJobs {
+    context: Rc<ThreadContext<Replica>>,
     /// Limits the blocking threads that password jobs may occupy.
     password_slots: Semaphore,
     /// The bcrypt cost for new password hashes.
     bcrypt_cost: u32,
 }
 
-impl<H: ConnectionHandler<Store = Replica>> ServiceJobs<H> {
-    pub fn new(handler: Rc<H>, bcrypt_cost: u32) -> ServiceJobs<H> {
+impl ServiceJobs {
+    pub fn new(context: Rc<ThreadContext<Replica>>, bcrypt_cost: u32) -> ServiceJobs {
         let password_slots = Semaphore::new(half_of_cpus().min(PASSWORDS_MAX));
-        ServiceJobs { handler, password_slots, bcrypt_cost }
-    }
-
-    fn context(&self) -> &ThreadContext<Replica> {
-        &self.handler.connections().context
+        ServiceJobs { context, password_slots, bcrypt_cost }
     }
 
     /// Starts all jobs that `dispatcher` has pending. The event loop calls this in every iteration.
     pub fn start_pending(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
         while let Some(job) = dispatcher.poll_password() {
-            self.context().runtime.spawn_local(Rc::clone(self).run_password_job(job));
+            self.context.runtime.spawn_local(Rc::clone(self).run_password_job(job));
         }
         while let Some(call) = dispatcher.poll_concurrency_call() {
-            self.context().runtime.spawn_local(Rc::clone(self).run_concurrency_call(call));
+            self.context.runtime.spawn_local(Rc::clone(self).run_concurrency_call(call));
         }
     }
 
     async fn run_password_job(self: Rc<Self>, job: PasswordJob) {
-        let context = self.context();
+        let context = &*self.context;
         let _permit = self.password_slots.acquire().await.expect("the semaphore is never closed");
         // The call may have been cancelled while the job was waiting for a slot.
         if !context.state.borrow_mut().dispatcher.is_password_job_needed(&job) {
@@ -68,22 +62,24 @@ impl<H: ConnectionHandler<Store = Replica>> ServiceJobs<H> {
 
     /// Serves one call of the Lock or Election service.
     async fn run_concurrency_call(self: Rc<Self>, call: ConcurrencyCall) {
-        let context = self.context();
+        let context = &*self.context;
         let send = |message: Vec<u8>| {
             context.state.borrow_mut().dispatcher.send_concurrency_response(&call, &message);
             context.wake();
         };
-        let connect = || connect_internal(&self.handler, ConnKind::Internal);
-        let outcome = concurrency::serve(
-            call.method,
-            &call.message,
-            connect,
-            call.token.as_deref(),
-            &call.cancel,
-            send,
-        )
-        .await;
+        let user = call.user.as_deref();
+        let outcome = concurrency::serve(call.method, &call.message, &*self, user, &call.cancel, send).await;
         context.state.borrow_mut().dispatcher.end_concurrency_call(&call, outcome);
         context.wake();
+    }
+}
+
+impl concurrency::Host for ServiceJobs {
+    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+        self.context.call_local(path, caller)
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        self.context.runtime.sleep(duration).await;
     }
 }

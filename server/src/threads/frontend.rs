@@ -105,6 +105,7 @@ impl FrontendThread {
 
         // Pin the latest version of the store, and continue reads and watches on it.
         let mut pinned = view.pin();
+        dispatcher.handle_local_input(now, &mut pinned)?;
         while let Some(event) = pinned.poll_event() {
             dispatcher.on_event(now, event, &mut pinned)?;
         }

@@ -60,7 +60,7 @@ pub(crate) struct ReplicaThread {
     event_loop: EventLoop<Replica>,
     peers: PeerSender,
     monitor: Rc<ReplicaMonitor>,
-    service_jobs: Rc<ServiceJobs<ReplicaHandler>>,
+    service_jobs: Rc<ServiceJobs>,
     write_priority: RefCell<WritePriority>,
 }
 
@@ -100,7 +100,7 @@ impl ReplicaThread {
             internal_calls: Rc::clone(&internal_calls),
         });
         ReplicaThread {
-            service_jobs: Rc::new(ServiceJobs::new(Rc::clone(&handler), deps.bcrypt_cost)),
+            service_jobs: Rc::new(ServiceJobs::new(context(), deps.bcrypt_cost)),
             handler,
             disk_io: Rc::new(DiskIo::new(
                 context(),
@@ -186,6 +186,7 @@ impl ReplicaThread {
         let mut state = self.context().state.borrow_mut();
         let LoopState { store: replica, dispatcher } = &mut *state;
         dispatcher.begin_iteration(now);
+        dispatcher.handle_local_input(now, replica)?;
         if replica.needs_oldest_pin() {
             replica.set_oldest_pin(dispatcher.oldest_pin(now));
         }

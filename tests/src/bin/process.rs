@@ -13,7 +13,7 @@ use kontiki_tests::harness::server::Binary;
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
-    hostile, kill9, kubernetes, leader_transfer, leases, lists, lost_member, memory, no_io_uring,
+    hostile, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory, no_io_uring,
     peer_latency, ports, power, race, reclaim, resource_limits, snapshot, soak, stall, start, tls, watch,
 };
 
@@ -64,6 +64,7 @@ struct Args {
     ///   snapshot         MiB of values       20       1024
     ///   reclaim          keys                200000   2000000
     ///   leases           leases              10000    100000
+    ///   locks            waiters             600      10000
     ///   foreign-peers    corrupted replays   200      2000
     ///   resource-limits  MiB of values       20       3072
     #[arg(long, visible_alias = "images", value_name = "N", verbatim_doc_comment)]
@@ -133,6 +134,8 @@ enum Check {
     Leases,
     /// Concurrent full lists are consistent and use little memory
     Lists,
+    /// Lock waiters on one connection are served in order with few file descriptors
+    Locks,
     /// A member with an emptied data directory is repaired, or stops if it has founded a second cluster
     LostMember,
     /// The server falls back to epoll when io_uring is denied
@@ -283,6 +286,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
         Check::LeaderTransfer => leader_transfer::run(subject),
+        Check::Locks => locks::run(subject, args.count_or(600, 10_000)),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
         Check::LostMember => lost_member::run(subject),
         Check::Lists => lists::run(subject, args.scale(lists::Size::DEFAULT, lists::Size::FULL), targets),

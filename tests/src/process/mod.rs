@@ -33,6 +33,7 @@ pub mod leader_transfer;
 pub mod leases;
 pub mod lists;
 mod load;
+pub mod locks;
 pub mod lost_member;
 pub mod memory;
 mod model;

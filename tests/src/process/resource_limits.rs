@@ -52,7 +52,7 @@ pub fn run(binary: &Binary, mib: u64) -> CheckResult {
 }
 
 /// Returns a copy of `binary` that is started by the shell command `script`.
-fn via_shell(binary: &Binary, script: String) -> Binary {
+pub(super) fn via_shell(binary: &Binary, script: String) -> Binary {
     Binary { launcher: vec!["sh".to_owned(), "-c".to_owned(), script], ..binary.clone() }
 }
 

@@ -210,10 +210,8 @@ impl Server {
     ///
     /// Panics if the previous message of the call is incomplete.
     pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
-        if len > frame::SENT_LEN_MAX {
-            let text =
-                format!("grpc: trying to send message larger than max ({len} vs. {})", frame::SENT_LEN_MAX);
-            self.finish(id, &Status::new(Code::ResourceExhausted, text));
+        if let Err(status) = frame::check_sent_len(len) {
+            self.finish(id, &status);
             return false;
         }
         let Some(call) = self.start_response(id) else { return false };
@@ -530,4 +528,4 @@ const EXPLANATION: &[u8] = b"This port serves only gRPC over HTTP/2. \
 /// Size up to which a response is always sent in one piece, even if it has to be queued.
 const SMALL_RESPONSE_BYTES_MAX: usize = 512;
 
-const DEADLINE_TEXT: &str = "context deadline exceeded";
+pub(super) const DEADLINE_TEXT: &str = "context deadline exceeded";

@@ -15,12 +15,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_io::{AsyncRead, AsyncWrite};
 use hyper::body::Body;
 
 use super::endpoints::Response;
-use crate::grpc::client_call::ClientCall;
-use crate::grpc::{Code, Status};
+use crate::grpc::{Code, LocalCall, Metadata, Status};
+use crate::service::LocalCaller;
 use json::Method;
 
 /// The path prefix of the gateway.
@@ -36,15 +35,13 @@ pub fn path_of(path: &str) -> Option<&str> {
 
 /// The services that the gateway needs from the server process. Cloning must be cheap.
 pub trait Host: Clone + 'static {
-    /// A connection to the local gRPC server.
-    type Connection: AsyncRead + AsyncWrite + Unpin + 'static;
-
-    /// Opens a connection to the local gRPC server.
+    /// Opens a call with [`Dispatcher::call_local`](crate::service::Dispatcher::call_local) on the current
+    /// thread.
     ///
     /// # Errors
     ///
-    /// Returns an I/O error if the connection cannot be created. The request then fails with `Unavailable`.
-    fn connect(&self) -> std::io::Result<Self::Connection>;
+    /// Returns the error of that method.
+    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status>;
 
     /// Runs CPU-intensive `work` on a background thread, so that it does not block the event loop.
     fn in_background<T: Send + 'static>(
@@ -113,7 +110,7 @@ async fn start_call<'a, H: Host>(
     header: impl Fn(&'static str) -> Option<&'a [u8]>,
     body: impl Future<Output = Result<Vec<u8>, Status>>,
     host: &H,
-) -> Result<ClientCall<H::Connection>, Status> {
+) -> Result<LocalCall, Status> {
     let text = body.await?;
     let messages = match text.len() > INLINE_LEN_MAX {
         true => {
@@ -123,18 +120,16 @@ async fn start_call<'a, H: Host>(
         false => method.parse_request(&text),
     };
     let messages = messages.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
-    // This header marks the call as coming from the gateway, so that no client certificate is used to
-    // identify the user.
-    let mut fields: Vec<(&'static str, &[u8])> = vec![("grpcgateway-accept", b"*/*")];
-    let forwarded = [
-        ("authorization", "authorization"),
-        ("grpc-metadata-token", "token"),
-        ("grpc-metadata-hasleader", "hasleader"),
-        ("grpc-timeout", "grpc-timeout"),
-    ];
-    fields.extend(forwarded.iter().filter_map(|(name, field)| Some((*field, header(name)?))));
-    let connection = host.connect().map_err(|error| Status::new(Code::Unavailable, error.to_string()))?;
-    Ok(ClientCall::begin(connection, method.path, &fields, &messages))
+    let metadata = Metadata::from_headers(|name| match name {
+        "authorization" | "grpc-timeout" => header(name),
+        "token" => header("grpc-metadata-token"),
+        "hasleader" => header("grpc-metadata-hasleader"),
+        _ => None,
+    })?;
+    let call = host.call_local(method.path, LocalCaller::Client(metadata))?;
+    messages.into_iter().for_each(|message| call.send(message));
+    call.close_send();
+    Ok(call)
 }
 
 /// Reads a request body in full. Fails if it exceeds `len_max` bytes or the connection breaks.
@@ -161,7 +156,7 @@ pub(super) fn check_body_len(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, S
 
 /// The body of a streamed response, with one line of JSON for each message of a server-streaming call.
 pub struct JsonStream<H: Host> {
-    call: ClientCall<H::Connection>,
+    call: LocalCall,
     method: Method,
     /// The first message, which was received before the headers were sent and has not been returned yet.
     first: Option<Vec<u8>>,

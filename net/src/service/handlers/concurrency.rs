@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::api::route::Method;
 use crate::concurrency::cancel::{CancelGuard, CancelToken};
 use crate::grpc::Status;
-use crate::service::authn::{Caller, VERIFIED_USER_PREFIX};
+use crate::service::authn::Caller;
 use crate::service::dispatch::HandlerResult;
 use crate::service::streams::StreamAction;
 use crate::service::{CallContext, CallKey, CallState, Dispatcher};
@@ -21,8 +21,8 @@ pub struct ConcurrencyCall {
     pub method: Method,
     /// The encoded request.
     pub message: Bytes,
-    /// A pseudo-token that identifies the caller. It is valid only on internal connections.
-    pub token: Option<String>,
+    /// The name of the authenticated user, or `None` if the caller is anonymous.
+    pub user: Option<String>,
     /// Signals that the client has cancelled the call or disconnected.
     pub cancel: CancelToken,
 }
@@ -39,15 +39,15 @@ impl Dispatcher {
         let guard = CancelGuard::default();
         let message = Bytes::copy_from_slice(message);
         let request_bytes = message.len();
-        let token = match &context.caller {
+        let user = match &context.caller {
             Caller::Anonymous => None,
-            Caller::User(name, _) => Some(VERIFIED_USER_PREFIX.to_owned() + name),
+            Caller::User(name, _) => Some(name.clone()),
         };
         self.concurrency_calls.push_back(ConcurrencyCall {
             call_key,
             method,
             message,
-            token,
+            user,
             cancel: guard.token(),
         });
         self.calls.insert(call_key, CallState::Concurrency { request_bytes, _guard: guard });

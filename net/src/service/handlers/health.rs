@@ -3,7 +3,7 @@
 //! The protocol sends the current status and then every change of it. The server counts as serving for as
 //! long as it accepts calls, so each call receives one message and then stays open until shutdown.
 
-use crate::grpc;
+use crate::service::transport::Transport;
 use crate::service::{CallKey, CallState, Dispatcher};
 
 impl Dispatcher {
@@ -12,7 +12,7 @@ impl Dispatcher {
         &mut self,
         call_key: CallKey,
         message: &[u8],
-        server: &mut grpc::Server,
+        server: &mut Transport,
     ) {
         server.send_message(call_key.call, |out| out.extend_from_slice(message));
         self.calls.insert(call_key, CallState::HealthWatch);

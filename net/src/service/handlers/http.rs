@@ -8,12 +8,16 @@ use crate::http::endpoints::Response;
 use crate::service::{ConnId, Dispatcher};
 
 impl Dispatcher {
+    fn http2_server(&mut self, conn: ConnId) -> Option<&mut grpc::Server> {
+        self.conns.get_mut(conn.0)?.server.http2()
+    }
+
     /// Returns the connection's next non-gRPC HTTP request.
     ///
     /// The caller must respond to each request, either with [`Dispatcher::send_http_response`], or with
     /// [`Dispatcher::begin_http_response`] followed by [`Dispatcher::end_http_response`].
     pub fn poll_http_request(&mut self, conn: ConnId) -> Option<grpc::HttpRequest> {
-        self.conns.get_mut(conn.0)?.server.poll_http_request()
+        self.http2_server(conn)?.poll_http_request()
     }
 
     /// Sends a complete response to an HTTP request. `date` is the value of the `date` header.
@@ -46,7 +50,7 @@ impl Dispatcher {
         response: &Response,
         extra_headers: &[Field<'_>],
     ) {
-        let Some(connection) = self.conns.get_mut(conn.0) else { return };
+        let Some(server) = self.http2_server(conn) else { return };
         let status = response.status.to_string();
         let headers = response.headers.iter().map(|(name, value)| (*name, value.as_bytes()));
         let fields: Vec<Field<'_>> = [(":status", status.as_bytes())]
@@ -54,14 +58,14 @@ impl Dispatcher {
             .chain(headers)
             .chain(extra_headers.iter().copied())
             .collect();
-        connection.server.begin_http_response(request, &fields);
+        server.begin_http_response(request, &fields);
         self.mark_dirty(conn);
     }
 
     /// Appends to the body of a response. Returns the number of bytes that are now waiting for the client to
     /// read them, or `None` if the request was cancelled or the connection is closed.
     pub fn push_http_body(&mut self, conn: ConnId, request: grpc::CallId, body: &[u8]) -> Option<usize> {
-        let server = &mut self.conns.get_mut(conn.0)?.server;
+        let server = self.http2_server(conn)?;
         let is_open = server.push_http_body(request, body);
         let queued = server.queued(request) + server.output().len();
         self.mark_dirty(conn);
@@ -70,8 +74,8 @@ impl Dispatcher {
 
     /// Ends a response that was started with [`Dispatcher::begin_http_response`].
     pub fn end_http_response(&mut self, conn: ConnId, request: grpc::CallId) {
-        if let Some(connection) = self.conns.get_mut(conn.0) {
-            connection.server.end_http_response(request);
+        if let Some(server) = self.http2_server(conn) {
+            server.end_http_response(request);
             self.mark_dirty(conn);
         }
     }

@@ -18,9 +18,10 @@ use engine::replica::{CallId, Fatal, Replica};
 use engine::types::LeaseId;
 
 use crate::api::{RpcError, lease};
-use crate::grpc::{self, Status};
+use crate::grpc::Status;
 use crate::service::authn::Credentials;
 use crate::service::streams::StreamAction;
+use crate::service::transport::Transport;
 use crate::service::{CallKey, CallState, Dispatcher, PendingCall};
 
 /// Maximum number of unanswered requests on one stream. A further request ends the call with a timeout error.
@@ -85,7 +86,7 @@ impl Dispatcher {
         now: Instant,
         call_key: CallKey,
         times: Option<LeaseTimes>,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
         let Some(call) = self.keep_alive_mut(call_key) else { return Ok(()) };
@@ -103,7 +104,7 @@ impl Dispatcher {
         now: Instant,
         call_key: CallKey,
         outcome: Result<(), ApiError>,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
         if let Err(error) = outcome {

@@ -29,6 +29,7 @@ use crate::api::{RpcError, header::HeaderIds};
 use crate::grpc::{self, Code, Status};
 use crate::service::authn::Credentials;
 use crate::service::streams::StreamAction;
+use crate::service::transport::Transport;
 use crate::service::{CallKey, CallState, Dispatcher, PendingCall};
 
 /// Maximum number of new records matched against watchers per iteration. Records with many watchers cost
@@ -234,7 +235,7 @@ impl Dispatcher {
         call_key: CallKey,
         mut call: Box<WatchCall>,
         capacity: usize,
-        server: &mut grpc::Server,
+        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         // Guarantee a minimum, so that unsynced watchers cannot starve other streams in every iteration.
@@ -276,7 +277,7 @@ struct WatchWriter<'a> {
     call: grpc::CallId,
     /// Bytes that may still be written.
     capacity: usize,
-    server: &'a mut grpc::Server,
+    server: &'a mut Transport,
 }
 
 impl WatchWriter<'_> {

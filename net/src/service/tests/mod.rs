@@ -14,6 +14,7 @@ mod corruption;
 mod frontend;
 mod full_store;
 mod lease;
+mod local;
 mod members;
 mod node;
 mod watch;
@@ -245,7 +246,7 @@ fn large_response_is_streamed_in_bounded_memory() {
         }
         iterations += 1;
         let key = node.dispatcher.conns.keys().nth(reader).unwrap();
-        let held = node.dispatcher.conns.get_mut(key).unwrap().server.memory_bytes();
+        let held = node.dispatcher.conns.get_mut(key).unwrap().server.http2().unwrap().memory_bytes();
         assert!(held <= 512 << 10, "{held} bytes held");
         assert!(node.dispatcher.scratch.capacity() <= 512 << 10);
         assert!(node.dispatcher.calls.responding() <= 1 && node.dispatcher.scans.len() <= 1);

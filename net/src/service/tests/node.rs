@@ -423,6 +423,8 @@ impl Node {
                     .get_mut(channel.replica_conn.0)
                     .expect("the channel is open")
                     .server
+                    .http2()
+                    .expect("a channel uses HTTP/2")
                     .stream_count()
             })
             .sum()
@@ -451,6 +453,7 @@ impl Node {
     pub fn advance_time(&mut self, time: Duration) {
         self.now += time;
         self.replica.handle_timeout(self.now);
+        self.dispatcher.handle_local_timeouts(self.now);
         for client in self.clients.iter().filter(|client| !client.closed) {
             self.dispatcher.handle_timeout(self.now, client.conn).unwrap();
         }
@@ -464,8 +467,10 @@ impl Node {
     /// Runs one iteration in the same order as the server's event loop. Returns `false` if there was no
     /// progress.
     pub fn run_once(&mut self) -> bool {
+        let (now, mut progressed) = (self.now, self.dispatcher.has_pending_work());
+        with_dispatcher!(self, |dispatcher, store| dispatcher.handle_local_input(now, store)).unwrap();
+        with_dispatcher!(self, |dispatcher, store| dispatcher.flush_local_calls(store, 256 << 10)).unwrap();
         let Node { replica, dispatcher, frontend, .. } = self;
-        let mut progressed = dispatcher.has_pending_work();
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
         progressed |= dispatcher.has_pending_work();
         if let Some(due) = dispatcher.next_slice_at() {
@@ -497,7 +502,7 @@ impl Node {
                 progressed |= self.flush(client);
             }
         }
-        progressed || self.replica.has_more_work()
+        progressed || self.replica.has_more_work() || self.dispatcher.has_pending_work()
     }
 
     /// Runs one iteration of the frontend thread, if there is one, and copies the bytes of its channels in

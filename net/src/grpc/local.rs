@@ -1,0 +1,505 @@
+//! A gRPC call whose two ends are on the same thread. It uses no socket and no HTTP/2 state.
+//!
+//! The caller holds a [`LocalCall`]. The service layer holds a [`LocalServer`], which reports the same events
+//! and accepts the same responses as a [`Server`](super::Server) with exactly one call. Messages pass through
+//! queues that both ends share. Whenever the caller does something that the service layer must react to, the
+//! call is added to the thread's [`ReadyCalls`].
+//!
+//! Backpressure takes the place of HTTP/2 flow control: a streamed response pauses while
+//! [`UNREAD_BYTES_MAX`] bytes of complete messages wait for the caller.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::VecDeque;
+use std::fmt;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Instant;
+
+use engine::error::ApiError;
+
+use super::call::{Call, CallId, CallPhase};
+use super::frame::{self, PREFIX_LEN};
+use super::metadata::{Metadata, MethodId, MethodKind};
+use super::server::{DEADLINE_TEXT, Event};
+use super::stats::{CallStats, CallTimings};
+use super::status::{Code, Status};
+
+/// A streamed response pauses while this many bytes of complete messages have not been read.
+pub const UNREAD_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of request messages that one call delivers before other work gets a turn.
+const MESSAGES_PER_TURN: usize = 256;
+
+/// Estimated memory of a queued message in addition to its contents, in bytes.
+const MESSAGE_OVERHEAD_BYTES: usize = 48;
+
+const MEMORY_FULL_TEXT: &str = "etcdserver: the request was dropped because the server holds too much \
+     memory for its clients; retry later, or request less data at a time";
+
+/// The local calls of one thread that have input for the service layer, in order of arrival.
+#[derive(Default)]
+pub struct ReadyCalls {
+    keys: RefCell<VecDeque<u64>>,
+    wake: OnceCell<Box<dyn Fn()>>,
+}
+
+impl fmt::Debug for ReadyCalls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadyCalls").field("keys", &self.keys).finish_non_exhaustive()
+    }
+}
+
+impl ReadyCalls {
+    /// Sets the function that is called whenever a call becomes ready. It must not use any local call.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a function has already been set.
+    pub fn set_waker(&self, wake: impl Fn() + 'static) {
+        assert!(self.wake.set(Box::new(wake)).is_ok(), "the waker of local calls was set twice");
+    }
+
+    /// Returns the number of ready calls.
+    pub fn count(&self) -> usize {
+        self.keys.borrow().len()
+    }
+
+    /// Removes the oldest ready call and returns the key that was passed to [`LocalServer::open`].
+    pub fn pop(&self) -> Option<u64> {
+        self.keys.borrow_mut().pop_front()
+    }
+}
+
+/// A queue of messages that knows how much memory it holds.
+#[derive(Debug, Default)]
+struct MessageQueue {
+    messages: VecDeque<Vec<u8>>,
+    bytes: usize,
+}
+
+impl MessageQueue {
+    fn push(&mut self, message: Vec<u8>) {
+        self.bytes += message.len() + MESSAGE_OVERHEAD_BYTES;
+        self.messages.push_back(message);
+    }
+
+    fn pop(&mut self) -> Option<Vec<u8>> {
+        let message = self.messages.pop_front()?;
+        self.bytes -= message.len() + MESSAGE_OVERHEAD_BYTES;
+        Some(message)
+    }
+}
+
+/// The state that both ends of a call use.
+#[derive(Debug, Default)]
+struct Shared {
+    key: u64,
+    ready_calls: Rc<ReadyCalls>,
+    /// Whether `key` is in `ready_calls`.
+    is_ready: bool,
+    requests: MessageQueue,
+    half_closed: bool,
+    responses: MessageQueue,
+    /// The outcome of the call, once it has ended.
+    status: Option<Status>,
+    /// The task that waits for the next response.
+    reader: Option<Waker>,
+    is_dropped: bool,
+}
+
+impl Shared {
+    fn wake_server(&mut self) {
+        if !std::mem::replace(&mut self.is_ready, true) {
+            self.ready_calls.keys.borrow_mut().push_back(self.key);
+            if let Some(wake) = self.ready_calls.wake.get() {
+                wake();
+            }
+        }
+    }
+
+    fn wake_caller(&mut self) {
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+    }
+}
+
+/// The caller's end of a local call. Dropping it cancels the call.
+///
+/// The call starts with the first [`LocalCall::send`] or [`LocalCall::close_send`]. No method borrows the
+/// dispatcher. A caller without an executor can poll with [`Waker::noop`].
+#[derive(Debug)]
+pub struct LocalCall {
+    shared: Rc<RefCell<Shared>>,
+    /// Whether the end of the call has been returned.
+    has_ended: bool,
+}
+
+impl LocalCall {
+    /// Queues an encoded request message. The message is discarded if the call has ended, if
+    /// [`Self::close_send`] was called, or if the method takes one message and already has it.
+    pub fn send(&self, message: Vec<u8>) {
+        let mut shared = self.shared.borrow_mut();
+        if shared.status.is_none() && !shared.half_closed {
+            shared.requests.push(message);
+            shared.wake_server();
+        }
+    }
+
+    /// Ends the stream of request messages. A method that takes one message does not need this.
+    pub fn close_send(&self) {
+        let mut shared = self.shared.borrow_mut();
+        shared.half_closed = true;
+        shared.wake_server();
+    }
+
+    /// Polls for the next encoded response message. Returns `None` after the call has ended.
+    ///
+    /// # Errors
+    ///
+    /// Returns the status of a failed call once, after the messages that preceded the failure.
+    pub fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<u8>, Status>>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        let mut shared = self.shared.borrow_mut();
+        if let Some(message) = shared.responses.pop() {
+            shared.wake_server();
+            return Poll::Ready(Some(Ok(message)));
+        }
+        let Some(status) = &shared.status else {
+            shared.reader = Some(context.waker().clone());
+            return Poll::Pending;
+        };
+        self.has_ended = true;
+        Poll::Ready((status.code != Code::Ok).then(|| Err(status.clone())))
+    }
+
+    /// Polls for the response of a unary call.
+    ///
+    /// # Errors
+    ///
+    /// Returns the status of a failed call, or `Internal` if the call succeeds without a response message.
+    pub fn poll_unary(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<u8>, Status>> {
+        let response = ready!(self.poll_message(context));
+        Poll::Ready(
+            response.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call ended without a response"))),
+        )
+    }
+}
+
+impl Drop for LocalCall {
+    fn drop(&mut self) {
+        let mut shared = self.shared.borrow_mut();
+        (shared.is_dropped, shared.reader) = (true, None);
+        shared.wake_server();
+    }
+}
+
+/// The service layer's end of a local call.
+///
+/// Methods that [`Server`](super::Server) also has behave as they do there. They take no call ID, because
+/// there is only one call.
+#[derive(Debug)]
+pub struct LocalServer {
+    shared: Rc<RefCell<Shared>>,
+    call: Call,
+    stats: Rc<CallStats>,
+    message_len_max: usize,
+    deadline: Option<Instant>,
+    /// The number of request messages that may still be delivered in this turn.
+    messages_left: usize,
+    /// The response message that is being assembled from chunks.
+    partial: Vec<u8>,
+    /// The total length of all responses so far, including their gRPC prefixes.
+    sent_bytes: usize,
+    wants_writable: bool,
+    /// Whether the call was aborted and [`Event::Cancelled`] has not been returned yet.
+    is_cancel_pending: bool,
+}
+
+impl LocalServer {
+    /// Creates both ends of a call that `key` identifies in `ready_calls`. A request message longer than
+    /// `message_len_max` bytes fails the call.
+    pub fn open(
+        now: Instant,
+        (method, kind): (MethodId, MethodKind),
+        metadata: Metadata,
+        message_len_max: usize,
+        stats: Rc<CallStats>,
+        ready_calls: Rc<ReadyCalls>,
+        key: u64,
+    ) -> (LocalServer, LocalCall) {
+        let shared = Rc::new(RefCell::new(Shared { key, ready_calls, ..Shared::default() }));
+        let deadline = metadata.timeout.and_then(|timeout| now.checked_add(timeout));
+        let mut call = Call { method, kind, metadata, ..Call::vacant() };
+        call.restart(CallId::from_u64(1), false);
+        let server = LocalServer {
+            shared: Rc::clone(&shared),
+            call,
+            stats,
+            message_len_max,
+            deadline,
+            messages_left: 0,
+            partial: Vec::new(),
+            sent_bytes: 0,
+            wants_writable: false,
+            is_cancel_pending: false,
+        };
+        (server, LocalCall { shared, has_ended: false })
+    }
+
+    /// Starts a turn after the call was taken from [`ReadyCalls`]. Returns `false` if the caller has dropped
+    /// its end, in which case this end must be closed.
+    pub fn begin_turn(&mut self) -> bool {
+        self.messages_left = MESSAGES_PER_TURN;
+        let mut shared = self.shared.borrow_mut();
+        shared.is_ready = false;
+        !shared.is_dropped
+    }
+
+    /// Returns the next event of this turn.
+    pub fn poll_event(&mut self, now: Instant) -> Option<Event<'_>> {
+        let (call, method) = (self.call.id, self.call.method);
+        self.call.inbox = Vec::new();
+        self.handle_timeout(now);
+        self.check_next_request();
+        if let Some(call) = self.poll_cancelled() {
+            return Some(Event::Cancelled { call });
+        }
+        let mut shared = self.shared.borrow_mut();
+        let has_input = !shared.requests.messages.is_empty() || shared.half_closed && !self.call.half_closed;
+        if self.call.phase == CallPhase::Done || !has_input {
+            return None;
+        }
+        if self.call.kind == MethodKind::Streaming && self.call.phase == CallPhase::Receiving {
+            self.call.mark_reported(&self.stats);
+            return Some(Event::Call { call, method, metadata: &self.call.metadata });
+        }
+        if self.messages_left == 0 {
+            shared.wake_server();
+            return None;
+        }
+        self.messages_left -= 1;
+        let Some(message) = shared.requests.pop() else {
+            self.call.half_closed = true;
+            return Some(Event::HalfClosed { call });
+        };
+        self.call.on_message(message.len(), &self.stats);
+        self.call.inbox = message;
+        if self.call.kind == MethodKind::Streaming {
+            return Some(Event::Message { call, method, message: &self.call.inbox });
+        }
+        (shared.requests, shared.half_closed, self.call.half_closed) = (MessageQueue::default(), true, true);
+        Some(Event::Request { call, method, metadata: &self.call.metadata, message: &self.call.inbox })
+    }
+
+    /// Returns the call once if it was aborted. It is then not reported as [`Event::Cancelled`].
+    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+        std::mem::take(&mut self.is_cancel_pending).then_some(self.call.id)
+    }
+
+    /// Aborts the call if its next request message is too long, or if its only message is missing.
+    fn check_next_request(&mut self) {
+        let shared = self.shared.borrow();
+        let is_missing =
+            self.call.kind == MethodKind::OneMessage && shared.half_closed && !self.call.half_closed;
+        let failure = match shared.requests.messages.front() {
+            Some(message) => frame::check_len(message.len(), self.message_len_max).err(),
+            None => is_missing.then(|| Status::new(Code::Unknown, "EOF")),
+        };
+        drop(shared);
+        if let Some(status) = failure {
+            self.abort(&status);
+        }
+    }
+
+    /// Sends the message that `encode` appends. Returns `false` if the call has already ended.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a message started with [`Self::begin_message`] is incomplete.
+    pub fn send_message(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        if !self.is_live() {
+            return false;
+        }
+        assert!(self.call.message_left == 0, "the previous message is incomplete");
+        encode(&mut self.partial);
+        self.stats.on_sent(self.call.method, self.partial.len() as u64);
+        self.sent_bytes += self.partial.len();
+        self.complete_message();
+        true
+    }
+
+    /// Starts a response message of exactly `len` bytes, which all count as buffered from now on. Returns
+    /// `false` if the call has ended, or fails it because the message is too long.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the previous message is incomplete.
+    pub fn begin_message(&mut self, len: u64) -> bool {
+        if let Err(status) = frame::check_sent_len(len) {
+            self.finish(&status);
+        }
+        if !self.is_live() {
+            return false;
+        }
+        assert!(self.call.message_left == 0, "the previous message is incomplete");
+        self.call.message_left = len;
+        self.stats.on_sent(self.call.method, len);
+        if len == 0 {
+            self.complete_message();
+        }
+        self.wants_writable |= len > 0;
+        true
+    }
+
+    /// Adds the bytes that `encode` appends to the message started with [`Self::begin_message`]. Returns
+    /// `false` if the call has already ended.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the message becomes longer than announced.
+    pub fn push_chunk(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        if !self.is_live() {
+            return false;
+        }
+        let (start, left) = (self.partial.len(), self.call.message_left);
+        encode(&mut self.partial);
+        let pushed = self.partial.len() - start;
+        assert!(pushed as u64 <= left, "pushed {pushed} bytes, but the message needs only {left} more");
+        self.call.message_left -= pushed as u64;
+        self.sent_bytes += pushed;
+        if self.call.message_left > 0 {
+            self.wants_writable = true;
+        } else if pushed > 0 {
+            self.complete_message();
+        }
+        true
+    }
+
+    fn complete_message(&mut self) {
+        self.sent_bytes += PREFIX_LEN;
+        let mut shared = self.shared.borrow_mut();
+        shared.responses.push(std::mem::take(&mut self.partial));
+        shared.wake_caller();
+    }
+
+    /// Ends the call with `status` and discards an incomplete message. Returns `false` if the call has
+    /// already ended.
+    pub fn finish(&mut self, status: &Status) -> bool {
+        if !self.is_live() {
+            return false;
+        }
+        self.call.end(status.code, &self.stats);
+        let is_truncated = std::mem::take(&mut self.call.message_left) > 0 && status.code == Code::Ok;
+        (self.partial, self.call.charged_bytes, self.wants_writable) = (Vec::new(), 0, false);
+        let mut shared = self.shared.borrow_mut();
+        shared.requests = MessageQueue::default();
+        shared.status = Some(match is_truncated {
+            true => Status::new(Code::Internal, "the call ended in the middle of a response message"),
+            false => status.clone(),
+        });
+        shared.wake_caller();
+        true
+    }
+
+    /// Ends the call with `status`, and queues an [`Event::Cancelled`] if the call had been reported.
+    pub fn abort(&mut self, status: &Status) {
+        let was_reported = self.call.phase == CallPhase::Reported;
+        if self.finish(status) && was_reported {
+            self.is_cancel_pending = true;
+            self.shared.borrow_mut().wake_server();
+        }
+    }
+
+    /// Frees the call's buffers because the memory limit was exceeded. The caller gets `ResourceExhausted`,
+    /// even if the call had already succeeded.
+    pub fn evict(&mut self) {
+        let status = Status::new(Code::ResourceExhausted, MEMORY_FULL_TEXT);
+        self.abort(&status);
+        let mut shared = self.shared.borrow_mut();
+        (shared.responses, shared.status) = (MessageQueue::default(), Some(status));
+        shared.wake_caller();
+    }
+
+    /// Asks [`Self::poll_writable`] to report the call once the caller has room for more responses.
+    pub fn want_writable(&mut self) {
+        self.wants_writable = self.is_live();
+    }
+
+    /// Returns the call and the number of bytes that it should send, if it has asked to send and may do so.
+    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+        let room = UNREAD_BYTES_MAX.saturating_sub(self.queued());
+        (room > 0 && std::mem::take(&mut self.wants_writable)).then_some((self.call.id, room))
+    }
+
+    /// Returns the memory of the complete response messages that the caller has not read, in bytes.
+    pub fn queued(&self) -> usize {
+        self.shared.borrow().responses.bytes
+    }
+
+    /// Returns the total length of all responses so far, in bytes.
+    pub fn sent_bytes(&self) -> usize {
+        self.sent_bytes
+    }
+
+    /// Returns whether the call is still in flight.
+    pub fn is_live(&self) -> bool {
+        self.call.phase != CallPhase::Done
+    }
+
+    /// Returns the time at which the call fails with `DeadlineExceeded`, if it has a timeout.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// Aborts the call if its deadline has passed, and returns whether it did.
+    pub fn handle_timeout(&mut self, now: Instant) -> bool {
+        let is_due = self.is_live() && self.deadline.is_some_and(|deadline| deadline <= now);
+        if is_due {
+            self.abort(&Status::new(Code::DeadlineExceeded, DEADLINE_TEXT));
+        }
+        is_due
+    }
+
+    /// Returns the memory that is held for the call, in bytes.
+    pub fn buffered_bytes(&self) -> usize {
+        let shared = self.shared.borrow();
+        let assembled = self.partial.len() + self.call.message_left as usize;
+        shared.requests.bytes + shared.responses.bytes + assembled + self.call.charged_bytes
+    }
+
+    /// Sets the memory, in bytes, that the service layer holds for the call.
+    pub fn charge(&mut self, bytes: usize) {
+        if self.is_live() {
+            self.call.charged_bytes = bytes;
+        }
+    }
+
+    /// Returns the method, or `None` if the call has ended.
+    pub fn method(&self) -> Option<MethodId> {
+        self.is_live().then_some(self.call.method)
+    }
+
+    /// Returns the request headers, or `None` if the call has ended.
+    pub fn metadata(&self) -> Option<&Metadata> {
+        self.is_live().then_some(&self.call.metadata)
+    }
+
+    /// Returns the timings for the service layer to update, or `None` if the call has ended.
+    pub fn timings(&mut self) -> Option<&mut CallTimings> {
+        self.is_live().then_some(&mut self.call.timings)
+    }
+
+    /// Counts a call that is still in flight as cancelled.
+    pub fn on_closed(&mut self) {
+        self.finish(&Status::new(Code::Canceled, "context canceled"));
+    }
+}
+
+impl Drop for LocalServer {
+    fn drop(&mut self) {
+        self.finish(&Status::new(Code::Unavailable, ApiError::Stopped.text()));
+    }
+}

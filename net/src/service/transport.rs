@@ -1,0 +1,239 @@
+//! The interface through which handlers receive requests and send responses.
+//!
+//! A [`Transport`] is either an HTTP/2 connection or a single local call, so no handler needs to know where a
+//! call came from. [`grpc::Server`] documents the methods.
+
+use std::time::Instant;
+
+use crate::grpc::local::{LocalServer, UNREAD_BYTES_MAX};
+use crate::grpc::{self, CallId, Event, Metadata, MethodId, Status, stats::CallTimings};
+use crate::h2::{ConnectionError, Reason, abuse};
+use Transport::{Http2, Local};
+
+/// The server side of an HTTP/2 connection or of a local call.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a box would add an indirection to every client request")]
+pub enum Transport {
+    Http2(grpc::Server),
+    Local(LocalServer),
+}
+
+impl Transport {
+    /// Returns the server of an HTTP/2 connection, for the operations that a local call does not have.
+    pub fn http2(&mut self) -> Option<&mut grpc::Server> {
+        match self {
+            Http2(server) => Some(server),
+            Local(_) => None,
+        }
+    }
+
+    #[inline]
+    pub fn poll_event<'s, 'i: 's>(
+        &'s mut self,
+        now: Instant,
+        input: &mut &'i [u8],
+    ) -> Result<Option<Event<'s>>, ConnectionError> {
+        match self {
+            Http2(server) => server.poll_event(now, input),
+            Local(local) => Ok(local.poll_event(now)),
+        }
+    }
+
+    pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        self.send_message(id, encode) && self.finish(id, &Status::OK)
+    }
+
+    pub fn reply_error(&mut self, id: CallId, status: &Status) -> bool {
+        self.finish(id, status)
+    }
+
+    pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        match self {
+            Http2(server) => server.send_message(id, encode),
+            Local(local) => local.send_message(encode),
+        }
+    }
+
+    pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+        match self {
+            Http2(server) => server.begin_message(id, len),
+            Local(local) => local.begin_message(len),
+        }
+    }
+
+    pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        match self {
+            Http2(server) => server.push_chunk(id, encode),
+            Local(local) => local.push_chunk(encode),
+        }
+    }
+
+    pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
+        match self {
+            Http2(server) => server.finish(id, status),
+            Local(local) => local.finish(status),
+        }
+    }
+
+    pub fn abort(&mut self, id: CallId, status: &Status) {
+        match self {
+            Http2(server) => server.abort(id, status),
+            Local(local) => local.abort(status),
+        }
+    }
+
+    pub fn want_writable(&mut self, id: CallId) {
+        match self {
+            Http2(server) => server.want_writable(id),
+            Local(local) => local.want_writable(),
+        }
+    }
+
+    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+        match self {
+            Http2(server) => server.poll_writable(),
+            Local(local) => local.poll_writable(),
+        }
+    }
+
+    pub fn queued(&mut self, id: CallId) -> usize {
+        match self {
+            Http2(server) => server.queued(id),
+            Local(local) => local.queued(),
+        }
+    }
+
+    pub fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
+        match self {
+            Http2(server) => server.can_send_unchunked(id, len),
+            Local(_) => len <= UNREAD_BYTES_MAX,
+        }
+    }
+
+    pub fn is_live(&self, id: CallId) -> bool {
+        match self {
+            Http2(server) => server.is_live(id),
+            Local(local) => local.is_live(),
+        }
+    }
+
+    pub fn method(&self, id: CallId) -> Option<MethodId> {
+        match self {
+            Http2(server) => server.method(id),
+            Local(local) => local.method(),
+        }
+    }
+
+    /// Returns whether no status can be sent now. A local call can always end, because its caller never sees
+    /// an incomplete message.
+    pub fn is_sending_message(&self, id: CallId) -> bool {
+        matches!(self, Http2(server) if server.is_sending_message(id))
+    }
+
+    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+        match self {
+            Http2(server) => server.poll_cancelled(),
+            Local(local) => local.poll_cancelled(),
+        }
+    }
+
+    pub fn charge(&mut self, id: CallId, bytes: usize) {
+        match self {
+            Http2(server) => server.charge(id, bytes),
+            Local(local) => local.charge(bytes),
+        }
+    }
+
+    pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
+        match self {
+            Http2(server) => server.metadata(id),
+            Local(local) => local.metadata(),
+        }
+    }
+
+    pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+        match self {
+            Http2(server) => server.timings(id),
+            Local(local) => local.timings(),
+        }
+    }
+
+    /// Returns the bytes that wait to be written to the socket. A local call has none.
+    pub fn output(&self) -> &[u8] {
+        match self {
+            Http2(server) => server.output(),
+            Local(_) => &[],
+        }
+    }
+
+    /// Returns a number that grows by the length of each response. Only the difference between two values
+    /// has a meaning, and only if no output was consumed in between.
+    pub fn output_position(&self) -> usize {
+        match self {
+            Http2(server) => server.output().len(),
+            Local(local) => local.sent_bytes(),
+        }
+    }
+
+    pub fn buffered_bytes(&self) -> usize {
+        match self {
+            Http2(server) => server.buffered_bytes(),
+            Local(local) => local.buffered_bytes(),
+        }
+    }
+
+    /// Returns whether this is an HTTP/2 connection from a frontend thread.
+    pub fn is_internal(&self) -> bool {
+        matches!(self, Http2(server) if server.is_internal())
+    }
+
+    pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
+        match self {
+            Http2(server) => server.handle_timeout(now),
+            Local(local) => Ok(local.handle_timeout(now)),
+        }
+    }
+
+    /// Ends all calls because the memory limit was exceeded.
+    pub fn evict(&mut self) {
+        match self {
+            Http2(server) => server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes()),
+            Local(local) => local.evict(),
+        }
+    }
+
+    pub fn on_closed(&mut self) {
+        match self {
+            Http2(server) => server.on_closed(),
+            Local(local) => local.on_closed(),
+        }
+    }
+
+    pub fn take_limit(&mut self) -> Option<&'static str> {
+        self.http2()?.take_limit()
+    }
+
+    pub fn wants_input(&mut self) -> bool {
+        self.http2().is_some_and(|server| server.wants_input())
+    }
+
+    pub fn next_timeout(&mut self) -> Option<Instant> {
+        self.http2()?.next_timeout()
+    }
+
+    pub fn is_drained(&mut self) -> bool {
+        self.http2().is_none_or(|server| server.is_drained())
+    }
+
+    pub fn consume_output(&mut self, now: Instant, bytes: usize) {
+        if let Http2(server) = self {
+            server.consume_output(now, bytes);
+        }
+    }
+
+    pub fn shutdown(&mut self, now: Instant) {
+        if let Http2(server) = self {
+            server.shutdown(now);
+        }
+    }
+}
