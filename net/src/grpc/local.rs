@@ -7,6 +7,9 @@
 //!
 //! Backpressure takes the place of HTTP/2 flow control: a streamed response pauses while
 //! [`UNREAD_BYTES_MAX`] bytes of complete messages wait for the caller.
+//!
+//! A caller that holds memory for its client, as the JSON gateway does, adds it to the call with
+//! [`LocalCall::charge`]. If the memory limit is exceeded and the call holds the most, it is *evicted*.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -105,6 +108,14 @@ struct Shared {
     /// The task that waits for the next response.
     reader: Option<Waker>,
     is_dropped: bool,
+    /// The memory that the caller holds, in bytes.
+    caller_bytes: usize,
+    /// Whether `caller_bytes` has grown since the service layer last compared it with the memory limit.
+    is_charge_unchecked: bool,
+    /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
+    stored: Vec<u8>,
+    stored_taken: usize,
+    is_evicted: bool,
 }
 
 impl Shared {
@@ -186,6 +197,67 @@ impl LocalCall {
             response.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call ended without a response"))),
         )
     }
+
+    /// Sets the memory, in bytes, that the caller holds for this call. It counts against the memory limit
+    /// until it is set again or the call is dropped, even after the call has ended.
+    pub fn charge(&self, bytes: usize) {
+        let mut shared = self.shared.borrow_mut();
+        if !shared.is_evicted && bytes != shared.caller_bytes {
+            shared.is_charge_unchecked |= bytes > shared.caller_bytes;
+            shared.caller_bytes = bytes;
+            shared.wake_server();
+        }
+    }
+
+    /// Polls until the last [`Self::charge`] has been compared with the memory limit. The task is also woken
+    /// if the call is evicted later.
+    ///
+    /// # Errors
+    ///
+    /// Returns `ResourceExhausted` if the call has been evicted. The caller must then free its memory.
+    pub fn poll_charged(&self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let mut shared = self.shared.borrow_mut();
+        shared.reader = Some(context.waker().clone());
+        match (shared.is_evicted, shared.is_charge_unchecked) {
+            (true, _) => Poll::Ready(Err(evicted_status())),
+            (false, true) => Poll::Pending,
+            (false, false) => Poll::Ready(Ok(())),
+        }
+    }
+
+    /// Replaces the charge with `data`, which the call keeps until [`Self::take_stored`] has returned it.
+    /// Eviction frees the data even if the caller does not run, for example because its socket is full.
+    pub fn store(&self, data: Vec<u8>) {
+        self.charge(data.capacity());
+        let mut shared = self.shared.borrow_mut();
+        if !shared.is_evicted {
+            (shared.stored, shared.stored_taken) = (data, 0);
+        }
+    }
+
+    /// Returns the next part of the stored data, of at most `len_max` bytes. The last part clears the charge.
+    ///
+    /// # Errors
+    ///
+    /// Returns `ResourceExhausted` if the call has been evicted.
+    pub fn take_stored(&self, len_max: usize) -> Result<Vec<u8>, Status> {
+        let mut shared = self.shared.borrow_mut();
+        if shared.is_evicted {
+            return Err(evicted_status());
+        }
+        let rest = &shared.stored[shared.stored_taken..];
+        let part = rest[..rest.len().min(len_max)].to_vec();
+        shared.stored_taken += part.len();
+        if shared.stored_taken == shared.stored.len() {
+            drop(shared);
+            self.store(Vec::new());
+        }
+        Ok(part)
+    }
+}
+
+fn evicted_status() -> Status {
+    Status::new(Code::ResourceExhausted, MEMORY_FULL_TEXT)
 }
 
 impl Drop for LocalCall {
@@ -255,6 +327,10 @@ impl LocalServer {
         self.messages_left = MESSAGES_PER_TURN;
         let mut shared = self.shared.borrow_mut();
         shared.is_ready = false;
+        // The caller runs only after the turn, by which time the memory limit has been enforced.
+        if std::mem::take(&mut shared.is_charge_unchecked) {
+            shared.wake_caller();
+        }
         !shared.is_dropped
     }
 
@@ -416,10 +492,11 @@ impl LocalServer {
     /// Frees the call's buffers because the memory limit was exceeded. The caller gets `ResourceExhausted`,
     /// even if the call had already succeeded.
     pub fn evict(&mut self) {
-        let status = Status::new(Code::ResourceExhausted, MEMORY_FULL_TEXT);
+        let status = evicted_status();
         self.abort(&status);
         let mut shared = self.shared.borrow_mut();
         (shared.responses, shared.status) = (MessageQueue::default(), Some(status));
+        (shared.is_evicted, shared.caller_bytes, shared.stored) = (true, 0, Vec::new());
         shared.wake_caller();
     }
 
@@ -467,7 +544,11 @@ impl LocalServer {
     pub fn buffered_bytes(&self) -> usize {
         let shared = self.shared.borrow();
         let assembled = self.partial.len() + self.call.message_left as usize;
-        shared.requests.bytes + shared.responses.bytes + assembled + self.call.charged_bytes
+        shared.requests.bytes
+            + shared.responses.bytes
+            + assembled
+            + self.call.charged_bytes
+            + shared.caller_bytes
     }
 
     /// Sets the memory, in bytes, that the service layer holds for the call.

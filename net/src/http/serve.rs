@@ -6,6 +6,7 @@
 
 use std::convert::Infallible;
 use std::future::Future;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -20,10 +21,13 @@ use hyper::service::service_fn;
 use super::access::AccessPolicy;
 use super::endpoints::{Port, Probe, Reply, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, JsonStream};
-use crate::grpc::{HttpRequest, Status};
+use crate::grpc::{HttpRequest, LocalCall, Status};
 
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
+
+/// A response body is passed to `hyper` in parts of this many bytes. The rest stays charged to its call.
+const BODY_PART_LEN: usize = 64 << 10;
 
 /// The server behind the HTTP endpoints. It provides a [`Probe`], linearizable reads and the JSON gateway.
 pub trait HttpBackend {
@@ -85,7 +89,7 @@ where
     let service = service_fn(async |request| {
         on_phase(RequestPhase::Headers);
         let response = respond(request, port, backend, &on_phase).await;
-        if matches!(response.body(), HttpBody::Streamed(_)) {
+        if matches!(response.body(), HttpBody::Streamed { .. }) {
             on_phase(RequestPhase::Streaming);
         }
         Ok::<_, Infallible>(response)
@@ -118,17 +122,24 @@ async fn respond<N: HttpBackend>(
         return to_hyper_response(call_endpoint(&request, port, backend).await);
     };
     let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
-    let body = async {
+    let body = async |call: &LocalCall| {
         on_phase(RequestPhase::Body);
-        let read = gateway::read_body(body, len_max).await;
+        let read = gateway::read_body(body, len_max, call).await;
         on_phase(RequestPhase::Call);
         read
     };
     match call_gateway(&request, access, header, body, &backend.host()).await {
         GatewayResponse::Complete(response) => to_hyper_response(response),
+        GatewayResponse::Large(mut response, call) => {
+            let text = std::mem::take(&mut response.body).into_bytes();
+            let (head, _) = to_hyper_response::<N::Host>(response).into_parts();
+            let left = text.len();
+            call.store(text);
+            hyper::Response::from_parts(head, HttpBody::Large { call, left })
+        }
         GatewayResponse::Streamed(head, lines) => {
             let (head, _) = to_hyper_response::<N::Host>(head.with("connection", "close")).into_parts();
-            hyper::Response::from_parts(head, HttpBody::Streamed(lines))
+            hyper::Response::from_parts(head, HttpBody::Streamed { lines, left: 0 })
         }
     }
 }
@@ -150,7 +161,7 @@ async fn call_gateway<'a, H: Host>(
     request: &Request<'_>,
     access: &AccessPolicy,
     header: impl Fn(&'static str) -> Option<&'a [u8]>,
-    body: impl Future<Output = Result<Vec<u8>, Status>>,
+    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
     host: &H,
 ) -> GatewayResponse<H> {
     if let Err(response) = access.check_host(request.host) {
@@ -160,6 +171,7 @@ async fn call_gateway<'a, H: Host>(
     let path = gateway::path_of(request.path).expect("the caller checked that this is a gateway path");
     match gateway::respond(request.method, path, header, body, host).await {
         GatewayResponse::Complete(response) => GatewayResponse::Complete(response.with_cors(cors)),
+        GatewayResponse::Large(response, call) => GatewayResponse::Large(response.with_cors(cors), call),
         GatewayResponse::Streamed(head, lines) => GatewayResponse::Streamed(head.with_cors(cors), lines),
     }
 }
@@ -181,7 +193,8 @@ pub async fn call_gateway_http2<H: Host>(
         let found = http_request.forwarded_headers.iter().find(|(name, _)| *name == header_name);
         found.map(|(_, value)| &value[..])
     };
-    Some(call_gateway(&request, access, header, async { gateway::check_body_len(body, len_max) }, host).await)
+    let body = async |_: &LocalCall| gateway::check_body_len(body, len_max);
+    Some(call_gateway(&request, access, header, body, host).await)
 }
 
 /// Handles a request that is not for the gateway, performing a linearizable read if the endpoint needs one.
@@ -212,21 +225,41 @@ fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>
 enum HttpBody<H: Host> {
     /// A body that is available in full.
     Complete(Bytes),
-    /// A streamed JSON response, sent one line at a time.
-    Streamed(Box<JsonStream<H>>),
+    /// A large JSON response, of which `left` bytes are still stored in its call.
+    Large { call: LocalCall, left: usize },
+    /// A streamed JSON response, sent one line at a time. `left` bytes of a long line are stored in its call.
+    Streamed { lines: Box<JsonStream<H>>, left: usize },
+}
+
+/// Takes the next part of the `left` bytes that are stored in `call`. If the call has been evicted, the error
+/// makes `hyper` close the connection, so that the client cannot mistake the response for a complete one.
+fn take_part(call: &LocalCall, left: &mut usize) -> io::Result<Bytes> {
+    let part = call.take_stored(BODY_PART_LEN).map_err(|status| io::Error::other(status.message))?;
+    *left -= part.len();
+    Ok(Bytes::from(part))
 }
 
 impl<H: Host> Body for HttpBody<H> {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = io::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let data = match &mut *self {
             HttpBody::Complete(data) => Some(std::mem::take(data)).filter(|data| !data.is_empty()),
-            HttpBody::Streamed(lines) => ready!(lines.poll_line(context)).map(Bytes::from),
+            HttpBody::Large { left: 0, .. } => None,
+            HttpBody::Large { call, left } => Some(take_part(call, left)?),
+            HttpBody::Streamed { lines, left: left @ 1.. } => Some(take_part(lines.call(), left)?),
+            HttpBody::Streamed { lines, left } => match ready!(lines.poll_line(context)) {
+                Some(line) if line.len() > BODY_PART_LEN => {
+                    *left = line.len();
+                    lines.call().store(line.into_bytes());
+                    Some(take_part(lines.call(), left)?)
+                }
+                line => line.map(Bytes::from),
+            },
         };
         Poll::Ready(data.map(|data| Ok(Frame::data(data))))
     }
@@ -238,7 +271,8 @@ impl<H: Host> Body for HttpBody<H> {
     fn size_hint(&self) -> SizeHint {
         match self {
             HttpBody::Complete(data) => SizeHint::with_exact(data.len() as u64),
-            HttpBody::Streamed(_) => SizeHint::default(),
+            HttpBody::Large { left, .. } => SizeHint::with_exact(*left as u64),
+            HttpBody::Streamed { .. } => SizeHint::default(),
         }
     }
 }
@@ -300,11 +334,7 @@ mod tests {
     pub struct NoGateway;
 
     impl Host for NoGateway {
-        fn call_local(
-            &self,
-            _: &str,
-            _: crate::service::LocalCaller,
-        ) -> Result<crate::grpc::LocalCall, Status> {
+        fn call_local(&self, _: &str, _: crate::service::LocalCaller) -> Result<LocalCall, Status> {
             unreachable!("the gateway is disabled in these tests")
         }
 

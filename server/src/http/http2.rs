@@ -54,7 +54,8 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
         Some(GatewayResponse::Streamed(head, lines)) => {
             return stream_response(context, conn, request.call, head, lines).await;
         }
-        Some(GatewayResponse::Complete(response)) => response,
+        // From here on, the body is charged to the HTTP/2 connection.
+        Some(GatewayResponse::Complete(response) | GatewayResponse::Large(response, _)) => response,
         None => serve::call_endpoint(&Request::from_http2(&request), port, endpoints).await,
     };
     context.state.borrow_mut().dispatcher.send_http_response(conn, &request, &response, &http_date());

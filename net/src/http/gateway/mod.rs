@@ -5,13 +5,16 @@
 //! of its messages at once. A streamed response has one JSON object per line and lasts as long as the call
 //! does.
 //!
+//! The request body and large responses are charged to the call, so they count against the memory limit for
+//! clients. A request that is evicted gets HTTP 429, unless its response has already started.
+//!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf.
 
 mod json;
 mod paths;
 
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -54,10 +57,16 @@ pub trait Host: Clone + 'static {
 /// milliseconds per megabyte.
 const INLINE_LEN_MAX: usize = 64 << 10;
 
+/// The memory charged while a response is converted, as a multiple of its encoded length. It covers the
+/// message, its decoded form and the JSON text.
+const CONVERSION_MEMORY_FACTOR: usize = 4;
+
 /// The response to a gateway request.
 pub enum GatewayResponse<H: Host> {
     /// A response whose body is available in full.
     Complete(Response),
+    /// A large response whose body is available in full, and the call to which that body is charged.
+    Large(Response, LocalCall),
     /// The status and headers of a streamed response, and the source of its body.
     Streamed(Response, Box<JsonStream<H>>),
 }
@@ -65,12 +74,12 @@ pub enum GatewayResponse<H: Host> {
 /// Handles a gateway request by calling the corresponding gRPC method.
 ///
 /// `path` is the result of [`path_of`]. `header` looks up a request header by its lowercase name, and `body`
-/// resolves to the complete request body. Failures are returned as HTTP error responses.
+/// reads the complete request body and charges it to the given call. Failures are returned as HTTP error responses.
 pub async fn respond<'a, H: Host>(
     method: &str,
     path: &str,
     header: impl Fn(&'static str) -> Option<&'a [u8]>,
-    body: impl Future<Output = Result<Vec<u8>, Status>>,
+    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
     host: &H,
 ) -> GatewayResponse<H> {
     let Some(grpc_method) = Method::find(path) else {
@@ -93,12 +102,24 @@ pub async fn respond<'a, H: Host>(
             Some(Err(status)) => return GatewayResponse::Complete(stream_error_response(&status)),
             first => first.and_then(Result::ok),
         };
-        let lines = JsonStream { call, method: grpc_method, first, host: host.clone(), converting: None };
+        let lines = JsonStream {
+            call,
+            method: grpc_method,
+            first,
+            host: host.clone(),
+            converting: None,
+            has_failed: false,
+        };
         return GatewayResponse::Streamed(success_response(String::new()), Box::new(lines));
     }
     GatewayResponse::Complete(match poll_fn(|context| call.poll_unary(context)).await {
         Ok(message) if message.len() > INLINE_LEN_MAX => {
-            success_response(host.in_background(move || grpc_method.response_to_json(&message)).await)
+            call.charge(CONVERSION_MEMORY_FACTOR * message.len());
+            let convert = host.in_background(move || grpc_method.response_to_json(&message));
+            match unless_evicted(&call, convert).await {
+                Ok(text) => return GatewayResponse::Large(success_response(text), call),
+                Err(status) => call_error_response(&status),
+            }
         }
         Ok(message) => success_response(grpc_method.response_to_json(&message)),
         Err(status) => call_error_response(&status),
@@ -108,18 +129,9 @@ pub async fn respond<'a, H: Host>(
 async fn start_call<'a, H: Host>(
     method: &Method,
     header: impl Fn(&'static str) -> Option<&'a [u8]>,
-    body: impl Future<Output = Result<Vec<u8>, Status>>,
+    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
     host: &H,
 ) -> Result<LocalCall, Status> {
-    let text = body.await?;
-    let messages = match text.len() > INLINE_LEN_MAX {
-        true => {
-            let method = method.clone();
-            host.in_background(move || method.parse_request(&text)).await
-        }
-        false => method.parse_request(&text),
-    };
-    let messages = messages.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
     let metadata = Metadata::from_headers(|name| match name {
         "authorization" | "grpc-timeout" => header(name),
         "token" => header("grpc-metadata-token"),
@@ -127,18 +139,47 @@ async fn start_call<'a, H: Host>(
         _ => None,
     })?;
     let call = host.call_local(method.path, LocalCaller::Client(metadata))?;
+    let text = body(&call).await?;
+    let messages = match text.len() > INLINE_LEN_MAX {
+        true => {
+            let method = method.clone();
+            call.charge(text.capacity());
+            unless_evicted(&call, host.in_background(move || method.parse_request(&text))).await?
+        }
+        false => method.parse_request(&text),
+    };
+    let messages = messages.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
+    call.charge(0);
     messages.into_iter().for_each(|message| call.send(message));
     call.close_send();
     Ok(call)
 }
 
-/// Reads a request body in full. Fails if it exceeds `len_max` bytes or the connection breaks.
-pub(super) async fn read_body<B: Body<Data = Bytes> + Unpin>(
+/// Runs `work` once the memory limit has admitted the call's charge. Drops it if the call is evicted first.
+async fn unless_evicted<T>(call: &LocalCall, work: impl Future<Output = T>) -> Result<T, Status> {
+    let mut work = pin!(work);
+    poll_fn(|context| {
+        ready!(call.poll_charged(context))?;
+        work.as_mut().poll(context).map(Ok)
+    })
+    .await
+}
+
+/// Reads a request body in full, and charges the received part to `call` while more is expected.
+///
+/// # Errors
+///
+/// Fails if the body exceeds `len_max` bytes, the call is evicted or the connection breaks.
+pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
     mut body: B,
     len_max: usize,
+    call: &LocalCall,
 ) -> Result<Vec<u8>, Status> {
     let mut text = Vec::new();
-    while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+    while !body.is_end_stream() {
+        call.charge(text.capacity());
+        let next = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
+        let Some(frame) = unless_evicted(call, next).await? else { break };
         let frame = frame.map_err(|_| Status::new(Code::Canceled, "failed to read the request body"))?;
         text.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
         text = check_body_len(text, len_max)?;
@@ -163,18 +204,33 @@ pub struct JsonStream<H: Host> {
     host: H,
     /// The background conversion of the next line, if one is in progress.
     converting: Option<Pin<Box<dyn Future<Output = String>>>>,
+    /// Whether the stream has ended because a line could not be converted within the memory limit.
+    has_failed: bool,
 }
 
 impl<H: Host> JsonStream<H> {
+    /// Returns the call. A large line is charged to it until the next line is polled.
+    pub fn call(&self) -> &LocalCall {
+        &self.call
+    }
+
     /// Polls for the next line, including its newline. If the call fails, the last line describes the error.
     /// Returns `None` after the call has ended.
     pub fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<String>> {
+        if self.has_failed {
+            return Poll::Ready(None);
+        }
         loop {
             if let Some(converting) = &mut self.converting {
+                if let Err(status) = ready!(self.call.poll_charged(context)) {
+                    (self.converting, self.has_failed) = (None, true);
+                    return Poll::Ready(Some(error_line(&status)));
+                }
                 let line = ready!(converting.as_mut().poll(context));
                 self.converting = None;
                 return Poll::Ready(Some(line));
             }
+            self.call.charge(0);
             let next = match self.first.take() {
                 Some(first) => Some(Ok(first)),
                 None => ready!(self.call.poll_message(context)),
@@ -183,11 +239,12 @@ impl<H: Host> JsonStream<H> {
                 Some(Ok(message)) => message,
                 end => return Poll::Ready(end.and_then(Result::err).map(|status| error_line(&status))),
             };
-            let (method, is_short) = (self.method.clone(), message.len() <= INLINE_LEN_MAX);
+            let (method, len) = (self.method.clone(), message.len());
             let convert = move || format!("{{\"result\":{}}}\n", method.response_to_json(&message));
-            if is_short {
+            if len <= INLINE_LEN_MAX {
                 return Poll::Ready(Some(convert()));
             }
+            self.call.charge(CONVERSION_MEMORY_FACTOR * len);
             let host = self.host.clone();
             self.converting = Some(Box::pin(async move { host.in_background(convert).await }));
         }

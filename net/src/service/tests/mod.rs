@@ -13,6 +13,7 @@ mod cluster;
 mod corruption;
 mod frontend;
 mod full_store;
+mod gateway;
 mod lease;
 mod local;
 mod members;

@@ -1,0 +1,166 @@
+//! Tests that the JSON gateway's requests and responses count against the memory limit for clients.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame};
+
+use super::node::Node;
+use super::{PUT, WINDOW, put};
+use crate::grpc::{Code, LocalCall, Metadata, Status};
+use crate::http::gateway::{self, GatewayResponse, Host};
+use crate::service::LocalCaller;
+use crate::service::memory::BUFFERED_BYTES_MAX;
+
+/// The memory that each of the other clients holds.
+const SHARE_BYTES: usize = 128 << 10;
+
+#[derive(Clone)]
+struct Member(Rc<RefCell<Node>>);
+
+impl Host for Member {
+    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+        let node = &mut *self.0.borrow_mut();
+        node.dispatcher.call_local(node.now, path, caller)
+    }
+
+    async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        work()
+    }
+}
+
+/// A request body that arrives in one frame, and then either ends or stalls.
+struct Upload {
+    text: Option<Bytes>,
+    stalls: bool,
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        match self.text.take() {
+            None if self.stalls => Poll::Pending,
+            text => Poll::Ready(text.map(|text| Ok(Frame::data(text)))),
+        }
+    }
+}
+
+impl Member {
+    /// Starts a member whose key `key` has a value of `len` bytes.
+    fn with_value(len: usize) -> Member {
+        let mut node = Node::new();
+        let client = node.connect(WINDOW);
+        node.call::<()>(client, PUT, &put("key", &"v".repeat(len))).unwrap();
+        Member(Rc::new(RefCell::new(node)))
+    }
+
+    /// Charges a new call with `bytes` bytes, without allocating them.
+    fn hold(&self, bytes: usize) -> LocalCall {
+        let call = self.call_local(PUT, LocalCaller::Client(Metadata::default())).unwrap();
+        call.charge(bytes);
+        self.0.borrow_mut().run_until_idle();
+        call
+    }
+
+    /// Lets other clients hold all memory except for two shares.
+    fn fill_memory(&self) -> Vec<LocalCall> {
+        (2..BUFFERED_BYTES_MAX / SHARE_BYTES).map(|_| self.hold(SHARE_BYTES)).collect()
+    }
+
+    fn run<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        for _ in 0..20 {
+            let polled = work.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            self.0.borrow_mut().run_until_idle();
+            if let Poll::Ready(output) = polled {
+                return output;
+            }
+        }
+        panic!("the request does not complete");
+    }
+
+    fn post(&self, path: &str, text: &str, stalls: bool) -> GatewayResponse<Member> {
+        let upload = Upload { text: Some(Bytes::copy_from_slice(text.as_bytes())), stalls };
+        let body = async |call: &LocalCall| gateway::read_body(upload, usize::MAX, call).await;
+        self.run(gateway::respond("POST", path, |_| None, body, self))
+    }
+
+    fn status_of(&self, path: &str, text: &str, stalls: bool) -> u16 {
+        match self.post(path, text, stalls) {
+            GatewayResponse::Complete(head)
+            | GatewayResponse::Large(head, _)
+            | GatewayResponse::Streamed(head, _) => head.status,
+        }
+    }
+
+    fn assert_unaffected(&self, others: Vec<LocalCall>) {
+        let context = &mut Context::from_waker(Waker::noop());
+        assert!(others.iter().all(|call| call.poll_charged(context) == Poll::Ready(Ok(()))));
+        drop(others);
+        let node = &mut *self.0.borrow_mut();
+        node.run_until_idle();
+        assert_eq!(node.dispatcher.memory.bytes, 0);
+    }
+}
+
+const GET_KEY: &str = r#"{"key":"a2V5"}"#;
+
+#[test]
+fn request_body_over_the_memory_limit_gets_status_429() {
+    let member = Member::with_value(1);
+    let padded = GET_KEY.to_owned() + &" ".repeat(3 * SHARE_BYTES);
+    assert_eq!(member.status_of("kv/range", &padded, false), 200);
+    let others = member.fill_memory();
+    assert_eq!(member.status_of("kv/range", &padded, false), 429);
+    assert_eq!(member.status_of("kv/range", &padded, true), 429);
+    assert_eq!(member.status_of("kv/range", GET_KEY, false), 200);
+    member.assert_unaffected(others);
+}
+
+#[test]
+fn response_over_the_memory_limit_gets_status_429() {
+    // The shorter value fits as a message, but not while it is converted to JSON.
+    for len in [SHARE_BYTES, 3 * SHARE_BYTES] {
+        let member = Member::with_value(len);
+        assert_eq!(member.status_of("kv/range", GET_KEY, false), 200);
+        let others = member.fill_memory();
+        assert_eq!(member.status_of("kv/range", GET_KEY, false), 429);
+        member.assert_unaffected(others);
+    }
+}
+
+#[test]
+fn stream_over_the_memory_limit_ends_with_an_error_line() {
+    let member = Member::with_value(SHARE_BYTES);
+    let others = member.fill_memory();
+    let request = r#"{"create_request":{"key":"a2V5","start_revision":1}}"#;
+    let GatewayResponse::Streamed(_, mut lines) = member.post("watch", request, false) else {
+        panic!("the watch was not created")
+    };
+    let all: Vec<_> =
+        std::iter::from_fn(|| member.run(std::future::poll_fn(|context| lines.poll_line(context)))).collect();
+    assert!(all.len() == 2 && all[1].starts_with(r#"{"error":{"code":8,"#), "{all:?}");
+    assert_eq!(member.0.borrow().dispatcher.watch_counts().0.watchers, 0);
+    member.assert_unaffected(others);
+}
+
+#[test]
+fn stored_response_is_charged_until_it_is_taken_or_evicted() {
+    let member = Member::with_value(1);
+    let (taken, stalled) = (member.hold(0), member.hold(0));
+    taken.store(b"abc".to_vec());
+    assert_eq!((taken.take_stored(2), taken.take_stored(2)), (Ok(b"ab".to_vec()), Ok(b"c".to_vec())));
+    stalled.store(vec![0; 3 * SHARE_BYTES]);
+    let others = member.fill_memory();
+    assert_eq!(stalled.take_stored(1).unwrap_err().code, Code::ResourceExhausted);
+    member.assert_unaffected(others);
+}
