@@ -31,11 +31,6 @@ impl ConnectionLimit {
         })
     }
 
-    /// Returns client permits for both ends of a socket pair, or `None` if fewer than two are available.
-    pub fn try_acquire_pair(self: &Rc<Self>) -> Option<(ConnectionPermit, ConnectionPermit)> {
-        self.try_acquire(true).zip(self.try_acquire(true))
-    }
-
     /// Returns the number of permits in use.
     pub fn count(&self) -> u64 {
         self.count.get()
