@@ -66,6 +66,7 @@ impl Replica {
             is_learner: self.is_learner(),
             auth_enabled: self.auth().enabled,
             is_quarantined: self.is_quarantined(),
+            urgent_compaction: self.maintenance.reclaim.urgent_compaction(),
         }
     }
 
@@ -318,6 +319,13 @@ impl Replica {
     /// driver calls this before each event-loop iteration.
     pub fn set_oldest_pin(&mut self, oldest: Option<Revision>) {
         self.maintenance.reclaim.set_pin(oldest);
+    }
+
+    /// Declares that a client is waiting for the reclaim of the compaction at `revision`. Every thread learns
+    /// this from [`MemberStatus::urgent_compaction`]. While a NOSPACE alarm is active, all compactions are
+    /// urgent without this call.
+    pub fn expedite_reclaim(&mut self, revision: Revision) {
+        self.maintenance.reclaim.expedite(revision);
     }
 
     /// Returns whether compacted data is waiting to be reclaimed. If not, the driver can skip computing the

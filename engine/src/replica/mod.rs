@@ -392,6 +392,9 @@ impl Replica {
 
     /// Runs one slice of reclaim, if its rate limit and the state of the store allow it.
     fn advance_reclaim(&mut self, now: Instant, may_maintain: bool) -> Result<(), Fatal> {
+        if self.needs_oldest_pin() && self.store.has_alarm(AlarmKind::NoSpace) {
+            self.expedite_reclaim(self.store.published().1.compacted);
+        }
         // The driver cannot pin the revisions of a response that it has not taken yet. A read that is about
         // to resume needs no such care, because it either holds a pin or starts again. Waiting for those too
         // would starve reclaim, since nearly every iteration has one while cold data is being read.

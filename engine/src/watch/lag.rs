@@ -5,6 +5,9 @@
 //! that is as old as the time limit or as far back as the byte limit, whichever is more recent. Records
 //! before the cutoff are not kept for any watcher. A watcher that needs them continues only until a
 //! compaction passes it, and is then canceled as in etcd.
+//!
+//! When reclaim is urgent, because a client waits for it or space has run out, the time limit is shortened to
+//! [`URGENT_LAG_TIME_MAX`] for the history that exists at that moment.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -26,6 +29,10 @@ impl Default for LagLimits {
         LagLimits { time_max: Duration::from_secs(60), bytes_max: 256 << 20 }
     }
 }
+
+/// The time that watchers have to catch up once reclaim is urgent. It is enough for a client that is reading,
+/// and well below the five seconds after which `etcdctl` gives up.
+pub const URGENT_LAG_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Number of samples taken per time limit and per byte limit, which sets the precision of the cutoff.
 const SAMPLES_PER_LIMIT: u32 = 32;
@@ -55,13 +62,15 @@ pub struct LagTracker {
     samples: VecDeque<Sample>,
     bytes: u64,
     cutoff: HistoryPosition,
+    /// A position to which the cutoff advances ahead of the limits, and the time at which it does.
+    urgent: Option<(Instant, HistoryPosition)>,
 }
 
 impl LagTracker {
     /// Creates a tracker whose cutoff is at the start of the history.
     pub fn new(limits: LagLimits) -> LagTracker {
         let cutoff = HistoryPosition { seq: Seq(0), revision: Revision(0) };
-        LagTracker { limits, samples: VecDeque::new(), bytes: 0, cutoff }
+        LagTracker { limits, samples: VecDeque::new(), bytes: 0, cutoff, urgent: None }
     }
 
     /// Counts `bytes` more bytes of history.
@@ -88,6 +97,18 @@ impl LagTracker {
             self.cutoff = oldest.position;
             self.samples.pop_front();
         }
+        if let Some((_, position)) = self.urgent.take_if(|(due, _)| now >= *due)
+            && position.seq > self.cutoff.seq
+        {
+            self.cutoff = position;
+            self.samples.retain(|sample| sample.position.seq > position.seq);
+        }
+    }
+
+    /// Makes the cutoff advance to `position` after [`URGENT_LAG_TIME_MAX`]. Does nothing while an earlier
+    /// such advance is pending, so that repeated calls cannot postpone it.
+    pub fn expedite(&mut self, now: Instant, position: HistoryPosition) {
+        self.urgent.get_or_insert((now + URGENT_LAG_TIME_MAX, position));
     }
 
     /// Returns the cutoff. Records before it are not kept for any watcher.
@@ -125,6 +146,21 @@ mod tests {
         observe(&mut lag, 52, 3199, 200);
         observe(&mut lag, 53, 1, 510);
         assert!(lag.samples.len() <= 2 * SAMPLES_PER_LIMIT as usize);
+    }
+
+    #[test]
+    fn expedited_cutoff_is_neither_postponed_nor_moved_back() {
+        let (start, mut lag) = (origin(), LagTracker::new(LagLimits::default()));
+        let position = |n: u64| HistoryPosition { seq: Seq(n), revision: Revision(n as i64) };
+        lag.observe(start, position(1));
+        lag.expedite(start, position(5));
+        lag.expedite(start + URGENT_LAG_TIME_MAX / 2, position(6));
+        lag.observe(start + URGENT_LAG_TIME_MAX / 2, position(6));
+        assert_eq!(lag.cutoff(), position(0));
+        for elapsed in [URGENT_LAG_TIME_MAX, LagLimits::default().time_max] {
+            lag.observe(start + elapsed, position(7));
+            assert_eq!(lag.cutoff(), position(5), "after {elapsed:?}");
+        }
     }
 
     #[test]

@@ -326,11 +326,21 @@ impl Watchers {
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
         let more = self.match_published(view, budget)?;
-        self.lag.observe(
-            now,
-            HistoryPosition { seq: Seq(self.complete.seq.0 + 1), revision: self.complete.revision },
-        );
+        self.lag.observe(now, self.matched_end());
         Ok(more)
+    }
+
+    /// Reports that reclaim up to the compaction at `revision` is urgent. Watchers that are behind it get one
+    /// more second to catch up, instead of the usual lag limits. Call this in every iteration.
+    pub fn expedite_reclaim(&mut self, now: Instant, revision: Revision) {
+        if self.lag.cutoff().revision < revision && revision <= self.complete.revision {
+            self.lag.expedite(now, self.matched_end());
+        }
+    }
+
+    /// Returns the position after the last completely matched revision.
+    fn matched_end(&self) -> HistoryPosition {
+        HistoryPosition { seq: Seq(self.complete.seq.0 + 1), revision: self.complete.revision }
     }
 
     fn match_published<R: ReadPages>(

@@ -207,6 +207,8 @@ pub struct Dispatcher {
     pins: Pins,
     /// Time of the last check for stalled responses.
     stall_checked_at: Option<Instant>,
+    /// The newest compaction whose reclaim is urgent, as of the last iteration.
+    urgent_compaction: Option<Revision>,
     /// Rate limit shared by all snapshots of this thread.
     snapshot_throttle: throttle::SnapshotThrottle,
     /// Snapshot tasks that wait for the rate limit. The task that was added last received the least of the
@@ -250,6 +252,7 @@ impl Dispatcher {
             throttled_scans: VecDeque::new(),
             pins: Pins::default(),
             stall_checked_at: None,
+            urgent_compaction: None,
             dirty: Vec::new(),
             local: LocalCalls::default(),
             internal_results: VecDeque::new(),

@@ -3,6 +3,10 @@
 //! Scans and streamed responses span several event-loop iterations, during which their revision may be
 //! compacted. Each of them holds a [`Pin`]. The event loop reports the oldest pinned revision to the replica
 //! before each iteration, and the replica keeps every record that is visible at that revision or later.
+//!
+//! A client that stops reading loses its pins after a grace period. That period is much shorter for pins
+//! that hold up the reclaim of an *urgent* compaction, which is one that a call waits for, or any
+//! compaction while a NOSPACE alarm is active.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,7 +19,7 @@ use engine::types::Revision;
 use super::Dispatcher;
 
 /// Interval between checks for stalled responses.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The pinned revisions, each with its number of pins. Clones share the same table.
 #[derive(Clone, Debug, Default)]
@@ -39,6 +43,13 @@ impl Pins {
 pub struct Pin {
     pins: Pins,
     revision: Revision,
+}
+
+impl Pin {
+    /// Returns the pinned revision.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
 }
 
 impl Drop for Pin {
@@ -85,6 +96,13 @@ fn before(revision: Revision) -> Revision {
 }
 
 impl Dispatcher {
+    /// Shortens the grace period of the watchers and responses that hold up the reclaim of the compaction at
+    /// `revision`.
+    pub(super) fn set_urgent_compaction(&mut self, now: Instant, revision: Revision) {
+        self.urgent_compaction = Some(revision);
+        self.watches.watchers.expedite_reclaim(now, revision);
+    }
+
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs.
     ///
     /// Call this once per event-loop iteration. It also aborts responses that their clients have stopped

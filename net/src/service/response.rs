@@ -49,13 +49,17 @@ const PREFETCH_BYTES_MAX: usize = 256 << 10;
 /// the space of everything compacted since from being freed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Replaces [`STALL_TIMEOUT`] for a response that holds up the reclaim of an urgent compaction. It leaves
+/// reclaim time to finish within the five seconds after which `etcdctl` gives up.
+const URGENT_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A response that is encoded and sent incrementally.
 #[derive(Debug)]
 pub struct StreamedResponse {
     /// The part of the response that has not been sent.
     pub body: ResponseBody,
     /// Keeps the records of the response from being reclaimed.
-    _pin: Pin,
+    pin: Pin,
     /// Whether any bytes have been sent since the last stall check.
     pub made_progress: bool,
     /// Time of the last stall check that found progress.
@@ -76,15 +80,15 @@ pub(super) enum ResponseBody {
 impl StreamedResponse {
     /// Returns the call state for a response of which nothing has been sent yet.
     fn start(body: ResponseBody, pin: Pin) -> CallState {
-        let response = StreamedResponse { body, _pin: pin, made_progress: true, progress_seen_at: None };
+        let response = StreamedResponse { body, pin, made_progress: true, progress_seen_at: None };
         CallState::Responding(Box::new(response))
     }
 
-    fn is_stalled(&mut self, now: Instant) -> bool {
+    fn is_stalled(&mut self, now: Instant, timeout: Duration) -> bool {
         if std::mem::take(&mut self.made_progress) {
             self.progress_seen_at = Some(now);
         }
-        self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= STALL_TIMEOUT)
+        self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= timeout)
     }
 }
 
@@ -405,18 +409,35 @@ impl Dispatcher {
         store.fetch(&miss, CallId(key.to_u64()))
     }
 
-    /// Fails every streamed response that has made no progress for [`STALL_TIMEOUT`].
+    /// Fails every streamed response that has made no progress for [`STALL_TIMEOUT`], or for
+    /// [`URGENT_STALL_TIMEOUT`] if it holds up the reclaim of an urgent compaction.
     pub(super) fn abort_stalled_responses(&mut self, now: Instant) {
         if self.calls.responding() == 0 {
             return;
         }
         let stalled = self.calls.select(|state| match state {
-            CallState::Responding(streamed) => streamed.is_stalled(now),
+            CallState::Responding(streamed) => streamed.is_stalled(now, STALL_TIMEOUT),
             _ => false,
         });
         for call_key in stalled {
             let text = "etcdserver: response aborted because the client read none of it for one minute";
             self.end_call(call_key, &Status::new(grpc::Code::DeadlineExceeded, text));
+        }
+        let Some(urgent) = self.urgent_compaction else { return };
+        let in_the_way = self.calls.select(|state| match state {
+            CallState::Responding(streamed) => {
+                streamed.pin.revision() < urgent && streamed.is_stalled(now, URGENT_STALL_TIMEOUT)
+            }
+            _ => false,
+        });
+        for call_key in in_the_way {
+            // In so short a time, a response may also have been waiting for this member's disk or CPU.
+            let connection = self.conns.get_mut(call_key.conn.0);
+            if connection.is_some_and(|connection| connection.server.is_blocked_by_client(call_key.call)) {
+                let text = "etcdserver: response aborted because the client stopped reading it, \
+                            and the space of its compacted revision is needed";
+                self.end_call(call_key, &Status::new(grpc::Code::DeadlineExceeded, text));
+            }
         }
     }
 }

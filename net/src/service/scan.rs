@@ -110,6 +110,9 @@ impl Dispatcher {
             self.scans.extend(self.throttled_scans.drain(..));
         }
         self.respond_to_reclaim_waiters(store)?;
+        if let Some(revision) = store.status().urgent_compaction {
+            self.set_urgent_compaction(now, revision);
+        }
         let Budget(mut left) = budget;
         for _ in 0..self.scans.len() {
             if left == 0 {

@@ -110,6 +110,13 @@ impl Transport {
         }
     }
 
+    pub fn is_blocked_by_client(&mut self, id: CallId) -> bool {
+        match self {
+            Http2(server) => server.is_blocked_by_client(id),
+            Local(local) => local.queued() >= UNREAD_BYTES_MAX,
+        }
+    }
+
     pub fn is_live(&self, id: CallId) -> bool {
         match self {
             Http2(server) => server.is_live(id),

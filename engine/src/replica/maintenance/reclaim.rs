@@ -119,6 +119,8 @@ pub struct ReclaimTask {
     base_rate: ReclaimRate,
     /// The oldest revision that the driver still reads.
     pin: Option<Revision>,
+    /// The newest compaction for which slow clients get no grace period.
+    urgent_compaction: Option<Revision>,
     /// Whether reclaim waits for a load after a cache miss.
     blocked: bool,
     /// Whether the last poll left work to do.
@@ -143,6 +145,15 @@ impl ReclaimTask {
 
     pub fn set_pin(&mut self, oldest: Option<Revision>) {
         self.pin = oldest;
+    }
+
+    pub fn urgent_compaction(&self) -> Option<Revision> {
+        self.urgent_compaction
+    }
+
+    /// Marks the compactions up to `revision` as urgent.
+    pub fn expedite(&mut self, revision: Revision) {
+        self.urgent_compaction = self.urgent_compaction.max(Some(revision));
     }
 
     pub fn on_loaded(&mut self) {

@@ -11,6 +11,7 @@ use crate::mvcc::view::View;
 use crate::pager;
 use crate::pager::page::ReadPages;
 use crate::replica::{CallId, Fatal, ReadStart, Replica};
+use crate::types::Revision;
 
 use super::{ReadGuard, ReadView};
 
@@ -31,6 +32,9 @@ pub struct MemberStatus {
     pub auth_enabled: bool,
     /// Whether the member's data is damaged. If so, every client request must be rejected.
     pub is_quarantined: bool,
+    /// The newest compaction whose reclaim is urgent; see [`Replica::expedite_reclaim`]. Clients that
+    /// have stopped reading must not keep older revisions pinned.
+    pub urgent_compaction: Option<Revision>,
 }
 
 /// Read access to a member. [`Replica`] implements it on the replica thread, and [`ReadGuard`] on frontend

@@ -427,6 +427,12 @@ impl Server {
         len <= SMALL_RESPONSE_BYTES_MAX || self.http.send_capacity(id.0) >= PREFIX_LEN + len
     }
 
+    /// Returns whether the client is holding up the call's response: the flow-control windows have no room for
+    /// a full frame, or the socket has not accepted earlier output.
+    pub fn is_blocked_by_client(&mut self, id: CallId) -> bool {
+        self.http.send_capacity(id.0) < h2::frame::PAYLOAD_LEN_MAX || !self.http.output().is_empty()
+    }
+
     /// Returns whether this is an internal connection. See [`h2::Config::is_internal`].
     pub fn is_internal(&self) -> bool {
         self.http.is_internal()

@@ -143,11 +143,14 @@ impl Dispatcher {
         });
     }
 
-    /// Responds to the calls for which reclaim has finished.
+    /// Responds to the calls for which reclaim has finished, and makes it urgent for the others.
     pub(in crate::service) fn respond_to_reclaim_waiters(
         &mut self,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
+        if let Some(newest) = self.calls.awaiting_reclaim().map(|(_, waiter)| waiter.compacted).max() {
+            store.replica().expedite_reclaim(newest);
+        }
         let waiters = self.calls.awaiting_reclaim();
         let finished = waiters.filter(|(_, waiter)| store.replica().is_reclaimed(waiter.compacted));
         for call_key in finished.map(|(call_key, _)| call_key).collect::<Vec<_>>() {

@@ -18,6 +18,7 @@ mod lease;
 mod local;
 mod members;
 mod node;
+mod urgent_reclaim;
 mod watch;
 
 use std::time::Duration;
@@ -494,8 +495,8 @@ fn defragment_waits_until_a_stalled_response_is_aborted() {
     assert_eq!(node.dispatcher.calls.responding(), 1);
     let first = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
     let second = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
-    for _ in 0..50 {
-        node.advance_time(Duration::from_secs(1));
+    for _ in 0..19 {
+        node.advance_time(Duration::from_millis(100));
         node.run_until_idle();
     }
     assert!(node.stream(client, second).status.is_none(), "the stalled response must hold back reclaim");
