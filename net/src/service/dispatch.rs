@@ -228,7 +228,7 @@ impl Dispatcher {
             Method::LeaseTimeToLive => {
                 // Authorize again, because keys may have been attached while the call waited.
                 match context.caller.authorize_method(method, message, replica) {
-                    Ok(Ok(())) => self.time_to_live(now, call_key, message, replica),
+                    Ok(Ok(())) => self.time_to_live(context, message, replica),
                     Ok(Err(error)) => error.into(),
                     Err(miss) => return self.retry_after_load(call_key, method, message, &miss, replica),
                 }

@@ -153,10 +153,7 @@ impl Dispatcher {
                     })
                 })
             }),
-            ScanKind::LeaseKeys(listing) => listing.advance(store, *budget).map(|complete| match complete {
-                true => Progress::Done(HandlerResult::Message(listing.encode_response(now, store.replica()))),
-                false => Progress::More,
-            }),
+            ScanKind::LeaseKeys(listing) => listing.advance(now, store.replica(), *budget),
             ScanKind::Hash(task) => {
                 let header = Dispatcher::header_ids(store).at(task.current());
                 task.advance(&store.view(), budget).map(|progress| {

@@ -7,27 +7,32 @@
 
 use std::time::Instant;
 
+use engine::auth::permission::Access;
+use engine::error::ApiError;
 use engine::lease::lessor::RenewalBlocker;
 use engine::mvcc::CacheMiss;
+use engine::mvcc::range::Progress;
 use engine::mvcc::scan::Budget;
 use engine::replica::message::LeaseTimes;
-use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, Replica};
-use engine::request::Write;
+use engine::request::{KeyRange, Write};
 use engine::types::LeaseId;
 
 use crate::api::RpcError;
 use crate::api::lease::{self, AttachedKeys};
 use crate::api::route::Method;
+use crate::service::authn::Caller;
 use crate::service::dispatch::HandlerResult;
 use crate::service::scan::ScanKind;
-use crate::service::{CallContext, CallKey, CallState, Dispatcher, PendingCall};
+use crate::service::{CallContext, CallState, Dispatcher, PendingCall};
 use crate::slot_key::Key;
 
 /// A `LeaseTimeToLive` response in preparation, whose attached keys are collected by a scan.
 #[derive(Debug)]
 pub struct LeaseKeyScan {
     id: LeaseId,
+    /// The user who must be allowed to read each key.
+    caller: Caller,
     /// The leader's reply, in which `None` means that the lease does not exist. The outer option is `None` if
     /// this member is the leader.
     leader_times: Option<Option<LeaseTimes>>,
@@ -37,21 +42,38 @@ pub struct LeaseKeyScan {
 }
 
 impl LeaseKeyScan {
-    /// Collects keys until the budget is used up. Returns `true` once all keys have been collected.
-    pub fn advance(&mut self, store: &impl ReadStore, mut budget: Budget) -> Result<bool, CacheMiss> {
-        let LeaseKeyScan { id, last_key, keys, .. } = self;
+    /// Collects keys until the budget is used up, and returns the result of the call after the last one.
+    ///
+    /// Each key is authorized as it is collected, because it may have been attached after the call was
+    /// authorized: while the leader was being queried, or between two slices of the scan.
+    pub fn advance(
+        &mut self,
+        now: Instant,
+        replica: &Replica,
+        mut budget: Budget,
+    ) -> Result<Progress<HandlerResult>, CacheMiss> {
+        let LeaseKeyScan { id, caller, last_key, keys, .. } = self;
         let start = last_key.clone();
-        store.view().lease_keys(*id, start.as_deref(), |key| {
+        let mut allowed: Result<(), ApiError> = Ok(());
+        let is_complete = replica.view().lease_keys(*id, start.as_deref(), |key| {
+            allowed = replica.auth().check(caller.principal(), Access::Read, KeyRange::new(key, &[]));
             keys.push(key);
             let last_key = last_key.get_or_insert_default();
             last_key.clear();
             last_key.extend_from_slice(key);
-            budget.spend()
+            allowed.is_ok() && budget.spend()
+        })?;
+        Ok(match allowed {
+            Err(error) => Progress::Done(error.into()),
+            Ok(()) if is_complete => {
+                Progress::Done(HandlerResult::Message(self.encode_response(now, replica)))
+            }
+            Ok(()) => Progress::More,
         })
     }
 
     /// Encodes the `LeaseTimeToLive` response.
-    pub fn encode_response(&self, now: Instant, replica: &Replica) -> Vec<u8> {
+    fn encode_response(&self, now: Instant, replica: &Replica) -> Vec<u8> {
         let times = self.leader_times.unwrap_or_else(|| replica.lessor().times(now, self.id));
         let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
         lease::time_to_live(
@@ -92,11 +114,11 @@ impl Dispatcher {
     /// taken charge of the leases.
     pub(in crate::service) fn time_to_live(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         message: &[u8],
         replica: &mut Replica,
     ) -> HandlerResult {
+        let CallContext { now, call_key, .. } = *context;
         let (id, wants_keys) = match lease::decode_time_to_live(message) {
             Ok(request) => request,
             Err(malformed) => return RpcError::from(malformed).into(),
@@ -110,24 +132,30 @@ impl Dispatcher {
             }
             return HandlerResult::Pending;
         }
-        self.time_to_live_result(now, call_key, (id, wants_keys), None, replica)
+        self.time_to_live_result(context, (id, wants_keys), None, replica)
     }
 
     /// Responds to `LeaseTimeToLive`, after a scan if the keys were requested. It uses `leader_times` if
     /// given, and otherwise this member's lessor.
     fn time_to_live_result(
         &mut self,
-        now: Instant,
-        call_key: CallKey,
+        context: &CallContext,
         (id, wants_keys): (LeaseId, bool),
         leader_times: Option<Option<LeaseTimes>>,
         replica: &Replica,
     ) -> HandlerResult {
-        let listing = LeaseKeyScan { id, leader_times, last_key: None, keys: AttachedKeys::default() };
+        let CallContext { now, call_key, caller } = context;
+        let listing = LeaseKeyScan {
+            id,
+            caller: caller.clone(),
+            leader_times,
+            last_key: None,
+            keys: AttachedKeys::default(),
+        };
         if wants_keys {
-            return self.start_unpinned_scan(call_key, ScanKind::LeaseKeys(Box::new(listing)));
+            return self.start_unpinned_scan(*call_key, ScanKind::LeaseKeys(Box::new(listing)));
         }
-        HandlerResult::Message(listing.encode_response(now, replica))
+        HandlerResult::Message(listing.encode_response(*now, replica))
     }
 
     /// Handles the leader's reply to a forwarded renewal or `LeaseTimeToLive` query.
@@ -145,10 +173,14 @@ impl Dispatcher {
             }),
             Some(PendingCall::Retry { call_key, .. }) => {
                 let Some(CallState::Held(message)) = self.calls.take(call_key) else { return Ok(()) };
+                let caller = self.reauthenticate_call(now, call_key, Method::LeaseTimeToLive, replica);
                 self.with_call(call_key, |dispatcher, server| {
                     let request = lease::decode_time_to_live(&message)
                         .expect("the request was decoded successfully when it arrived");
-                    let result = dispatcher.time_to_live_result(now, call_key, request, Some(times), replica);
+                    let result = caller.map_or_else(HandlerResult::from, |caller| {
+                        let context = CallContext { now, call_key, caller };
+                        dispatcher.time_to_live_result(&context, request, Some(times), replica)
+                    });
                     dispatcher.respond(call_key, result, server, replica)
                 })
             }

@@ -26,25 +26,32 @@ fn call_auth<M: Message + Default>(
     node.call(client, &format!("/etcdserverpb.Auth/{method}"), request).unwrap()
 }
 
-/// Returns a member with authentication enabled, and a client. The users are `root` and `ann`, both with the
+/// Enables authentication through a client of the first member. The users are `root` and `ann`, both with the
 /// password `pass`. `ann` may read and write the key `a`.
-fn node_with_auth() -> (Node, usize) {
-    let mut node = Node::new();
-    let client = node.connect(WINDOW);
+fn enable_auth(cluster: &mut TestCluster, client: usize) {
+    fn call(cluster: &mut TestCluster, client: usize, method: &str, request: &impl Message) {
+        cluster.call::<()>(0, client, &format!("/etcdserverpb.Auth/{method}"), request).unwrap();
+    }
     for name in ["root", "ann"] {
         let user =
             pb::AuthUserAddRequest { name: name.into(), password: "pass".into(), ..Default::default() };
-        call_auth::<pb::AuthUserAddResponse>(&mut node, client, "UserAdd", &user);
-        let role = pb::AuthRoleAddRequest { name: name.into() };
-        call_auth::<pb::AuthRoleAddResponse>(&mut node, client, "RoleAdd", &role);
+        call(cluster, client, "UserAdd", &user);
+        call(cluster, client, "RoleAdd", &pb::AuthRoleAddRequest { name: name.into() });
         let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
-        call_auth::<pb::AuthUserGrantRoleResponse>(&mut node, client, "UserGrantRole", &grant);
+        call(cluster, client, "UserGrantRole", &grant);
     }
     let perm = Permission { perm_type: Type::Readwrite as i32, key: b"a"[..].into(), ..Default::default() };
     let grant = pb::AuthRoleGrantPermissionRequest { name: "ann".into(), perm: Some(perm) };
-    call_auth::<pb::AuthRoleGrantPermissionResponse>(&mut node, client, "RoleGrantPermission", &grant);
-    call_auth::<pb::AuthEnableResponse>(&mut node, client, "AuthEnable", &pb::AuthEnableRequest {});
-    (node, client)
+    call(cluster, client, "RoleGrantPermission", &grant);
+    call(cluster, client, "AuthEnable", &pb::AuthEnableRequest {});
+}
+
+/// Returns a member with the users of [`enable_auth`], and a client.
+fn node_with_auth() -> (Node, usize) {
+    let mut cluster = TestCluster::new(vec![Node::new()]);
+    let client = cluster.connect(0);
+    enable_auth(&mut cluster, client);
+    (cluster.nodes.remove(0), client)
 }
 
 fn token(node: &mut Node, client: usize, name: &str) -> String {
@@ -209,4 +216,52 @@ fn jwt_survives_a_restart_but_not_an_auth_change() {
     node.run_until_idle();
     node.take_response::<pb::AuthRoleAddResponse>(client, stream).unwrap();
     assert_eq!(read(&mut node).unwrap_err(), failure(3, "etcdserver: revision of auth store is old"));
+}
+
+/// Regression test: a follower listed keys that were attached while it waited for the leader's reply, without
+/// checking that the caller may read them.
+#[test]
+fn time_to_live_never_lists_a_key_that_the_caller_may_not_read() {
+    let member = |id| {
+        Node::with(move |config| {
+            *config = Config::new(7, id, id);
+            config.initial_members = [1, 2].map(|id| Member { id, ..Member::default() }).to_vec();
+            // Give the first member a shorter election timeout, so that it becomes the leader.
+            config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
+        })
+    };
+    let mut cluster = TestCluster::new([1, 2].map(member).into());
+    cluster.run_for(Duration::from_secs(2));
+    let mut connect_as = |node: usize, name| {
+        let client = cluster.connect(node);
+        let conn = cluster.nodes[node].conn(client);
+        cluster.nodes[node].dispatcher.set_client_cert(conn, &TestCa::new("ca").issue(name, &[]).der());
+        client
+    };
+    let (root, anns) = (connect_as(0, "root"), [connect_as(0, "ann"), connect_as(1, "ann")]);
+    enable_auth(&mut cluster, root);
+    let (mut listed, mut denied) = (0, 0);
+    // Attach the key at every point of the call, on the leader and on the follower.
+    for (id, (node, rounds)) in (1..).zip((0..2).flat_map(|node| (0..10).map(move |rounds| (node, rounds)))) {
+        let grant = pb::LeaseGrantRequest { id, ttl: 600 };
+        cluster.call::<pb::LeaseGrantResponse>(0, root, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
+        cluster.call::<pb::PutResponse>(0, root, PUT, &pb::PutRequest { lease: id, ..put("a", "") }).unwrap();
+        let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+        let call = cluster.nodes[node].send(anns[node], "/etcdserverpb.Lease/LeaseTimeToLive", &request);
+        for _ in 0..rounds {
+            cluster.run_round();
+        }
+        cluster.call::<pb::PutResponse>(0, root, PUT, &pb::PutRequest { lease: id, ..put("b", "") }).unwrap();
+        match cluster.nodes[node].take_response::<pb::LeaseTimeToLiveResponse>(anns[node], call) {
+            Ok(response) => {
+                assert_eq!(response.keys, ["a"], "member {node}, after {rounds} rounds");
+                listed += 1;
+            }
+            Err(error) => {
+                assert_eq!(error, failure(7, "etcdserver: permission denied"));
+                denied += 1;
+            }
+        }
+    }
+    assert!(listed > 0 && denied > 0, "{listed} listed, {denied} denied");
 }

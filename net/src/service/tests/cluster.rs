@@ -26,25 +26,26 @@ impl TestCluster {
 
     /// Runs all members and delivers their messages until there is no more progress.
     pub fn run_until_idle(&mut self) {
-        loop {
-            self.nodes.iter_mut().for_each(Node::run_until_idle);
-            self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
-            let polled =
-                |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
-            let messages: Vec<_> = self.nodes.iter_mut().flat_map(polled).collect();
-            if messages.is_empty() {
-                return;
-            }
-            for message in
-                messages.into_iter().filter(|message| Some(message.to()) != self.unreachable_member)
-            {
-                let to = message.to();
-                if let Some(node) = self.nodes.iter_mut().find(|node| node.replica.member() == to) {
-                    // A message is rejected only if it is out of date, so the error can be ignored.
-                    let _ = node.replica.step(node.now, message);
-                }
+        while self.run_round() {}
+    }
+
+    /// Runs each member until it is idle, and then delivers the messages. Returns `false` if there were none.
+    pub fn run_round(&mut self) -> bool {
+        self.nodes.iter_mut().for_each(Node::run_until_idle);
+        self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
+        let polled = |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
+        let messages: Vec<_> = self.nodes.iter_mut().flat_map(polled).collect();
+        if messages.is_empty() {
+            return false;
+        }
+        for message in messages.into_iter().filter(|message| Some(message.to()) != self.unreachable_member) {
+            let to = message.to();
+            if let Some(node) = self.nodes.iter_mut().find(|node| node.replica.member() == to) {
+                // A message is rejected only if it is out of date, so the error can be ignored.
+                let _ = node.replica.step(node.now, message);
             }
         }
+        true
     }
 
     /// Makes a unary call to the member at index `node` and returns its result.
