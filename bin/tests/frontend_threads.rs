@@ -31,7 +31,7 @@ impl Server {
         let mut process = Command::new(KONTIKI)
             .arg("--data-dir")
             .arg(dir.path().join("data"))
-            .args(["--kontiki-executors=3", "--listen-client-urls=http://127.0.0.1:0"])
+            .args(["--kontiki-executors=3", "--bcrypt-cost=4", "--listen-client-urls=http://127.0.0.1:0"])
             .args(["--advertise-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"])
             .stderr(Stdio::piped())
             .spawn()
@@ -85,9 +85,14 @@ impl Server {
 
     /// Sends the head and the body of a `POST` request in separate writes, and returns the response.
     fn http_post(&self, path: &str, body: &str) -> String {
+        self.http_post_with(path, "", body)
+    }
+
+    /// Works like [`Server::http_post`] with additional `headers`, each of which ends with CRLF.
+    fn http_post_with(&self, path: &str, headers: &str, body: &str) -> String {
         let mut connection = TcpStream::connect(&self.address).unwrap();
         let head = format!(
-            "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            "POST {path} HTTP/1.1\r\nHost: a\r\n{headers}Connection: close\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
         connection.write_all(head.as_bytes()).unwrap();
@@ -172,4 +177,40 @@ fn http_endpoints_on_frontend_threads_report_the_current_state_of_the_replica() 
     server.http_post("/v3/maintenance/alarm", r#"{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}"#);
     let health = server.http_get("/health");
     assert!(health.contains("ALARM NOSPACE"), "{health}");
+}
+
+/// Every request uses a new connection, so a change and the read that follows it meet on either thread.
+#[test]
+fn acknowledged_auth_changes_are_in_effect_on_all_frontend_threads() {
+    let server = Server::start();
+    let call = |token: &str, path: &str, body: &str| {
+        let headers = if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
+        server.http_post_with(&format!("/v3/{path}"), &headers, body)
+    };
+    let expect = |status: u16, token: &str, path: &str, body: &str| {
+        let response = call(token, path, body);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path} {body}: {response}");
+    };
+    let log_in = |name: &str| {
+        let response = call("", "auth/authenticate", &format!(r#"{{"name":"{name}","password":"pass"}}"#));
+        let (_, token) = response.split_once(r#""token":""#).unwrap_or_else(|| panic!("{response}"));
+        token.split_once('"').unwrap().0.to_owned()
+    };
+    let read = |status, token: &str| {
+        (0..4).for_each(|_| expect(status, token, "kv/range", r#"{"key":"YQ==","serializable":true}"#));
+    };
+    expect(200, "", "auth/user/add", r#"{"name":"root","password":"pass"}"#);
+    expect(200, "", "auth/user/grant", r#"{"user":"root","role":"root"}"#);
+    expect(200, "", "auth/enable", "{}");
+    read(400, "");
+    let root = log_in("root");
+    for _ in 0..10 {
+        expect(200, &root, "auth/user/add", r#"{"name":"ann","password":"pass"}"#);
+        let ann = log_in("ann");
+        read(403, &ann);
+        expect(200, &root, "auth/user/grant", r#"{"user":"ann","role":"root"}"#);
+        read(200, &ann);
+        expect(200, &root, "auth/user/delete", r#"{"name":"ann"}"#);
+        read(401, &ann);
+    }
 }

@@ -166,16 +166,23 @@ fn rows_and_requests_round_trip() {
 fn token_expires_unless_it_is_used() {
     #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
     let (start, ttl) = (Instant::now(), Duration::from_secs(300));
-    let mut tokens = Tokens::new(ttl, 6);
-    tokens.add(start, "old.6".into(), "ann".into());
-    assert_eq!(tokens.authenticate(start, "old.6"), None);
-    tokens.add(start, "abc.7".into(), "ann".into());
-    tokens.add(start, "def.8".into(), "bob".into());
-    assert_eq!(tokens.authenticate(start + ttl / 2, "abc.7"), Some("ann"));
-    assert_eq!(tokens.authenticate(start + ttl, "abc.7"), Some("ann"));
-    assert_eq!(tokens.authenticate(start + ttl, "def.8"), None);
+    let tokens = Tokens::new(ttl, 6);
+    let (ann, invalid) = (Ok(tokens::TokenLookup::User("ann".into())), Err(ApiError::InvalidAuthToken));
+    tokens.add(start, "old.6".into(), "ann".into(), 3);
+    assert_eq!(tokens.lookup(start, "old.6", 3), invalid);
+    tokens.add(start, "abc.7".into(), "ann".into(), 3);
+    tokens.add(start, "def.8".into(), "bob".into(), 3);
+    let other_thread = tokens.clone();
+    assert_eq!(other_thread.lookup(start + ttl / 2, "abc.7", 3), ann);
+    // A thread whose clock reading is older must not shorten the lifetime.
+    assert_eq!(tokens.lookup(start, "abc.7", 3), ann);
+    assert_eq!(tokens.lookup(start + ttl, "abc.7", 3), ann);
+    assert_eq!(tokens.lookup(start + ttl, "def.8", 3), invalid);
+    for (text, auth_revision) in [("abc.7", 2), ("ghi.9", 3)] {
+        assert_eq!(tokens.lookup(start + ttl, text, auth_revision), Ok(tokens::TokenLookup::NotYetApplied));
+    }
     tokens.invalidate(&InvalidatedTokens::User("ann".into()));
-    assert_eq!(tokens.authenticate(start + ttl, "abc.7"), None);
+    assert_eq!(other_thread.lookup(start + ttl, "abc.7", 3), invalid);
     assert_eq!(
         (tokens::log_index_of("abc.7"), tokens::log_index_of("abc"), tokens::log_index_of("a.x")),
         (Some(7), None, None)

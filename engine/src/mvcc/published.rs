@@ -20,16 +20,19 @@ pub struct Published {
     pub state: StoreState,
     /// The sequence number of the first history record that is not part of this version.
     pub next_seq: Seq,
+    /// Identifies the users and roles of this version. It increases, wrapping around, whenever they change.
+    pub auth_generation: u32,
 }
 
 impl Published {
     /// The version of a store that has never been written.
-    const EMPTY: Published = Published { root: Root::EMPTY, state: StoreState::INITIAL, next_seq: Seq(1) };
+    const EMPTY: Published =
+        Published { root: Root::EMPTY, state: StoreState::INITIAL, next_seq: Seq(1), auth_generation: 0 };
 
     /// Encodes every field except the root page number, which the pager publishes separately.
     pub fn tag(&self) -> Tag {
         [
-            u64::from(self.root.height),
+            u64::from(self.auth_generation) << 32 | u64::from(self.root.height),
             self.root.live,
             self.root.entries,
             self.state.revision.0 as u64,
@@ -41,11 +44,12 @@ impl Published {
     /// Decodes a version that was published with [`Published::tag`].
     pub fn of(version: &Version) -> Published {
         let Some(page) = version.root else { return Published::EMPTY };
-        let [height, live, entries, revision, compacted, next_seq] = version.tag;
+        let [generation_and_height, live, entries, revision, compacted, next_seq] = version.tag;
         Published {
-            root: Root { page, height: height as u32, live, entries },
+            root: Root { page, height: generation_and_height as u32, live, entries },
             state: StoreState { revision: Revision(revision as i64), compacted: Revision(compacted as i64) },
             next_seq: Seq(next_seq),
+            auth_generation: (generation_and_height >> 32) as u32,
         }
     }
 }

@@ -362,7 +362,7 @@ impl<W: WritePages> Store<W> {
     ///
     /// Reads are authorized against these, so a read that a new permission allows also sees every write that
     /// preceded the grant.
-    pub fn published_auth(&self) -> &Auth {
+    pub fn published_auth(&self) -> &Arc<Auth> {
         &self.published_auth
     }
 

@@ -10,7 +10,7 @@ use raft::{MemberId, Raft};
 
 use super::lease::Authority;
 use super::view::MemberStatus;
-use super::{CallId, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, Urgency, tokens};
+use super::{CallId, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, Urgency};
 use crate::auth::Auth;
 use crate::error::ApiError;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
@@ -56,7 +56,7 @@ impl Replica {
         self.config.cluster
     }
 
-    /// Returns the member's IDs, term, leader and role, and whether authentication is enabled.
+    /// Returns the member's IDs, term, leader and role.
     pub fn status(&self) -> MemberStatus {
         MemberStatus {
             cluster: self.config.cluster,
@@ -64,7 +64,6 @@ impl Replica {
             term: self.raft.term().0,
             leader: self.raft.leader().map(|leader| leader.0),
             is_learner: self.is_learner(),
-            auth_enabled: self.auth().enabled,
             is_quarantined: self.is_quarantined(),
             urgent_compaction: self.maintenance.reclaim.urgent_compaction(),
         }
@@ -115,8 +114,8 @@ impl Replica {
     /// # Errors
     ///
     /// Returns [`ApiError::InvalidAuthToken`] if the token is unknown, expired or invalidated.
-    pub fn lookup_token(&mut self, now: Instant, text: &str) -> Result<TokenLookup, ApiError> {
-        tokens::lookup(&mut self.tokens, now, text, self.applies.published().index)
+    pub fn lookup_token(&self, now: Instant, text: &str) -> Result<TokenLookup, ApiError> {
+        self.tokens.lookup(now, text, self.auth().revision)
     }
 
     /// Returns the number of the next read view whose thread must be woken.

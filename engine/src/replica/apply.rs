@@ -244,6 +244,12 @@ impl Replica {
 
     /// Publishes the version of the store that is being built. Returns false if that hit a cache miss.
     pub(super) fn publish_version(&mut self) -> Result<bool, Fatal> {
+        self.publish_version_after(|_| ())
+    }
+
+    /// Works like [`Replica::publish_version`], and calls `prepare` when publishing can no longer fail but other
+    /// threads cannot see the version yet.
+    fn publish_version_after(&mut self, prepare: impl FnOnce(&Replica)) -> Result<bool, Fatal> {
         let (root, state) = match self.store.publish() {
             Ok(published) => published,
             Err(miss) => {
@@ -251,6 +257,7 @@ impl Replica {
                 return Ok(false);
             }
         };
+        prepare(self);
         if root.height > 0 {
             self.views.publish(&mut self.store, root, state);
         }
@@ -259,7 +266,12 @@ impl Replica {
 
     /// Publishes the applied entries and releases their responses.
     fn publish_applied(&mut self, now: Instant) -> Result<(), Fatal> {
-        if !self.publish_version()? {
+        let update_tokens = |replica: &Replica| {
+            for response in replica.applies.results.iter().filter_map(|(_, result)| result.as_ref().ok()) {
+                tokens::on_applied(&replica.tokens, now, response, replica.auth().revision);
+            }
+        };
+        if !self.publish_version_after(update_tokens)? {
             return Ok(());
         }
         for (previous, revision) in self.store.take_compactions() {
@@ -296,7 +308,6 @@ impl Replica {
     fn deliver(&mut self, now: Instant, id: RequestId, result: ApplyResult) {
         if let Ok(response) = &result {
             self.leases.on_applied(now, response, &mut self.events);
-            tokens::on_applied(&mut self.tokens, now, response);
             if matches!(response, Response::Alarm { .. }) && !self.store.has_alarm(AlarmKind::NoSpace) {
                 self.maintenance.quota.on_alarm_disarmed();
             }
@@ -318,8 +329,8 @@ impl Replica {
         if !self.applies.is_fully_published() || !self.publish_version()? {
             return Ok(None);
         }
-        let view = self.views.add(self.store.pages().reader());
-        // The view must know whether authentication is enabled before it serves any client.
+        let view = self.views.add(self.store.pages().reader(), self.tokens.clone());
+        // The view must know the status of the member before it serves any client.
         self.views.set_status(self.status());
         let published = self.publish_version()?;
         assert!(published, "publishing the same version again cannot miss the cache");

@@ -111,6 +111,7 @@ use snapshot::receive::SnapshotReceiver;
 use snapshot::send::SnapshotSender;
 use view::ViewPublisher;
 
+pub use crate::auth::tokens::TokenLookup;
 pub use cluster::recovery::{NoOtherVoter, Notice};
 pub use config::Config;
 pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
@@ -118,7 +119,6 @@ pub use maintenance::checkpoint::{CheckpointJob, Urgency};
 pub use maintenance::reclaim::ReclaimRate;
 pub use maintenance::scrub::ScrubStatus;
 pub use read_index::{READ_INDEX_RETRY_INTERVAL, ReadStart};
-pub use tokens::TokenLookup;
 
 /// Maximum bytes of committed entries to take from Raft in one batch.
 const APPLY_BYTES_MAX: u64 = 16 << 20;

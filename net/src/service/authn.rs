@@ -12,8 +12,8 @@ use std::time::Instant;
 
 use engine::auth::Principal;
 use engine::error::ApiError;
+use engine::replica::TokenLookup;
 use engine::replica::view::ReadStore;
-use engine::replica::{Replica, TokenLookup};
 
 use super::{CallKey, ConnId, Dispatcher};
 use crate::api::route::Method;
@@ -111,8 +111,8 @@ impl Dispatcher {
             method,
             Method::Authenticate | Method::HealthCheck | Method::HealthList | Method::HealthWatch
         );
-        match store.local_auth().is_some_and(|auth| auth.enabled && needs_auth) {
-            true => self.resolve_principal(now, credentials, store.replica()),
+        match store.auth().enabled && needs_auth {
+            true => self.resolve_principal(now, credentials, store),
             false => Ok(AuthnResult::Resolved(Caller::Anonymous)),
         }
     }
@@ -122,7 +122,7 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         credentials: &Credentials,
-        replica: &mut Replica,
+        store: &impl ReadStore,
     ) -> Result<AuthnResult, ApiError> {
         let unix_seconds = self.config.clock.unix_seconds(now);
         let name = match &credentials.token {
@@ -131,12 +131,12 @@ impl Dispatcher {
                 let claims = checker.verify(token, unix_seconds).ok_or(ApiError::InvalidAuthToken)?;
                 return Ok(AuthnResult::Resolved(Caller::User(claims.username.clone(), claims.revision)));
             }
-            Some(token) => match replica.lookup_token(now, token)? {
+            Some(token) => match store.lookup_token(now, token)? {
                 TokenLookup::User(name) => Some(name),
                 TokenLookup::NotYetApplied => return Ok(AuthnResult::NeedsReadIndex),
             },
         };
-        let revision = replica.auth().revision;
+        let revision = store.auth().revision;
         Ok(AuthnResult::Resolved(name.map_or(Caller::Anonymous, |name| Caller::User(name, revision))))
     }
 
@@ -148,9 +148,9 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         credentials: &Credentials,
-        replica: &mut Replica,
+        store: &impl ReadStore,
     ) -> Result<Caller, ApiError> {
-        match self.resolve_principal(now, credentials, replica)? {
+        match self.resolve_principal(now, credentials, store)? {
             AuthnResult::Resolved(caller) => Ok(caller),
             AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
         }
@@ -166,16 +166,7 @@ impl Dispatcher {
         method: Method,
         store: &mut impl ReadStore,
     ) -> Result<Caller, ApiError> {
-        let Some(auth) = store.local_auth() else {
-            // This is a frontend thread. Authentication was disabled when the call arrived, or the call would
-            // have been forwarded. If it has been enabled since, the call has no authenticated user.
-            return if store.status().auth_enabled {
-                Err(ApiError::UserEmpty)
-            } else {
-                Ok(Caller::Anonymous)
-            };
-        };
-        if !auth.enabled {
+        if !store.auth().enabled {
             return Ok(Caller::Anonymous);
         }
         let Some(connection) = self.conns.get_mut(call_key.conn.0) else { return Ok(Caller::Anonymous) };

@@ -28,7 +28,10 @@ impl Caller {
         request: &KvRequest<'_>,
         store: &impl ReadStore,
     ) -> Result<Result<(), ApiError>, CacheMiss> {
-        let Some(auth) = store.local_auth().filter(|auth| auth.enabled) else { return Ok(Ok(())) };
+        let auth = store.auth();
+        if !auth.enabled {
+            return Ok(Ok(()));
+        }
         match request {
             KvRequest::Range(range) => Ok(auth.check(self.principal(), Access::Read, range.keys)),
             KvRequest::Txn(txn) => Authorizer::new(auth, &store.view(), self.principal()).check_txn(txn),

@@ -1,7 +1,7 @@
 //! Forwarding of calls from a frontend thread to the replica thread.
 //!
 //! A frontend thread serves the calls that need only the store: ranges, read-only transactions and watches.
-//! It forwards all other calls, and every call when authentication is enabled. To do so it acts as a gRPC
+//! It also authorizes them. It forwards all other calls with their credentials. To do so it acts as a gRPC
 //! client of the replica thread's dispatcher, over an internal connection called a *channel*.
 //!
 //! Responses are copied back incrementally. The flow-control window of a forwarded call reopens only as the

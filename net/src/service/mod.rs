@@ -341,8 +341,7 @@ impl Dispatcher {
                     };
                     if admitted.is_ok()
                         && let Some(forwarder) = &mut self.forwarder
-                        && (store.status().auth_enabled
-                            || forwarder.should_forward(method, message, self.config.txn_ops_max))
+                        && forwarder.should_forward(method, message, self.config.txn_ops_max)
                     {
                         match forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
                             Some(forwarded) => {
@@ -364,7 +363,7 @@ impl Dispatcher {
                             self.dispatch(&CallContext { now, call_key, caller }, method, message, store)?
                         }
                         Ok(AuthnResult::NeedsReadIndex) => {
-                            self.wait_for_token(now, call_key, method, message, store.replica())
+                            self.wait_for_token(now, call_key, method, message, store)
                         }
                         Err(error) => dispatch::HandlerResult::Error(error.into()),
                     };
@@ -384,7 +383,7 @@ impl Dispatcher {
                     };
                     if admitted.is_ok()
                         && let Some(forwarder) = &mut self.forwarder
-                        && (store.status().auth_enabled || forwarder.should_forward_stream(method))
+                        && forwarder.should_forward_stream(method)
                     {
                         match forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
                             Some(forwarded) => self.calls.insert(call_key, CallState::Forwarded(forwarded)),

@@ -24,6 +24,7 @@ use super::handlers::FrontendHandler;
 use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::{BulkShare, LoopState};
 use crate::http::Gateway;
+use crate::runtime::wall_clock;
 use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
 
 /// How often a frontend thread adds its counts to the shared metrics.
@@ -142,6 +143,8 @@ impl FrontendThread {
             context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX)).await;
             self.signals.record_tick();
             let now = Instant::now();
+            // JWTs expire by the system clock, which may have been set since the previous tick.
+            context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);
             self.handler.balancer.report(now, connections.limit.count());
             if now >= metrics_flushed_at + METRICS_FLUSH_INTERVAL {

@@ -6,6 +6,8 @@
 use std::time::Instant;
 
 use crate::auth::Auth;
+use crate::auth::tokens::TokenLookup;
+use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::View;
 use crate::pager;
@@ -28,8 +30,6 @@ pub struct MemberStatus {
     pub leader: Option<u64>,
     /// Whether this member is a learner.
     pub is_learner: bool,
-    /// Whether authentication is enabled. If so, frontend threads forward every call to the replica thread.
-    pub auth_enabled: bool,
     /// Whether the member's data is damaged. If so, every client request must be rejected.
     pub is_quarantined: bool,
     /// The newest compaction whose reclaim is urgent; see [`Replica::expedite_reclaim`]. Clients that
@@ -49,9 +49,15 @@ pub trait ReadStore {
     /// Returns the identity and current role of the member.
     fn status(&self) -> MemberStatus;
 
-    /// Returns the users and roles. They are available only on the replica thread, so frontend threads get
-    /// `None`.
-    fn local_auth(&self) -> Option<&Auth>;
+    /// Returns the users and roles of the version that [`ReadStore::view`] reads.
+    fn auth(&self) -> &Auth;
+
+    /// Looks up the user that a simple auth token belongs to, and restarts the token's TTL.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::InvalidAuthToken`] if the token is unknown, expired or invalidated.
+    fn lookup_token(&self, now: Instant, text: &str) -> Result<TokenLookup, ApiError>;
 
     /// Starts loading the page or record that a read missed. Emits
     /// [`Event::Resume`](crate::replica::Event::Resume) for `call` when the read should be retried.
@@ -83,8 +89,12 @@ impl ReadStore for Replica {
         Replica::status(self)
     }
 
-    fn local_auth(&self) -> Option<&Auth> {
-        Some(Replica::auth(self))
+    fn auth(&self) -> &Auth {
+        Replica::auth(self)
+    }
+
+    fn lookup_token(&self, now: Instant, text: &str) -> Result<TokenLookup, ApiError> {
+        Replica::lookup_token(self, now, text)
     }
 
     fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {
@@ -111,8 +121,12 @@ impl<B: ReadStore> ReadStore for &mut B {
         (**self).status()
     }
 
-    fn local_auth(&self) -> Option<&Auth> {
-        (**self).local_auth()
+    fn auth(&self) -> &Auth {
+        (**self).auth()
+    }
+
+    fn lookup_token(&self, now: Instant, text: &str) -> Result<TokenLookup, ApiError> {
+        (**self).lookup_token(now, text)
     }
 
     fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {

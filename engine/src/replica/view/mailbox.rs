@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::recent_auth::RecentAuth;
 use super::{MemberStatus, ReadWatermark};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
@@ -40,6 +41,8 @@ pub struct Inbox {
     pub records: Option<Box<Records>>,
     /// The changes to the history after that copy, or after the view's last update.
     pub deltas: VecDeque<HistoryDelta>,
+    /// The users and roles, if they have changed.
+    pub auth: Option<RecentAuth>,
     pub replies: Vec<ViewReply>,
     pub status: MemberStatus,
 }

@@ -28,6 +28,13 @@
 //!    linearizable read needs no read index. A flag in the mailbox signals this. The view checks the flag
 //!    after pinning a version, and the replica thread clears it before this member's vote can be sent.
 //!
+//! # Reads are authorized against the version that they read
+//!
+//! New users and roles are put into the mailbox before the version that they belong to is published, like
+//! deltas, and the version names their generation. Simple tokens are in a table that all threads share, which
+//! is also updated before the version is published. A change is acknowledged after that, so it is in effect
+//! for every request that arrives later, on any thread.
+//!
 //! # Nothing is reclaimed under a reader
 //!
 //! A view first stores the newest compaction revision that it knows as its watermark, and then pins the
@@ -39,6 +46,7 @@ mod backend;
 mod mailbox;
 mod publisher;
 mod reader;
+mod recent_auth;
 mod watermark;
 
 pub use backend::{MemberStatus, ReadStore, StoreHandle};

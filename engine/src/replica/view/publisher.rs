@@ -6,7 +6,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::mailbox::{Mailbox, ViewReply, ViewRequest};
+use super::recent_auth::RecentAuth;
 use super::{MemberStatus, ReadView};
+use crate::auth::tokens::Tokens;
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::History;
@@ -32,6 +34,7 @@ pub struct ViewPublisher {
     /// The requests that the replica is working on, by the number in their [`Caller::View`].
     pending: HashMap<u64, PendingRequest>,
     next_request_id: u64,
+    auth: RecentAuth,
 }
 
 #[derive(Debug)]
@@ -54,7 +57,7 @@ struct PendingRequest {
 
 impl ViewPublisher {
     /// Adds a view. It must not be read before the next publication.
-    pub fn add(&mut self, reader: Reader) -> ReadView {
+    pub fn add(&mut self, reader: Reader, tokens: Tokens) -> ReadView {
         let mailbox = Arc::new(Mailbox::default());
         self.views.push(ViewHandle {
             mailbox: Arc::clone(&mailbox),
@@ -62,7 +65,7 @@ impl ViewPublisher {
             is_initialized: false,
             needs_wakeup: false,
         });
-        ReadView::new(reader, mailbox)
+        ReadView::new(reader, mailbox, self.auth.clone(), tokens)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -70,11 +73,16 @@ impl ViewPublisher {
     }
 
     /// Makes the version with this `root` and `state` visible to other threads. The history deltas are sent
-    /// first, so that no view sees an index entry whose record it does not know.
+    /// first, so that no view sees an index entry whose record it does not know. So are the users and roles.
     pub fn publish(&mut self, store: &mut WritableStore, root: Root, state: StoreState) {
         self.send_deltas(store.history_mut());
-        let next_seq = store.history().next_seq();
-        store.pages_mut().publish(root.page, Published { root, state, next_seq }.tag());
+        if self.auth.update(store.published_auth()) {
+            for view in &self.views {
+                view.mailbox.update_inbox(|inbox| inbox.auth = Some(self.auth.clone()));
+            }
+        }
+        let (next_seq, auth_generation) = (store.history().next_seq(), self.auth.generation());
+        store.pages_mut().publish(root.page, Published { root, state, next_seq, auth_generation }.tag());
     }
 
     /// Sends every view the changes to the history since the last call.
@@ -167,7 +175,8 @@ mod tests {
     #[test]
     fn reply_goes_to_the_requesting_view_even_if_call_ids_collide() {
         let (store, mut publisher) = (empty_store(), ViewPublisher::default());
-        let _views = [publisher.add(store.pages().reader()), publisher.add(store.pages().reader())];
+        let tokens = Tokens::new(std::time::Duration::ZERO, 0);
+        let _views = [(); 2].map(|()| publisher.add(store.pages().reader(), tokens.clone()));
         for view in &publisher.views {
             view.mailbox.send_requests(&mut vec![ViewRequest::ReadIndex(CallId(7))]);
         }

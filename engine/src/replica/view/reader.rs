@@ -7,8 +7,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::mailbox::{Inbox, Mailbox, ViewReply, ViewRequest};
+use super::recent_auth::RecentAuth;
 use super::{MemberStatus, ReadStore};
 use crate::auth::Auth;
+use crate::auth::tokens::{TokenLookup, Tokens};
+use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::index::IndexView;
@@ -29,6 +32,8 @@ pub struct ReadView {
     records: Records,
     mailbox: Arc<Mailbox>,
     status: MemberStatus,
+    auth: RecentAuth,
+    tokens: Tokens,
     requests: Vec<ViewRequest>,
     replies: VecDeque<ViewReply>,
     /// The watermark that was last stored in the mailbox.
@@ -36,12 +41,14 @@ pub struct ReadView {
 }
 
 impl ReadView {
-    pub(super) fn new(reader: Reader, mailbox: Arc<Mailbox>) -> ReadView {
+    pub(super) fn new(reader: Reader, mailbox: Arc<Mailbox>, auth: RecentAuth, tokens: Tokens) -> ReadView {
         ReadView {
             reader,
             records: Records::default(),
             mailbox,
             status: MemberStatus::default(),
+            auth,
+            tokens,
             requests: Vec::new(),
             replies: VecDeque::new(),
             watermark: None,
@@ -60,18 +67,36 @@ impl ReadView {
             self.watermark = Some(compacted);
             self.mailbox.watermark.set(self.watermark);
         }
-        let ReadView { reader, records, mailbox, status, requests, replies, .. } = self;
-        let guard = reader.pin();
-        if let Some(inbox) = mailbox.take_inbox() {
-            apply_updates(inbox, records, status, replies);
-        }
-        let published = Published::of(&guard.version());
+        let ReadView { reader, records, mailbox, status, auth, tokens, requests, replies, .. } = self;
+        let (guard, published) = loop {
+            let guard = reader.pin();
+            if let Some(inbox) = mailbox.take_inbox() {
+                apply_updates(inbox, records, status, auth, replies);
+            }
+            let published = Published::of(&guard.version());
+            // If users or roles have changed twice since the pin, a newer version has been published.
+            if auth.get(published.auth_generation).is_some() {
+                break (guard, published);
+            }
+        };
+        let auth = auth.get(published.auth_generation).expect("the generation was just found");
         let last_seq = records.last_seq();
         assert!(
             last_seq.0 + 1 >= published.next_seq.0,
             "version {published:?} is ahead of the view's records, which end at {last_seq}"
         );
-        ReadGuard { guard, records, mailbox, status: *status, requests, replies, ready_replies, published }
+        ReadGuard {
+            guard,
+            records,
+            mailbox,
+            status: *status,
+            auth,
+            tokens,
+            requests,
+            replies,
+            ready_replies,
+            published,
+        }
     }
 
     /// Sets the oldest revision that this thread still reads, which reclaim must keep. `None` means that it
@@ -113,12 +138,16 @@ fn apply_updates(
     inbox: Inbox,
     records: &mut Records,
     status: &mut MemberStatus,
+    auth: &mut RecentAuth,
     replies: &mut VecDeque<ViewReply>,
 ) {
     if let Some(copy) = inbox.records {
         *records = *copy;
     }
     inbox.deltas.into_iter().for_each(|delta| records.apply_delta(delta));
+    if let Some(recent) = inbox.auth {
+        *auth = recent;
+    }
     *status = inbox.status;
     replies.extend(inbox.replies);
 }
@@ -130,6 +159,8 @@ pub struct ReadGuard<'a> {
     records: &'a mut Records,
     mailbox: &'a Mailbox,
     status: MemberStatus,
+    auth: &'a Auth,
+    tokens: &'a Tokens,
     requests: &'a mut Vec<ViewRequest>,
     replies: &'a mut VecDeque<ViewReply>,
     /// The number of replies at the front of the queue that this guard may return.
@@ -173,8 +204,12 @@ impl<'a> ReadStore for ReadGuard<'a> {
         self.status
     }
 
-    fn local_auth(&self) -> Option<&Auth> {
-        None
+    fn auth(&self) -> &Auth {
+        self.auth
+    }
+
+    fn lookup_token(&self, now: Instant, text: &str) -> Result<TokenLookup, ApiError> {
+        self.tokens.lookup(now, text, self.auth.revision)
     }
 
     fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {

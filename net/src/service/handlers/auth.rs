@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use engine::auth::AuthResponse;
 use engine::error::{ApiError, Code};
+use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, ReadStart, Replica};
 use engine::request::Write;
 
@@ -263,10 +264,10 @@ impl Dispatcher {
         call_key: CallKey,
         method: Method,
         message: &[u8],
-        replica: &mut Replica,
+        store: &mut impl ReadStore,
     ) -> HandlerResult {
         let key = self.pending.insert(PendingCall::Retry { call_key, method, from_start: true });
-        if replica.read_index(now, CallId(key.to_u64())) == ReadStart::Ready {
+        if store.read_index(now, CallId(key.to_u64())) == ReadStart::Ready {
             self.pending.remove(key);
             return ApiError::InvalidAuthToken.into();
         }

@@ -146,11 +146,6 @@ impl Dispatcher {
         message: &[u8],
         store: &mut impl ReadStore,
     ) -> StreamAction {
-        if self.forwarder.is_some() && store.status().auth_enabled {
-            // Authentication was enabled after this stream was opened, and a frontend thread cannot authorize
-            // watchers. End the stream; the client's next one is forwarded to the replica thread.
-            return StreamAction::End(Status::new(Code::Unavailable, EVENTS_LOST_MESSAGE));
-        }
         let request = wire::decode(message);
         let allowed = match &request {
             Ok(Request::Create(create)) => self.authorize_watch(now, call_key, create.keys, store),
@@ -185,14 +180,14 @@ impl Dispatcher {
         keys: KeyRange<'_>,
         store: &mut impl ReadStore,
     ) -> Result<(), ApiError> {
-        if !store.local_auth().is_some_and(|auth| auth.enabled) {
+        if !store.auth().enabled {
             return Ok(());
         }
         let Some(CallState::Watch(call)) = self.calls.get(call_key) else { return Ok(()) };
-        let caller = self.authenticate_stream(now, &call.credentials.clone(), store.replica())?;
+        let caller = self.authenticate_stream(now, &call.credentials.clone(), store)?;
         // As in etcd, an empty key stands for the smallest possible key.
         let key = if keys.key.is_empty() { &[0][..] } else { keys.key };
-        store.replica().auth().check(caller.principal(), Access::Read, KeyRange { key, ..keys })
+        store.auth().check(caller.principal(), Access::Read, KeyRange { key, ..keys })
     }
 
     /// Matches newly published changes against the watchers, and schedules output for the streams that have

@@ -47,19 +47,19 @@ fn enable_auth(cluster: &mut TestCluster, client: usize) {
 }
 
 /// Returns a member with the users of [`enable_auth`], and a client.
-fn node_with_auth() -> (Node, usize) {
+pub fn node_with_auth() -> (Node, usize) {
     let mut cluster = TestCluster::new(vec![Node::new()]);
     let client = cluster.connect(0);
     enable_auth(&mut cluster, client);
     (cluster.nodes.remove(0), client)
 }
 
-fn token(node: &mut Node, client: usize, name: &str) -> String {
+pub fn token(node: &mut Node, client: usize, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: "pass".into() };
     call_auth::<pb::AuthenticateResponse>(node, client, "Authenticate", &request).token
 }
 
-fn create(key: &str) -> pb::WatchRequest {
+pub fn create(key: &str) -> pb::WatchRequest {
     let create = pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() };
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
@@ -118,7 +118,7 @@ pub fn stream_is_authorized_with_the_token_that_opened_it() {
 /// Regression test: a client's load balancer can authenticate at one member and watch at another, which then
 /// rejected the watcher permanently.
 #[test]
-fn stream_waits_until_the_member_has_applied_its_token() {
+pub fn stream_waits_until_the_member_has_applied_its_token() {
     let member = |id| {
         Node::with(move |config| {
             *config = Config::new(7, id, id);
@@ -198,7 +198,7 @@ pub fn users_survive_a_restart_but_simple_tokens_do_not() {
 }
 
 #[test]
-fn jwt_survives_a_restart_but_not_an_auth_change() {
+pub fn jwt_survives_a_restart_but_not_an_auth_change() {
     JWT.set(true);
     let (mut node, client) = node_with_auth();
     let token = token(&mut node, client, "ann");

@@ -97,6 +97,9 @@ fn authentication_works_on_a_frontend_thread() {
         stream_is_authorized_with_the_token_that_opened_it,
         certificate_identifies_the_caller_unless_a_token_is_present,
         users_survive_a_restart_but_simple_tokens_do_not,
+        stream_waits_until_the_member_has_applied_its_token,
+        // This test enables JWTs for the rest of the thread's life.
+        jwt_survives_a_restart_but_not_an_auth_change,
     ]);
 }
 

@@ -12,6 +12,7 @@ mod call_table;
 mod cluster;
 mod corruption;
 mod frontend;
+mod frontend_auth;
 mod full_store;
 mod gateway;
 mod lease;

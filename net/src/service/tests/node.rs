@@ -430,6 +430,12 @@ impl Node {
             .sum()
     }
 
+    /// Returns whether the frontend thread has forwarded anything since the last iteration.
+    pub fn has_channel_output(&self) -> bool {
+        let frontend = self.frontend.as_ref().expect("the clients are on a frontend thread");
+        frontend.channels.iter().any(|channel| !self.dispatcher.channel_output(channel.id).is_empty())
+    }
+
     /// Returns the number of open channels to the replica thread, and the number opened in total.
     pub fn channels(&self) -> (usize, u64) {
         let frontend = self.frontend.as_ref().expect("the clients are on a frontend thread");
