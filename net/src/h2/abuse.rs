@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 /// Maximum memory that one connection may hold in streams, partial requests and unsent responses.
 pub const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// Memory limit of an internal connection. It is higher than [`MEMORY_BYTES_MAX`] because such a connection
-/// carries the calls of many clients.
-pub const INTERNAL_MEMORY_BYTES_MAX: usize = 512 << 20;
+/// Default for [`Config::internal_queued_bytes_max`](super::Config::internal_queued_bytes_max). It is higher
+/// than [`MEMORY_BYTES_MAX`] because an internal connection carries the calls of many clients.
+pub const INTERNAL_QUEUED_BYTES_MAX: usize = 256 << 20;
 /// Memory charged for each open stream, covering its state and the buffers that its slot may retain. Together
 /// with [`MEMORY_BYTES_MAX`], this limits a connection to 32,768 streams.
 pub const STREAM_COST_BYTES: usize = 2 << 10;

@@ -796,6 +796,9 @@ impl Dispatcher {
     /// Returns a connection to the table, releases its aborted calls, marks it dirty, and enforces the memory
     /// limit.
     fn restore_connection(&mut self, conn: ConnId, mut connection: Box<Connection>) {
+        if let Some(server) = connection.server.http2() {
+            server.shed_unread_responses();
+        }
         while let Some(call) = connection.server.poll_cancelled() {
             self.release_call(CallKey { conn, call });
         }

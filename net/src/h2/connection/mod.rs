@@ -34,9 +34,12 @@ pub struct Config {
     /// Whether this is an internal connection, on which a frontend thread of this process forwards the calls
     /// of many clients.
     ///
-    /// An internal connection is trusted. It has a higher memory limit, and the frame counters and peer
-    /// timeouts do not apply to it.
+    /// An internal connection is trusted. It never refuses a request for lack of memory, and the frame counters
+    /// and peer timeouts do not apply to it. The frontend thread enforces all of these for each client.
     pub is_internal: bool,
+    /// Maximum bytes of responses that an internal connection queues for clients that do not read them. See
+    /// [`Connection::streams_to_shed`].
+    pub internal_queued_bytes_max: usize,
 }
 
 impl Default for Config {
@@ -48,6 +51,7 @@ impl Default for Config {
             keepalive_timeout: Duration::from_secs(20),
             serves_http: false,
             is_internal: false,
+            internal_queued_bytes_max: abuse::INTERNAL_QUEUED_BYTES_MAX,
         }
     }
 }
@@ -303,9 +307,28 @@ impl Connection {
     /// Returns whether the connection has reached its memory limit. If so, nothing more should be buffered
     /// for it.
     pub fn is_full(&self) -> bool {
-        let max =
-            if self.config.is_internal { abuse::INTERNAL_MEMORY_BYTES_MAX } else { abuse::MEMORY_BYTES_MAX };
-        self.memory_bytes() >= max
+        !self.config.is_internal && self.memory_bytes() >= abuse::MEMORY_BYTES_MAX
+    }
+
+    /// Returns those of `streams` that must be reset because an internal connection queues too much.
+    ///
+    /// The streams with the longest queues are chosen, until a quarter of the limit is free. A client that
+    /// reads its responses has almost nothing queued, so it does not suffer for one that has stopped.
+    pub fn streams_to_shed(&mut self, streams: impl Iterator<Item = StreamKey>) -> Vec<StreamKey> {
+        let (mut queued, max) = (self.sender.queued_bytes, self.config.internal_queued_bytes_max);
+        if !self.config.is_internal || queued <= max {
+            return Vec::new();
+        }
+        let mut queues: Vec<_> = streams.map(|key| (self.queued(key), key)).collect();
+        queues.sort_unstable_by_key(|(bytes, _)| *bytes);
+        let mut shed = Vec::new();
+        while queued > max - max / 4
+            && let Some((bytes @ 1.., key)) = queues.pop()
+        {
+            queued -= bytes;
+            shed.push(key);
+        }
+        shed
     }
 
     /// Returns the memory accounted to the connection, in bytes.

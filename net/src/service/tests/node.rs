@@ -28,6 +28,8 @@ const OUTPUT_LEN_MAX: usize = 512 << 10;
 thread_local! {
     /// Whether the nodes created by this test thread serve their clients from a frontend thread.
     pub static ON_FRONTEND: Cell<bool> = const { Cell::new(false) };
+    /// The `h2::Config::internal_queued_bytes_max` of the nodes created by this test thread.
+    pub static INTERNAL_QUEUED_BYTES_MAX: Cell<usize> = const { Cell::new(h2::abuse::INTERNAL_QUEUED_BYTES_MAX) };
     /// Whether the nodes created by this test thread issue JWTs instead of simple tokens.
     pub static JWT: Cell<bool> = const { Cell::new(false) };
 }
@@ -155,7 +157,9 @@ impl Node {
         let mut config = replica::Config::new(7, 8, 9);
         change(&mut config);
         let mut replica = open::open(config.clone(), &mut disk, None, nonce, now).unwrap().replica;
-        let grpc = grpc::Config { http: h2::Config::default(), message_len_max: 2 << 20, route: lookup };
+        let internal_queued_bytes_max = INTERNAL_QUEUED_BYTES_MAX.get();
+        let http = h2::Config { internal_queued_bytes_max, ..h2::Config::default() };
+        let grpc = grpc::Config { http, message_len_max: 2 << 20, route: lookup };
         let new_dispatcher = || {
             Dispatcher::new(service::Config {
                 grpc,
