@@ -311,7 +311,7 @@ impl Response {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// A [`Probe`] with fixed values. The default describes a healthy member.

@@ -1,18 +1,25 @@
 //! Tests that the JSON gateway's requests and responses count against the memory limit for clients.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
+use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use engine::error::ApiError;
 use hyper::body::{Body, Frame};
+use hyper::rt::{Read, ReadBufCursor, Write};
 
 use super::node::Node;
 use super::{PUT, WINDOW, put};
 use crate::grpc::{Code, LocalCall, Metadata, Status};
+use crate::http::access::AccessPolicy;
+use crate::http::endpoints::{Port, Probe, Traffic, tests::FakeProbe};
 use crate::http::gateway::{self, GatewayResponse, Host};
+use crate::http::io::Rewind;
+use crate::http::serve::{HttpBackend, serve};
 use crate::service::LocalCaller;
 use crate::service::memory::BUFFERED_BYTES_MAX;
 
@@ -30,6 +37,57 @@ impl Host for Member {
 
     async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         work()
+    }
+}
+
+impl HttpBackend for Member {
+    type Host = Member;
+
+    async fn probe(&self, _: &str) -> Option<impl Probe> {
+        Some(FakeProbe::default())
+    }
+
+    async fn linearizable_read(&self) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    fn gateway_len_max(&self) -> Option<usize> {
+        Some(usize::MAX)
+    }
+
+    fn host(&self) -> Member {
+        self.clone()
+    }
+}
+
+/// The socket of an HTTP/1 client that has sent its request, and that reads only while `is_reading` is set.
+#[derive(Default)]
+struct Socket {
+    is_reading: Cell<bool>,
+    received: RefCell<String>,
+}
+
+impl Read for &Socket {
+    fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        Poll::Pending
+    }
+}
+
+impl Write for &Socket {
+    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if !self.is_reading.get() {
+            return Poll::Pending;
+        }
+        self.received.borrow_mut().push_str(std::str::from_utf8(bytes).unwrap());
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -163,4 +221,35 @@ fn stored_response_is_charged_until_it_is_taken_or_evicted() {
     let others = member.fill_memory();
     assert_eq!(stalled.take_stored(1).unwrap_err().code, Code::ResourceExhausted);
     member.assert_unaffected(others);
+}
+
+#[test]
+fn http1_response_stays_charged_until_its_client_has_read_it() {
+    let watch = r#"{"create_request":{"key":"a2V5","start_revision":1}}"#;
+    // "dnZ2" is the base64 encoding of "vvv".
+    let (value_len, port) = (3 * SHARE_BYTES, Port::Client(AccessPolicy::default(), Traffic::Both));
+    for (path, body) in [("kv/range", GET_KEY), ("watch", watch)] {
+        for is_memory_full in [false, true] {
+            let (member, socket) = (Member::with_value(value_len), Socket::default());
+            let request = format!(
+                "POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            let mut connection = pin!(serve(Rewind::new(request.into(), &socket), &port, &member, |_| ()));
+            let mut is_closed = || {
+                (0..20).any(|_| {
+                    member.0.borrow_mut().run_until_idle();
+                    connection.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
+                })
+            };
+            let charged = || member.0.borrow().dispatcher.memory.bytes;
+            assert!(!is_closed() && charged() > value_len, "{path}: {} bytes are charged", charged());
+            let others = if is_memory_full { member.fill_memory() } else { Vec::new() };
+            socket.is_reading.set(true);
+            assert_eq!(is_closed(), is_memory_full, "{path}");
+            let is_complete = socket.received.borrow().contains(r#"dnZ2"}"#);
+            assert_eq!(is_complete, !is_memory_full, "{path}");
+            assert!(charged() < others.len() * SHARE_BYTES + 100, "{path}: {} bytes are charged", charged());
+        }
+    }
 }
