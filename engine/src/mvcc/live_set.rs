@@ -71,7 +71,7 @@ impl LiveSet {
             if !budget.spend() {
                 return Ok(false);
             }
-            if let Some(seq) = view.history.seq_at(entry.seq, self.at.last)? {
+            if let Some(seq) = view.history.seq_at(key, entry.seq, self.at.last)? {
                 // Once one live key has been found, no further records need to be read for `any_live`.
                 if !self.any_live {
                     self.any_live = match seq == entry.seq {

@@ -224,7 +224,7 @@ impl<'a, R: ReadPages> View<'a, R> {
         if newest.seq <= at.last {
             return Ok(newest.is_live().then(|| KeyVersion::of_entry(key, newest)));
         }
-        let Some(record) = self.history.version_at(newest.seq, at.last)? else { return Ok(None) };
+        let Some(record) = self.history.version_at(key, newest.seq, at.last)? else { return Ok(None) };
         if record.is_tombstone() {
             return Ok(None);
         }

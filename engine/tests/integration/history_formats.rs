@@ -66,7 +66,7 @@ fn format_1_fixture_opens_with_its_records() {
     assert!(tombstone.is_tombstone() && tombstone.is_first() && tombstone.is_last());
     let first = history
         .records()
-        .version_at(Seq(3), history.records().last_seq_at(Revision(2)).unwrap())
+        .version_at(b"a", Seq(3), history.records().last_seq_at(Revision(2)).unwrap())
         .unwrap()
         .unwrap();
     let kv = first.fields();

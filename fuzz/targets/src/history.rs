@@ -84,7 +84,8 @@ fn open_edited_chunk(mut input: Input<'_>, repair: bool) {
     for seq in (1..=RECORDS).map(Seq) {
         let _ = history.records().record(seq).map(|record| record.map(|record| record.fields()));
         for last in (0..RECORDS).step_by(3).map(Seq) {
-            let _ = history.records().version_at(seq, last).map(|record| record.map(|record| record.seq()));
+            let found = history.records().version_at(&seq.0.to_be_bytes(), seq, last);
+            let _ = found.map(|record| record.map(|record| record.seq()));
         }
         let _ = history.records().last_seq_at(Revision(seq.0 as i64));
     }

@@ -36,6 +36,7 @@
 //!
 //! `docs/internals/formats/history.md` describes the design.
 
+mod bookmarks;
 pub mod buffer_pool;
 pub mod chunk;
 pub mod chunk_cache;

@@ -6,6 +6,7 @@
 //! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
 //! normal builds (see `raft::seeded`).
 
+use super::bookmarks::{Bookmarks, SearchId};
 use super::chunk::ActiveChunk;
 use super::cold::ColdRecords;
 use super::directory::{ChunkDirectory, ChunkInfo};
@@ -13,6 +14,10 @@ use super::record::Record;
 use crate::mvcc::CacheMiss;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
+
+/// The number of steps after which a search uses a bookmark even without a cache miss. A search that can
+/// follow jump pointers rarely takes this many.
+const STEPS_WITHOUT_BOOKMARK_MAX: usize = 64;
 
 /// One thread's read-only view of all records that have not been reclaimed.
 #[derive(Debug)]
@@ -22,6 +27,7 @@ pub struct Records {
     pub(super) last_seq: Seq,
     pub(super) last_main: Revision,
     pub(super) cold: ColdRecords,
+    pub(super) bookmarks: Bookmarks,
 }
 
 impl Default for Records {
@@ -33,6 +39,7 @@ impl Default for Records {
             last_seq: Seq(0),
             last_main: Revision::INITIAL,
             cold: ColdRecords::default(),
+            bookmarks: Bookmarks::default(),
         }
     }
 }
@@ -100,7 +107,7 @@ impl Records {
         Ok(table.last_at(revision).unwrap_or(Seq(slot.info.first_seq.0 - 1)))
     }
 
-    /// Returns the version of a key that was current when record `last` was written. `newest` is the key's
+    /// Returns the version of `key` that was current when record `last` was written. `newest` is the key's
     /// newest record.
     ///
     /// Returns `None` if the key had no record yet, or if that version was reclaimed. The result may be a
@@ -109,8 +116,8 @@ impl Records {
     /// # Errors
     ///
     /// Returns [`CacheMiss::Record`] if the version, or a record on the way to it, is not in memory.
-    pub fn version_at(&self, newest: Seq, last: Seq) -> Result<Option<Record<'_>>, CacheMiss> {
-        match self.seq_at(newest, last)? {
+    pub fn version_at(&self, key: &[u8], newest: Seq, last: Seq) -> Result<Option<Record<'_>>, CacheMiss> {
+        match self.seq_at(key, newest, last)? {
             Some(seq) => self.record(seq),
             None => Ok(None),
         }
@@ -125,18 +132,33 @@ impl Records {
     ///
     /// # Errors
     ///
-    /// Returns [`CacheMiss::Record`] if a record on the way is not in memory.
-    pub fn seq_at(&self, newest: Seq, last: Seq) -> Result<Option<Seq>, CacheMiss> {
-        let mut at = newest;
-        while at > last {
-            let Some(record) = self.record(at)? else { return Ok(None) };
-            at = match (record.jump(), record.prev()) {
-                (Some(jump), _) if jump > last || seeded::is(Bug::JumpOvershoots) => jump,
-                (_, Some(prev)) => prev,
-                (_, None) => return Ok(None),
-            };
+    /// Returns [`CacheMiss::Record`] if a record on the way is not in memory. The next call for the same key
+    /// and `last` continues at that record, even if the records before it have been evicted.
+    pub fn seq_at(&self, key: &[u8], newest: Seq, last: Seq) -> Result<Option<Seq>, CacheMiss> {
+        let mut at = Some(newest);
+        if self.walk(&mut at, last, STEPS_WITHOUT_BOOKMARK_MAX) == Ok(true) {
+            return Ok(at);
         }
-        Ok(Some(at))
+        let search = SearchId::new(key, last);
+        at = at.map(|at| self.bookmarks.get(search).map_or(at, |saved| saved.min(at)));
+        let result = self.walk(&mut at, last, usize::MAX);
+        // A finished search keeps its bookmark, because the caller may still miss the version itself.
+        // `Seq(0)` stands for the end of the chain.
+        self.bookmarks.save(search, at.unwrap_or(Seq(0)));
+        result.map(|_| at.filter(|at| *at != Seq(0)))
+    }
+
+    /// Moves `at` along a version chain until it is at or before `last`, or is `None` because the chain has
+    /// ended. Returns `false` if that needs more than `steps_max` steps.
+    fn walk(&self, at: &mut Option<Seq>, last: Seq, steps_max: usize) -> Result<bool, CacheMiss> {
+        for _ in 0..steps_max {
+            let Some(seq) = at.filter(|seq| *seq > last) else { return Ok(true) };
+            *at = self.record(seq)?.and_then(|record| match record.jump() {
+                Some(jump) if jump > last || seeded::is(Bug::JumpOvershoots) => Some(jump),
+                _ => record.prev(),
+            });
+        }
+        Ok(false)
     }
 
     /// Iterates over the descriptions of all finished chunks in ascending order.

@@ -93,14 +93,14 @@ fn check_versions(history: &mut History, files: &mut Files, seqs: &[Seq], step: 
         let last = read_with_loads(history, files, |h| h.records().last_seq_at(revision));
         assert_eq!(last, Seq(seq.0 + 1), "last record of revision {revision}");
         let found = read_with_loads(history, files, |h| {
-            h.records().version_at(newest, last).map(|r| r.map(|r| (r.seq(), r.main())))
+            h.records().version_at(b"key", newest, last).map(|r| r.map(|r| (r.seq(), r.main())))
         });
         assert_eq!(found, Some((seq, revision)));
     }
     assert_eq!(read_with_loads(history, files, |h| h.records().last_seq_at(Revision(1))), Seq(0));
     assert!(!read_with_loads(history, files, |h| h
         .records()
-        .version_at(newest, Seq(0))
+        .version_at(b"key", newest, Seq(0))
         .map(|r| r.is_some())));
 }
 
@@ -115,6 +115,40 @@ fn every_old_version_is_found_whether_resident_or_cold() {
     assert!(resident <= SMALL.resident_bytes, "{resident} bytes resident");
     assert!(files.0.len() >= 3, "the history spans several segments");
     check_versions(&mut history, &mut files, &seqs, 7);
+}
+
+/// The cache holds a single load here, and the key is written again before each attempt.
+#[test]
+fn search_for_an_old_version_finishes_when_the_chain_is_larger_than_the_cache() {
+    const VERSIONS: i64 = 100;
+    let (mut history, mut files) = (History::new(Config { resident_bytes: 0, ..SMALL }), Files::default());
+    let write = |history: &mut History, prev| {
+        let main = history.last_main().next();
+        // Version 2 gets no jump pointer, so the search has to visit every record.
+        let change = Change::Put { value: &[7; 8 << 10], created: main, version: 2, lease: LeaseId::NONE };
+        let seq = history.append(&NewRecord { main, sub: 0, prev, key: b"key", change });
+        history.end_transaction();
+        seq
+    };
+    let mut newest = (0..VERSIONS).fold(None, |prev, _| Some(write(&mut history, prev))).unwrap();
+    drive(&mut history, &mut files);
+    for (last, expected) in [(Seq(1), Some(Seq(1))), (Seq(5), Some(Seq(5))), (Seq(0), None)] {
+        let (mut loads, loads_max) = (0, 2 * newest.0);
+        let found = loop {
+            newest = write(&mut history, Some(newest));
+            let miss = match history.records().version_at(b"key", newest, last) {
+                Ok(found) => break found.map(|record| record.seq()),
+                Err(miss) => miss,
+            };
+            loads += 1;
+            assert!(loads <= loads_max, "the search for {last} makes no progress");
+            history.records.cold = cold::ColdRecords::default();
+            history.fetch(&miss);
+            drive(&mut history, &mut files);
+        };
+        assert_eq!(found, expected);
+        assert!(loads > 2, "the search for {last} needed only {loads} loads");
+    }
 }
 
 #[test]

@@ -136,7 +136,8 @@ pub fn is_record_needed<W: WritePages>(
     if record.is_tombstone() {
         return Ok(!mark::is_obsolete_tombstone(record.main(), watermark));
     }
-    let Some(newest) = index.get(record.fields().key)? else { return Ok(false) };
+    let key = record.fields().key;
+    let Some(newest) = index.get(key)? else { return Ok(false) };
     if newest.seq == record.seq() {
         return Ok(true);
     }
@@ -145,5 +146,5 @@ pub fn is_record_needed<W: WritePages>(
     }
     // Compare only sequence numbers. The version at the watermark is old, so reading it would probably be a
     // cache miss.
-    Ok(history.records().seq_at(newest.seq, watermark_last_seq)? == Some(record.seq()))
+    Ok(history.records().seq_at(key, newest.seq, watermark_last_seq)? == Some(record.seq()))
 }
