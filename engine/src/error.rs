@@ -105,6 +105,9 @@ api_errors! {
     Stopped, Unavailable, "etcdserver: server stopped";
     /// The member's data is damaged and is being replaced. etcd has no such error.
     Repairing, Unavailable, "etcdserver: member is repairing its data from its peers; use another member";
+    /// A write took effect, but its response needed too much memory. etcd has no such error.
+    ResponseDropped, ResourceExhausted,
+        "etcdserver: the request was applied, but its response is too large; read fewer keys in one request";
     /// The member is a learner, and learners do not serve this request.
     NotSupportedForLearner, FailedPrecondition, "etcdserver: rpc not supported for learner";
     /// The API version that the client sent is not valid UTF-8.

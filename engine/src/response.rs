@@ -161,3 +161,24 @@ pub enum OpResponse {
     /// The result of a nested transaction. On the wire, its header is present but empty.
     Txn(TxnResponse),
 }
+
+impl OpResponse {
+    /// Returns an estimate of the memory that the response holds until it is encoded, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        size_of::<OpResponse>()
+            + match self {
+                OpResponse::Range(RangeResponse { kvs: Kvs::List(list), .. }) => list.held_bytes(),
+                OpResponse::Range(RangeResponse { kvs: Kvs::Scan(lazy), .. }) => lazy.scan.held_bytes(),
+                OpResponse::Put(_) => 0,
+                OpResponse::DeleteRange(delete) => delete.prev.held_bytes(),
+                OpResponse::Txn(txn) => txn.ops.iter().map(OpResponse::held_bytes).sum(),
+            }
+    }
+}
+
+impl KvList {
+    /// Returns the heap memory that the list holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.seqs.capacity() * size_of::<Seq>()
+    }
+}

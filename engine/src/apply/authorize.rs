@@ -3,83 +3,79 @@
 //! Writes are authorized when they are applied, identically on every member, because a permission may have
 //! been revoked since the write was proposed. The service layer also uses [`Authorizer`] for reads.
 
+use std::collections::BTreeSet;
+
 use crate::auth::permission::Access;
 use crate::auth::{Auth, Principal};
 use crate::error::ApiError;
+use crate::lease::record;
 use crate::mvcc::CacheMiss;
+use crate::mvcc::index::table::Table;
+use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
-use crate::request::{AlarmAction, KeyRange, Op, Put, Txn, Write};
+use crate::request::{AlarmAction, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use crate::types::LeaseId;
 
 /// The result of a permission check. The outer error is a cache miss, and the inner error is a denial.
 type AuthzResult = Result<Result<(), ApiError>, CacheMiss>;
 
-/// Returns from the enclosing function if the given check was denied.
-macro_rules! allowed {
-    ($verdict:expr) => {
-        if let Err(error) = $verdict {
-            return Ok(Err(error));
+/// The resumable state of authorizing one write.
+///
+/// A write needs a fixed sequence of checks, each of a key range or of the keys attached to a lease. Every
+/// slice traverses the write from its beginning and skips the checks that have already passed.
+#[derive(Debug, Default)]
+pub struct AuthorizeTask {
+    /// The number of checks that have passed.
+    passed: usize,
+    /// The leases whose keys have passed. Many puts of a transaction may name the same lease.
+    passed_leases: BTreeSet<LeaseId>,
+    /// In the lease that is being checked, all keys before this one have passed.
+    next_lease_key: Vec<u8>,
+}
+
+impl AuthorizeTask {
+    /// Continues checking whether `principal` may perform `write`, until it is decided or `budget` is
+    /// exhausted. The result is the denial to return to the client, if any.
+    ///
+    /// Each key range and each visited lease key costs one unit. Every call must pass the same write and the
+    /// same state.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first; call again once it is loaded.
+    pub fn advance<R: ReadPages>(
+        &mut self,
+        auth: &Auth,
+        view: &View<'_, R>,
+        principal: Principal<'_>,
+        write: &Write<'_>,
+        budget: &mut Budget,
+    ) -> Result<Progress<Result<(), ApiError>>, CacheMiss> {
+        if !auth.enabled || principal == Principal::Member {
+            return Ok(Progress::Done(Ok(())));
         }
-    };
-}
-
-/// Checks whether `principal` may perform `write` on the state in `view`.
-///
-/// Each lease key that the check visits costs one unit of `budget`. The check always runs to completion, even
-/// if that exhausts the budget.
-///
-/// # Errors
-///
-/// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the client.
-pub fn check<R: ReadPages>(
-    auth: &Auth,
-    view: &View<'_, R>,
-    principal: Principal<'_>,
-    write: &Write<'_>,
-    budget: &mut Budget,
-) -> AuthzResult {
-    if !auth.enabled || principal == Principal::Member {
-        return Ok(Ok(()));
+        match (Traversal { auth, view, principal, task: self, visited: 0, budget }).check_write(write) {
+            Ok(()) => Ok(Progress::Done(Ok(()))),
+            Err(Stop::Denied(error)) => Ok(Progress::Done(Err(error))),
+            Err(Stop::Missed(miss)) => Err(miss),
+            Err(Stop::OutOfBudget) => Ok(Progress::More),
+        }
     }
-    let mut authorizer = Authorizer::new(auth, view, principal);
-    let result = authorizer.check_write(write);
-    budget.pay(authorizer.lease_keys_visited);
-    result
 }
 
-/// Checks the permissions of one principal for requests that involve several keys or a lease.
+/// Checks the permissions of one principal, in one step, for requests that are not written to the log.
 pub struct Authorizer<'a, 'v, R> {
     auth: &'a Auth,
     view: &'a View<'v, R>,
     principal: Principal<'a>,
-    /// The number of lease keys visited so far. A lease can have many, so they are charged to the budget.
-    lease_keys_visited: u32,
 }
 
 impl<'a, 'v, R: ReadPages> Authorizer<'a, 'v, R> {
     /// Creates an authorizer for `principal`. The keys attached to leases are looked up in `view`.
     pub fn new(auth: &'a Auth, view: &'a View<'v, R>, principal: Principal<'a>) -> Self {
-        Authorizer { auth, view, principal, lease_keys_visited: 0 }
-    }
-
-    fn check_write(&mut self, write: &Write<'_>) -> AuthzResult {
-        match write {
-            Write::Put(put) => self.check_put(put),
-            Write::DeleteRange(delete) => Ok(self.check_delete(delete.keys, delete.prev_kv)),
-            Write::Txn(txn) => self.check_txn(txn),
-            Write::Alarm(alarm) if alarm.action == AlarmAction::Get => {
-                Ok(self.auth.check_authenticated(self.principal))
-            }
-            Write::Compact(_) | Write::Alarm(_) | Write::LeaseCheckpoint(_) => {
-                Ok(self.auth.check_admin(self.principal))
-            }
-            Write::LeaseGrant(_) => Ok(self.auth.check_authenticated(self.principal)),
-            Write::LeaseRevoke(id) => self.check_lease_keys(Access::Write, *id),
-            // `Auth::execute` does its own permission checks.
-            Write::Auth(_) => Ok(Ok(())),
-        }
+        Authorizer { auth, view, principal }
     }
 
     /// Checks a transaction, which may be read-only. All compares and both branches must be permitted,
@@ -89,55 +85,161 @@ impl<'a, 'v, R: ReadPages> Authorizer<'a, 'v, R> {
     ///
     /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
     /// client.
-    pub fn check_txn(&mut self, txn: &Txn<'_>) -> AuthzResult {
-        for compare in &txn.compare {
-            allowed!(self.auth.check(self.principal, Access::Read, compare.keys));
-        }
-        for op in txn.success.iter().chain(&txn.failure) {
-            allowed!(match op {
-                Op::Unset => Ok(()),
-                Op::Range(range) => self.auth.check(self.principal, Access::Read, range.keys),
-                Op::Put(put) => self.check_put(put)?,
-                Op::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
-                Op::Txn(nested) => self.check_txn(nested)?,
-            });
-        }
-        Ok(Ok(()))
+    pub fn check_txn(&self, txn: &Txn<'_>) -> AuthzResult {
+        self.run(|traversal| traversal.check_txn(txn))
     }
 
-    fn check_put(&mut self, put: &Put<'_>) -> AuthzResult {
-        let keys = KeyRange::new(put.key, &[]);
-        allowed!(self.auth.check(self.principal, Access::Write, keys));
-        if put.lease != LeaseId::NONE {
-            // Attaching a key to a lease requires write access to all of the lease's keys, as revoking it
-            // does.
-            allowed!(self.check_lease_keys(Access::Write, put.lease)?);
-        }
-        Ok(if put.prev_kv { self.auth.check(self.principal, Access::Read, keys) } else { Ok(()) })
-    }
-
-    fn check_delete(&self, keys: KeyRange<'_>, prev_kv: bool) -> Result<(), ApiError> {
-        self.auth.check(self.principal, Access::Write, keys)?;
-        if prev_kv { self.auth.check(self.principal, Access::Read, keys) } else { Ok(()) }
-    }
-
-    /// Checks that the principal has `access` to every key attached to lease `id`.
+    /// Checks that the principal has `access` to every key attached to lease `id`. This visits at most one
+    /// key for each of the principal's permissions, and one that is denied.
     ///
     /// # Errors
     ///
     /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
     /// client.
-    pub fn check_lease_keys(&mut self, access: Access, id: LeaseId) -> AuthzResult {
-        allowed!(self.auth.check_authenticated(self.principal));
-        if !self.auth.enabled || self.auth.is_root(self.principal) {
-            return Ok(Ok(()));
-        }
-        let mut result = Ok(());
-        self.view.lease_keys(id, None, |key| {
-            self.lease_keys_visited += 1;
-            result = self.auth.check(self.principal, access, KeyRange::new(key, &[]));
-            result.is_ok()
-        })?;
-        Ok(result)
+    pub fn check_lease_keys(&self, access: Access, id: LeaseId) -> AuthzResult {
+        self.run(|traversal| traversal.check_lease_keys(access, id))
     }
+
+    fn run(&self, check: impl Fn(&mut Traversal<'_, 'v, R>) -> Result<(), Stop>) -> AuthzResult {
+        let (auth, view, principal) = (self.auth, self.view, self.principal);
+        let task = &mut AuthorizeTask::default();
+        loop {
+            let budget = &mut Budget(u32::MAX);
+            match check(&mut Traversal { auth, view, principal, task, visited: 0, budget }) {
+                Ok(()) => return Ok(Ok(())),
+                Err(Stop::Denied(error)) => return Ok(Err(error)),
+                Err(Stop::Missed(miss)) => return Err(miss),
+                Err(Stop::OutOfBudget) => {}
+            }
+        }
+    }
+}
+
+/// The reason why a traversal ended before all checks had passed.
+enum Stop {
+    Denied(ApiError),
+    Missed(CacheMiss),
+    OutOfBudget,
+}
+
+/// One traversal of a request from its beginning.
+struct Traversal<'a, 'v, R> {
+    auth: &'a Auth,
+    view: &'a View<'v, R>,
+    principal: Principal<'a>,
+    task: &'a mut AuthorizeTask,
+    /// The number of checks that this traversal has reached.
+    visited: usize,
+    budget: &'a mut Budget,
+}
+
+impl<R: ReadPages> Traversal<'_, '_, R> {
+    fn check_write(&mut self, write: &Write<'_>) -> Result<(), Stop> {
+        match write {
+            Write::Put(put) => self.check_put(put),
+            Write::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
+            Write::Txn(txn) => self.check_txn(txn),
+            Write::Alarm(alarm) if alarm.action == AlarmAction::Get => self.check_authenticated(),
+            Write::Compact(_) | Write::Alarm(_) | Write::LeaseCheckpoint(_) => {
+                self.auth.check_admin(self.principal).map_err(Stop::Denied)
+            }
+            Write::LeaseGrant(_) => self.check_authenticated(),
+            Write::LeaseRevoke(id) => self.check_lease_keys(Access::Write, *id),
+            // `Auth::execute` does its own permission checks.
+            Write::Auth(_) => Ok(()),
+        }
+    }
+
+    fn check_authenticated(&self) -> Result<(), Stop> {
+        self.auth.check_authenticated(self.principal).map_err(Stop::Denied)
+    }
+
+    fn check_txn(&mut self, txn: &Txn<'_>) -> Result<(), Stop> {
+        for compare in &txn.compare {
+            self.check_keys(Access::Read, compare.keys)?;
+        }
+        txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
+            Op::Unset => Ok(()),
+            Op::Range(range) => self.check_keys(Access::Read, range.keys),
+            Op::Put(put) => self.check_put(put),
+            Op::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
+            Op::Txn(nested) => self.check_txn(nested),
+        })
+    }
+
+    fn check_put(&mut self, put: &Put<'_>) -> Result<(), Stop> {
+        let keys = KeyRange::new(put.key, &[]);
+        self.check_keys(Access::Write, keys)?;
+        if put.lease != LeaseId::NONE {
+            // Attaching a key to a lease requires write access to all of the lease's keys, as revoking it
+            // does.
+            self.check_lease_keys(Access::Write, put.lease)?;
+        }
+        if put.prev_kv { self.check_keys(Access::Read, keys) } else { Ok(()) }
+    }
+
+    fn check_delete(&mut self, keys: KeyRange<'_>, prev_kv: bool) -> Result<(), Stop> {
+        self.check_keys(Access::Write, keys)?;
+        if prev_kv { self.check_keys(Access::Read, keys) } else { Ok(()) }
+    }
+
+    fn check_keys(&mut self, access: Access, keys: KeyRange<'_>) -> Result<(), Stop> {
+        self.visited += 1;
+        if self.visited > self.task.passed {
+            self.spend()?;
+            self.auth.check(self.principal, access, keys).map_err(Stop::Denied)?;
+            self.task.passed = self.visited;
+        }
+        Ok(())
+    }
+
+    /// Checks the keys attached to a lease. Within one request, `access` is the same for all leases.
+    ///
+    /// The permission that covers one key also covers all later keys up to the end of its range, so those are
+    /// skipped. The work therefore depends on the number of permissions, and not on the size of the lease.
+    fn check_lease_keys(&mut self, access: Access, id: LeaseId) -> Result<(), Stop> {
+        self.check_authenticated()?;
+        if self.auth.is_root(self.principal) || self.task.passed_leases.contains(&id) {
+            return Ok(());
+        }
+        loop {
+            self.spend()?;
+            let next = first_lease_key(self.view, id, &self.task.next_lease_key).map_err(Stop::Missed)?;
+            let Some(key) = next else { break };
+            self.budget.charge(key.len());
+            self.auth.check(self.principal, access, KeyRange::new(&key, &[])).map_err(Stop::Denied)?;
+            self.task.next_lease_key = match self.auth.granted_end(self.principal, access, &key) {
+                RangeEnd::Single => [&key[..], &[0]].concat(),
+                RangeEnd::Before(bound) => bound.to_vec(),
+                RangeEnd::Unbounded => break,
+            };
+        }
+        self.task.next_lease_key.clear();
+        self.task.passed_leases.insert(id);
+        Ok(())
+    }
+
+    fn spend(&mut self) -> Result<(), Stop> {
+        if self.budget.spend() { Ok(()) } else { Err(Stop::OutOfBudget) }
+    }
+}
+
+/// Returns the first key attached to lease `id` that is not less than `from`.
+fn first_lease_key<R: ReadPages>(
+    view: &View<'_, R>,
+    id: LeaseId,
+    from: &[u8],
+) -> Result<Option<Vec<u8>>, CacheMiss> {
+    let from = Some(from).filter(|from| !from.is_empty());
+    if let Some(from) = from
+        && view.index.row(Table::LeaseKeys, &record::attachment_row(id, from))?.is_some()
+    {
+        return Ok(Some(from.to_vec()));
+    }
+    let mut first = None;
+    view.lease_keys(id, from, |key| {
+        first = Some(key.to_vec());
+        false
+    })?;
+    Ok(first)
 }

@@ -8,6 +8,10 @@
 //! version of the store is not published in between, so neither readers nor later commands see a partly
 //! applied command.
 //!
+//! The response of a transaction or a delete can be much larger than its command. Its memory is limited
+//! ([`ApplyTask::limit_response`]), and the limit may differ between members. It decides only whether the
+//! response is built, and never changes what the command does to the store.
+//!
 //! Checks run in the order of etcd's `apply` package: alarms, then permissions ([`authorize`]), then the
 //! errors of the operation itself. [`txn`] evaluates and checks transactions, and [`op`] executes single
 //! operations. Two submodules serve requests outside the log: [`read_txn`] executes read-only transactions,
@@ -35,9 +39,10 @@ use crate::pager::page::WritePages;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
 use crate::response::{OpResponse, Response};
 use crate::types::{LeaseId, Revision};
+use authorize::AuthorizeTask;
 use lease::RevokeTask;
 use op::OpTask;
-use txn::{BranchChoice, CompareTask};
+use txn::{BranchChoice, CheckTask, CompareTask};
 
 /// The outcome of a write: its response, or the error to return to the client.
 pub type ApplyResult = Result<Response, ApiError>;
@@ -51,14 +56,23 @@ pub struct ApplyTask {
     /// Whether the alarm and permission checks have passed. They run only once, because alarms and
     /// permissions cannot change before this command completes.
     is_allowed: bool,
+    authorization: AuthorizeTask,
     /// The transaction's compares that have been evaluated so far.
     compares: CompareTask,
     /// The branches that the transaction takes, known once all compares have been evaluated.
     choice: Option<BranchChoice>,
+    /// The checks of the transaction's chosen operations.
+    checks: CheckTask,
+    /// The number of the transaction's operations that are complete.
+    completed_ops: usize,
     /// The operation in progress, if one has started.
     op_task: Option<OpTask>,
     /// The responses of the transaction's completed operations, in execution order.
     responses: Vec<OpResponse>,
+    /// The memory that `responses` holds, in bytes.
+    response_bytes: usize,
+    /// The memory at which the response is dropped, in bytes. It is zero once the response has been dropped.
+    response_bytes_max: usize,
     /// The lease revocation in progress, if one has started.
     revoke_task: Option<RevokeTask>,
 }
@@ -77,10 +91,15 @@ impl ApplyTask {
             entry,
             id,
             is_allowed: false,
+            authorization: AuthorizeTask::default(),
             compares,
             choice: None,
+            checks: CheckTask::default(),
+            completed_ops: 0,
             op_task: None,
             responses,
+            response_bytes: 0,
+            response_bytes_max: usize::MAX,
             revoke_task: None,
         })
     }
@@ -88,6 +107,30 @@ impl ApplyTask {
     /// Returns the request ID of the command.
     pub fn id(&self) -> RequestId {
         self.id
+    }
+
+    /// Lowers the limit on the memory that the response of a transaction or a delete may hold, in bytes.
+    ///
+    /// The limit is checked before each operation and each slice. Once it is reached, the response is dropped
+    /// and the remaining reads are skipped. All writes still take effect, and the result is
+    /// [`ApiError::ResponseDropped`]. With a limit of zero, no response is built at all.
+    pub fn limit_response(&mut self, bytes_max: usize) {
+        self.response_bytes_max = self.response_bytes_max.min(bytes_max);
+    }
+
+    /// Returns an estimate of the memory that the task holds for its response, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.response_bytes + self.op_task.as_ref().map_or(0, OpTask::held_bytes)
+    }
+
+    /// Drops the response if it has reached its limit, now or earlier. Returns whether it is dropped.
+    fn enforce_response_limit(&mut self) -> bool {
+        let is_dropped = self.held_bytes() >= self.response_bytes_max;
+        if is_dropped {
+            (self.responses, self.response_bytes, self.response_bytes_max) = (Vec::new(), 0, 0);
+            self.op_task.iter_mut().for_each(OpTask::drop_response);
+        }
+        is_dropped
     }
 
     /// Continues until the command is fully applied or `budget` is exhausted.
@@ -111,11 +154,11 @@ impl ApplyTask {
             if let Some(error) = check_alarms(store, &write) {
                 return Ok(Progress::Done(Err(error)));
             }
-            if let Err(error) = authorize::check(store.auth(), &store.building(), principal, &write, budget)?
-            {
-                return Ok(Progress::Done(Err(error)));
+            match self.authorization.advance(store.auth(), &store.building(), principal, &write, budget)? {
+                Progress::Done(Ok(())) => self.is_allowed = true,
+                Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
+                Progress::More => return Ok(Progress::More),
             }
-            self.is_allowed = true;
         }
         match write {
             Write::Compact(compact) => Ok(Progress::Done(apply_compact(store, compact))),
@@ -167,11 +210,15 @@ impl ApplyTask {
             }
             self.op_task = Some(OpTask::new(store, &op)?);
         }
+        let is_dropped = matches!(op, Op::DeleteRange(_)) && self.enforce_response_limit();
         let op_task = self.op_task.as_mut().expect("the operation was started above");
         let Progress::Done(response) = op_task.advance(store, budget, &op)? else {
             return Ok(Progress::More);
         };
         store.end_transaction();
+        if is_dropped {
+            return Ok(Progress::Done(Err(ApiError::ResponseDropped)));
+        }
         Ok(Progress::Done(Ok(match response {
             OpResponse::Put(put) => Response::Put(put),
             OpResponse::DeleteRange(delete) => Response::DeleteRange(delete),
@@ -190,28 +237,60 @@ impl ApplyTask {
             let view = store.building();
             let progress = self.compares.advance(&view, view.now()?, txn, budget)?;
             let Progress::Done(choice) = progress else { return Ok(Progress::More) };
-            if let Err(error) = txn::check(&view, txn, &choice)? {
-                return Ok(Progress::Done(Err(error)));
-            }
             self.choice = Some(choice);
         }
-        let choice = self.choice.as_ref().expect("the branch was chosen above");
-        let ops = txn::chosen_ops(txn, choice);
-        while let Some(op) = ops.get(self.responses.len()) {
-            if self.op_task.is_none() {
-                self.op_task = Some(OpTask::new(store, op)?);
-            }
-            let op_task = self.op_task.as_mut().expect("the operation was started above");
-            let Progress::Done(response) = op_task.advance(store, budget, op)? else {
+        let ops = txn::chosen_ops(txn, self.choice.as_ref().expect("the branch was chosen above"));
+        // Once all checks have passed, this call returns without reading the store, which may have changed.
+        match self.checks.advance(&store.building(), &ops, budget)? {
+            Progress::Done(Ok(())) => {}
+            Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
+            Progress::More => return Ok(Progress::More),
+        }
+        while let Some(op) = ops.get(self.completed_ops) {
+            if !self.advance_txn_op(store, budget, op)? {
                 return Ok(Progress::More);
-            };
+            }
             self.op_task = None;
-            self.responses.push(response);
+            self.completed_ops += 1;
         }
         let revision = store.visible_revision();
         store.end_transaction();
+        if self.enforce_response_limit() {
+            return Ok(Progress::Done(Err(ApiError::ResponseDropped)));
+        }
+        let choice = self.choice.as_ref().expect("the branch was chosen above");
         let responses = std::mem::take(&mut self.responses);
         Ok(Progress::Done(Ok(Response::Txn(txn::assemble(txn, choice, responses, revision)))))
+    }
+
+    /// Continues one operation of a transaction. Returns true once it is complete.
+    fn advance_txn_op<W: WritePages>(
+        &mut self,
+        store: &mut Store<W>,
+        budget: &mut Budget,
+        op: &Op<'_>,
+    ) -> Result<bool, CacheMiss> {
+        if matches!(op, Op::Range(_)) && self.enforce_response_limit() {
+            return Ok(true);
+        }
+        if self.op_task.is_none() {
+            // Starting a range counts its keys, even if it then finds none to visit.
+            if matches!(op, Op::Range(_)) && budget.0 == 0 {
+                return Ok(false);
+            }
+            self.op_task = Some(OpTask::new(store, op)?);
+        }
+        let is_dropped = self.enforce_response_limit();
+        let op_task = self.op_task.as_mut().expect("the operation was started above");
+        let Progress::Done(response) = op_task.advance(store, budget, op)? else { return Ok(false) };
+        if matches!(op_task, OpTask::Range(_)) {
+            budget.pay(1);
+        }
+        if !is_dropped {
+            self.response_bytes += response.held_bytes();
+            self.responses.push(response);
+        }
+        Ok(true)
     }
 }
 

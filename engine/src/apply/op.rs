@@ -39,6 +39,8 @@ pub struct DeleteTask {
     exhausted: bool,
     deleted: i64,
     prev: KvList,
+    /// Whether the response has been dropped, so that `prev` stays empty.
+    is_response_dropped: bool,
 }
 
 impl OpTask {
@@ -60,6 +62,22 @@ impl OpTask {
             Op::DeleteRange(delete) if delete.keys.end != RangeEnd::Single => OpTask::Delete(Box::default()),
             _ => OpTask::SingleKey,
         })
+    }
+
+    /// Returns an estimate of the memory that the operation holds for its response, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        match self {
+            OpTask::Range(task) => task.held_bytes(),
+            OpTask::SingleKey => 0,
+            OpTask::Delete(task) => task.prev.held_bytes(),
+        }
+    }
+
+    /// Frees the previous versions that a delete has listed, and lists no more. The delete itself continues.
+    pub fn drop_response(&mut self) {
+        if let OpTask::Delete(task) = self {
+            (task.prev, task.is_response_dropped) = (KvList::default(), true);
+        }
     }
 
     /// Continues the operation until it completes or `budget` is exhausted.
@@ -140,7 +158,7 @@ impl DeleteTask {
                 }
                 store.delete(key, entry)?;
                 self.deleted += 1;
-                if delete.prev_kv {
+                if delete.prev_kv && !self.is_response_dropped {
                     self.prev.push(entry.seq, entry.wire_len);
                 }
                 self.batch.pop_front();

@@ -6,7 +6,7 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
-use super::txn::{self, CompareTask};
+use super::txn::{self, CheckTask, CompareTask};
 use crate::auth::Principal;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
@@ -46,7 +46,7 @@ pub struct ReadTxn {
 enum Stage {
     /// The compares are being evaluated. The transaction is kept as an encoded command, because the buffer
     /// that the request borrowed from does not outlive the first call.
-    Comparing(Vec<u8>, CompareTask),
+    Comparing(Vec<u8>, CompareTask, CheckTask),
     /// The ranges of the chosen branch are being read.
     Reading {
         succeeded: bool,
@@ -73,13 +73,25 @@ impl ReadTxn {
         let pinned = revisions.fold(start_state.revision, Revision::min);
         let mut command = Vec::new();
         command::encode(&mut command, RequestId(0), Principal::Anonymous, &Write::Txn(txn.clone()));
-        ReadTxn { start_state, pinned, stage: Stage::Comparing(command, CompareTask::default()) }
+        let stage = Stage::Comparing(command, CompareTask::default(), CheckTask::default());
+        ReadTxn { start_state, pinned, stage }
     }
 
     /// Returns the oldest revision that the transaction may read. Reclaim must keep it readable until the
     /// transaction is done.
     pub fn pinned(&self) -> Revision {
         self.pinned
+    }
+
+    /// Returns an estimate of the heap memory that the transaction holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        match &self.stage {
+            Stage::Comparing(command, ..) => command.capacity(),
+            Stage::Reading { tasks, responses, .. } => {
+                let pending: usize = tasks.iter().map(RangeTask::held_bytes).sum();
+                pending + responses.iter().map(OpResponse::held_bytes).sum::<usize>()
+            }
+        }
     }
 
     /// Continues until all ranges have been read or `budget` is exhausted.
@@ -94,8 +106,8 @@ impl ReadTxn {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<Progress<Result<TxnResponse, ApiError>>, CacheMiss> {
-        if let Stage::Comparing(command, compares) = &mut self.stage {
-            match choose_branch(view, self.start_state, command, compares, budget)? {
+        if let Stage::Comparing(command, compares, checks) = &mut self.stage {
+            match choose_branch(view, self.start_state, command, compares, checks, budget)? {
                 Progress::Done(Ok(reading)) => self.stage = reading,
                 Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
                 Progress::More => return Ok(Progress::More),
@@ -122,6 +134,7 @@ fn choose_branch<R: ReadPages>(
     start_state: StoreState,
     command: &[u8],
     compares: &mut CompareTask,
+    checks: &mut CheckTask,
     budget: &mut Budget,
 ) -> Result<Progress<Result<Stage, ApiError>>, CacheMiss> {
     let Ok(Write::Txn(txn)) = command::decode(command).map(|command| command.write) else {
@@ -131,11 +144,14 @@ fn choose_branch<R: ReadPages>(
     let Progress::Done(choice) = progress else { return Ok(Progress::More) };
     // Check the requested revisions against the state at the start of the transaction as well.
     let start_view = View { revision: start_state.revision, compacted: start_state.compacted, ..*view };
-    if let Err(error) = txn::check(&start_view, &txn, &choice)? {
-        return Ok(Progress::Done(Err(error)));
+    let ops = txn::chosen_ops(&txn, &choice);
+    match checks.advance(&start_view, &ops, budget)? {
+        Progress::Done(Ok(())) => {}
+        Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
+        Progress::More => return Ok(Progress::More),
     }
     let mut tasks = Vec::new();
-    for op in txn::chosen_ops(&txn, &choice).into_iter().rev() {
+    for op in ops.into_iter().rev() {
         let Op::Range(range) = op else { unreachable!("{op:?} in a read-only transaction") };
         match RangeTask::with_state(view, start_state, range)? {
             Ok(task) => tasks.push(task),

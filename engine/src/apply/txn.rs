@@ -2,8 +2,8 @@
 //!
 //! All compares, including those of nested transactions, see the state before the outermost transaction, as
 //! in etcd's `server/etcdserver/txn`. The *path*, meaning the branch taken at every nesting level, is
-//! therefore known before anything is written. [`check`] then verifies every operation on the path. If it
-//! passes, execution cannot fail, so a transaction never has to be rolled back.
+//! therefore known before anything is written. [`CheckTask`] then verifies every operation on the path. If
+//! it passes, execution cannot fail, so a transaction never has to be rolled back.
 
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
@@ -11,9 +11,10 @@ use crate::mvcc::range::Progress;
 use crate::mvcc::scan::{Budget, KeyScan};
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
-use crate::request::{Compare, CompareResult, CompareTarget, Filter, KeyRange, Op, Put, RangeEnd, Txn};
+use crate::request::{Compare, CompareResult, CompareTarget, Filter, Op, Put, RangeEnd, Txn};
 use crate::response::{OpResponse, TxnResponse};
 use crate::types::{LeaseId, Revision};
+use crate::validate::overlap::DeleteSet;
 
 /// The branch taken by a transaction and by each transaction nested in that branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,37 +175,72 @@ fn evaluate_key<R: ReadPages>(
     })
 }
 
-/// Checks that every operation on the chosen path can be executed.
+/// The resumable state of checking that every operation on the chosen path can be executed.
 ///
 /// Operations are checked in execution order against the state before the transaction. A put that keeps part
 /// of the current version also needs that version to still exist when the put runs.
-///
-/// # Errors
-///
-/// The outer error is a [`CacheMiss`] on the index. The inner error is the first failure, to be returned to
-/// the client: a missing key or lease, or a compacted or future revision.
-pub fn check<R: ReadPages>(
-    view: &View<'_, R>,
-    txn: &Txn<'_>,
-    choice: &BranchChoice,
-) -> Result<Result<(), ApiError>, CacheMiss> {
-    let mut deleted: Vec<KeyRange<'_>> = Vec::new();
-    for op in chosen_ops(txn, choice) {
-        match op {
-            Op::DeleteRange(delete) => deleted.push(delete.keys),
-            Op::Put(put)
-                if keeps_value_or_lease(put) && deleted.iter().any(|keys| keys.contains(put.key)) =>
-            {
-                return Ok(Err(ApiError::KeyNotFound));
+#[derive(Debug, Default)]
+pub struct CheckTask {
+    /// The number of operations that have passed.
+    passed: usize,
+    /// The result of [`first_put_of_deleted_key`], which is computed in the first slice.
+    put_of_deleted_key: Option<Option<usize>>,
+}
+
+impl CheckTask {
+    /// Continues until all of `ops` are checked or `budget` is exhausted. Each operation costs one unit.
+    ///
+    /// Every call must pass the same [`chosen_ops`]. The result is the first failure, to be returned to the
+    /// client: a missing key or lease, or a compacted or future revision.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first; call again once it is loaded.
+    pub fn advance<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        ops: &[&Op<'_>],
+        budget: &mut Budget,
+    ) -> Result<Progress<Result<(), ApiError>>, CacheMiss> {
+        let put_of_deleted_key =
+            *self.put_of_deleted_key.get_or_insert_with(|| first_put_of_deleted_key(ops));
+        while let Some(op) = ops.get(self.passed) {
+            if !budget.spend() {
+                return Ok(Progress::More);
             }
-            _ => {}
+            if put_of_deleted_key == Some(self.passed) {
+                return Ok(Progress::Done(Err(ApiError::KeyNotFound)));
+            }
+            if let Err(error) = check_op(view, op)? {
+                return Ok(Progress::Done(Err(error)));
+            }
+            self.passed += 1;
         }
-        let checked = check_op(view, op)?;
-        if checked.is_err() {
-            return Ok(checked);
-        }
+        Ok(Progress::Done(Ok(())))
     }
-    Ok(Ok(()))
+}
+
+/// Returns the position of the first put that keeps part of a version which an earlier operation deletes.
+/// This takes O(n log n) time for n operations, and does not read the store.
+fn first_put_of_deleted_key(ops: &[&Op<'_>]) -> Option<usize> {
+    let last = ops.iter().rposition(|op| matches!(op, Op::Put(put) if keeps_value_or_lease(put)))?;
+    let mut deleted = DeleteSet::default();
+    // The lowest first key of the deletes that have no end.
+    let mut deleted_from: Option<&[u8]> = None;
+    ops[..=last].iter().position(|op| match op {
+        Op::DeleteRange(delete) => {
+            let keys = delete.keys;
+            if keys.end == RangeEnd::Unbounded && deleted_from.is_none_or(|from| keys.key < from) {
+                deleted_from = Some(keys.key);
+            }
+            deleted.add(keys);
+            false
+        }
+        Op::Put(put) if keeps_value_or_lease(put) => {
+            deleted.covers(put.key) || deleted_from.is_some_and(|from| from <= put.key)
+        }
+        _ => false,
+    })
 }
 
 fn keeps_value_or_lease(put: &Put<'_>) -> bool {

@@ -22,7 +22,7 @@ pub mod tokens;
 use std::collections::BTreeMap;
 
 use crate::error::ApiError;
-use crate::request::KeyRange;
+use crate::request::{KeyRange, RangeEnd};
 use permission::{Access, Permission};
 
 pub use change::{AuthResponse, InvalidatedTokens};
@@ -152,13 +152,31 @@ impl Auth {
         if user.has_role(ROOT) {
             return Ok(());
         }
-        let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        let granted =
-            roles.flat_map(|role| &role.permissions).filter(|granted| granted.access.covers(access));
-        match permission::ranges_cover(granted.map(Permission::keys), keys) {
+        match permission::ranges_cover(self.granted_ranges(user, access), keys) {
             true => Ok(()),
             false => Err(ApiError::PermissionDenied),
         }
+    }
+
+    /// Returns the end of the furthest-reaching range that contains `key` and on which a role of `principal`
+    /// grants `access`. Returns [`RangeEnd::Single`] if no permission extends past `key`.
+    pub fn granted_end(&self, principal: Principal<'_>, access: Access, key: &[u8]) -> RangeEnd<'_> {
+        let Principal::User(name, _) = principal else { return RangeEnd::Single };
+        let Some(user) = self.users.get(name.as_bytes()) else { return RangeEnd::Single };
+        let ends = self.granted_ranges(user, access).filter(|keys| keys.contains(key)).map(|keys| keys.end);
+        let furthest = ends.max_by_key(|end| match *end {
+            RangeEnd::Single => (false, None),
+            RangeEnd::Before(bound) => (false, Some(bound)),
+            RangeEnd::Unbounded => (true, None),
+        });
+        furthest.unwrap_or(RangeEnd::Single)
+    }
+
+    /// Iterates over the key ranges on which the roles of `user` grant `access`.
+    fn granted_ranges<'a>(&'a self, user: &'a User, access: Access) -> impl Iterator<Item = KeyRange<'a>> {
+        let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
+        let permissions = roles.flat_map(|role| &role.permissions);
+        permissions.filter(move |granted| granted.access.covers(access)).map(Permission::keys)
     }
 
     /// Returns whether `principal` has all permissions, so that per-key checks can be skipped. This is true

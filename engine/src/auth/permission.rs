@@ -54,7 +54,7 @@ impl Permission {
 /// Returns whether the union of the `granted` ranges contains every key in `requested`.
 pub fn ranges_cover<'a>(mut granted: impl Iterator<Item = KeyRange<'a>>, requested: KeyRange<'_>) -> bool {
     if requested.end == RangeEnd::Single {
-        // Avoid allocating and sorting here: this runs once per key for a lease, which may have thousands.
+        // Avoid allocating and sorting here: this runs for every put and get.
         return granted.any(|keys| keys.contains(requested.key));
     }
     let mut granted: Vec<(&[u8], ExclusiveEnd)> =

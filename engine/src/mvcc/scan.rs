@@ -87,6 +87,12 @@ impl KeyScan {
         self.keys.as_range()
     }
 
+    /// Returns the memory that the scan holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        let after = self.after.as_ref().map_or(0, Vec::capacity);
+        size_of::<KeyScan>() + self.keys.key.capacity() + self.keys.range_end.capacity() + after
+    }
+
     /// Calls `each` for the next existing keys.
     ///
     /// `each` receives the key's version, whether it passes the filter, and the budget, to which it should

@@ -17,6 +17,10 @@ use crate::types::Seq;
 /// The budget charged for inserting one record, in keys scanned.
 const INSERT_COST: u32 = 8;
 
+/// The memory that one record takes in the ordered map, in bytes. The nodes of the map are only half full if
+/// the records arrive in order.
+const RECORD_BYTES: usize = 2 * size_of::<(Rank, (Seq, u64))>();
+
 /// The value that a record is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SortKey {
@@ -36,6 +40,17 @@ enum Rank {
     Descending(Reverse<SortKey>, u64),
 }
 
+impl Rank {
+    /// Returns the memory that a record of this rank takes in the ordered map, in bytes.
+    fn held_bytes(&self) -> usize {
+        let (Rank::Ascending(key, _) | Rank::Descending(Reverse(key), _)) = self;
+        match key {
+            SortKey::Number(_) => RECORD_BYTES,
+            SortKey::Value(value) => RECORD_BYTES + value.capacity(),
+        }
+    }
+}
+
 /// The records found so far in sorted order, each with its encoded length in the response.
 #[derive(Debug)]
 pub struct Sorter {
@@ -44,12 +59,19 @@ pub struct Sorter {
     limit: u64,
     records: BTreeMap<Rank, (Seq, u64)>,
     found: u64,
+    held_bytes: usize,
 }
 
 impl Sorter {
     /// Creates an empty sorter that keeps the first `limit` records of the sort order, or all of them.
     pub fn new(descending: bool, limit: Option<u64>) -> Sorter {
-        Sorter { descending, limit: limit.unwrap_or(u64::MAX), records: BTreeMap::new(), found: 0 }
+        let limit = limit.unwrap_or(u64::MAX);
+        Sorter { descending, limit, records: BTreeMap::new(), found: 0, held_bytes: 0 }
+    }
+
+    /// Returns an estimate of the heap memory that the records take, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.held_bytes
     }
 
     /// Inserts the next record, and drops the last one in the order if the limit is exceeded. Records must
@@ -61,9 +83,12 @@ impl Sorter {
             true => Rank::Descending(Reverse(key), self.found),
         };
         self.found += 1;
+        self.held_bytes += rank.held_bytes();
         self.records.insert(rank, (seq, encoded_len));
-        if self.records.len() as u64 > self.limit {
-            self.records.pop_last();
+        if self.records.len() as u64 > self.limit
+            && let Some((dropped, _)) = self.records.pop_last()
+        {
+            self.held_bytes -= dropped.held_bytes();
         }
     }
 
@@ -75,7 +100,8 @@ impl Sorter {
             if !budget.spend() {
                 return false;
             }
-            let (seq, encoded_len) = first.remove();
+            let (rank, (seq, encoded_len)) = first.remove_entry();
+            self.held_bytes -= rank.held_bytes();
             each(seq, encoded_len);
         }
         true
@@ -98,6 +124,7 @@ mod tests {
         while !sorted.drain(&mut Budget(3), |seq, _| seqs.push(seq.0)) {
             slices += 1;
         }
+        assert_eq!(sorted.held_bytes(), 0);
         (seqs, slices)
     }
 

@@ -218,6 +218,7 @@ impl OfflineStore<'_> {
             return Ok(());
         }
         let mut task = ApplyTask::new(entry.data).map_err(|_| Fatal::UndecodableEntry(entry.index))?;
+        task.limit_response(0);
         while let Progress::More = self.retry(|store| task.advance(store, &mut { Budget::SLICE }))? {}
         self.run_history_io()
     }

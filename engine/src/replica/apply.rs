@@ -125,7 +125,8 @@ impl ApplyQueue {
             && self.applied.index - self.published.index < REPLAY_BATCH_ENTRIES
     }
 
-    /// Starts or continues applying the first entry.
+    /// Starts or continues applying the first entry. `response_bytes_max` gives the limit on the memory of a
+    /// request's response.
     fn apply_first(
         &mut self,
         budget: &mut Budget,
@@ -133,6 +134,7 @@ impl ApplyQueue {
         active_conf: &mut ActiveConf,
         raft: &mut Raft,
         versions: &VersionSupport,
+        response_bytes_max: impl FnOnce(RequestId) -> usize,
     ) -> Result<EntryProgress, Fatal> {
         let entry = self.entries.front().expect("the apply queue is not empty");
         let id = EntryId { index: entry.index.0, term: entry.term.0 };
@@ -157,6 +159,7 @@ impl ApplyQueue {
                         Some(ApplyTask::new(entry.data.clone()).map_err(|_| undecodable(id.index))?);
                 }
                 let current = self.current.as_mut().expect("the command was just decoded");
+                current.limit_response(response_bytes_max(current.id()));
                 match current.advance(store, budget) {
                     Ok(Progress::Done(mut result)) => {
                         if let Ok(Response::Auth { response: AuthResponse::Token(token, _), .. }) =
@@ -206,8 +209,19 @@ impl Replica {
         while self.can_apply() && budget.0 > 0 {
             self.store.pages().check_capacity().map_err(Fatal::Index)?;
             let was_partly_applied = self.applies.current.is_some();
-            let Replica { applies, store, cluster, raft, loader, config, .. } = self;
-            match applies.apply_first(&mut budget, store, &mut cluster.active_conf, raft, &config.versions)? {
+            let Replica { applies, store, cluster, raft, loader, config, proposals, .. } = self;
+            // Nobody waits for a request that came from another member, is being replayed, or has timed out.
+            let response_bytes_max =
+                |id| if proposals.is_pending(id) { config.response_bytes_max } else { 0 };
+            let active_conf = &mut cluster.active_conf;
+            match applies.apply_first(
+                &mut budget,
+                store,
+                active_conf,
+                raft,
+                &config.versions,
+                response_bytes_max,
+            )? {
                 EntryProgress::Applied => {}
                 EntryProgress::AppliedCommand if seeded::is(Bug::RespondBeforePublish) => {
                     let (id, result) = applies.results.pop().expect("an applied command has a result");

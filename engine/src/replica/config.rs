@@ -66,6 +66,9 @@ pub struct Config {
     /// How much work one iteration may spend on applying entries before the driver returns to its sockets and
     /// the WAL.
     pub apply_budget: Budget,
+    /// The memory, in bytes, at which the response of a write is dropped while the write is applied. A
+    /// response holds eight bytes for each key that it lists, and more while a range is being sorted.
+    pub response_bytes_max: usize,
     /// The configuration of the WAL.
     pub wal: wal::Config,
     /// The configuration of the history files.
@@ -122,6 +125,7 @@ impl Config {
             request_bytes_max: 1536 << 10,
             quota_bytes: Some(2 << 30),
             apply_budget: Budget::SLICE,
+            response_bytes_max: 128 << 20,
             wal: wal::Config::default(),
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,

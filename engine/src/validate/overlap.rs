@@ -77,16 +77,16 @@ impl<'a> WriteSet<'a> {
     }
 }
 
-/// A union of deleted ranges.
+/// A union of deleted ranges. Ranges without an end are left out.
 #[derive(Default)]
-struct DeleteSet<'a> {
+pub(crate) struct DeleteSet<'a> {
     points: BTreeSet<&'a [u8]>,
     /// Disjoint intervals, as a map from the first key to the exclusive end.
     spans: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
 impl<'a> DeleteSet<'a> {
-    fn add(&mut self, keys: KeyRange<'a>) {
+    pub(crate) fn add(&mut self, keys: KeyRange<'a>) {
         match keys.end {
             RangeEnd::Single => {
                 self.points.insert(keys.key);
@@ -108,7 +108,7 @@ impl<'a> DeleteSet<'a> {
         self.spans.insert(first, bound);
     }
 
-    fn covers(&self, key: &[u8]) -> bool {
+    pub(crate) fn covers(&self, key: &[u8]) -> bool {
         self.points.contains(key)
             || self.spans.range(..=key).next_back().is_some_and(|(_, bound)| key < *bound)
     }

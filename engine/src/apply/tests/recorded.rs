@@ -18,15 +18,13 @@ use bytes::Bytes;
 
 use super::resolved::ResolvedResponse;
 use super::world::World;
-use crate::apply::{ApplyTask, authorize, read_txn};
-use crate::auth::Principal;
-use crate::auth::tests::enabled;
+use crate::apply::{ApplyTask, read_txn};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::scan::Budget;
 use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
-    KeyRange, LeaseGrant, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
+    KeyRange, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
 };
 use crate::types::LeaseId;
 
@@ -531,20 +529,4 @@ fn undecodable_entry_is_reported_as_corruption() {
         matches!(&error, CacheMiss::Corrupt(description) if description.contains("cannot decode")),
         "{error:?}"
     );
-}
-
-/// Authorizing a put with a lease visits every key of that lease. If this work were not charged, one
-/// event-loop iteration could apply an unbounded amount of it.
-#[test]
-fn authorizing_the_keys_of_a_lease_is_charged_to_the_budget() {
-    let (mut world, lease) = (World::in_memory(), LeaseId(7));
-    world.run(&Write::LeaseGrant(LeaseGrant { id: lease, ttl: 60 })).unwrap();
-    for n in 0..100 {
-        world.run(&Write::Put(Put { lease, ..put(&format!("x{n}"), "") })).unwrap();
-    }
-    let (auth, write, mut budget) = (enabled(), Write::Put(Put { lease, ..put("x", "") }), Budget(1000));
-    let result =
-        authorize::check(&auth, &world.store.view(), Principal::User("ann", 12), &write, &mut budget);
-    assert!(matches!(result, Ok(Ok(()))));
-    assert_eq!(budget, Budget(900));
 }

@@ -45,7 +45,7 @@ pub struct World {
 }
 
 /// A command that has not been fully applied.
-pub struct PendingCommand(ApplyTask);
+pub struct PendingCommand(pub ApplyTask);
 
 /// A read in progress, which sees the version at which it began.
 pub enum PendingRead {

@@ -1,0 +1,203 @@
+//! Tests of the bounds on the work and the memory of a command. Work is counted in budget units.
+
+use super::world::{PendingRead, World};
+use crate::apply::authorize::AuthorizeTask;
+use crate::apply::txn::CheckTask;
+use crate::auth::permission::{Access, Permission};
+use crate::auth::tests::enabled;
+use crate::auth::{Auth, Principal};
+use crate::error::ApiError;
+use crate::mvcc::CacheMiss;
+use crate::mvcc::range::Progress;
+use crate::mvcc::scan::Budget;
+use crate::request::{DeleteRange, KeyRange, LeaseGrant, Op, Put, Range, SortOrder, SortTarget, Txn, Write};
+use crate::types::LeaseId;
+
+const ANN: Principal<'static> = Principal::User("ann", 12);
+const LEASE: LeaseId = LeaseId(7);
+
+fn names(count: usize) -> Vec<Vec<u8>> {
+    (0..count).map(|n| format!("k{n:03}").into_bytes()).collect()
+}
+
+fn all_keys() -> KeyRange<'static> {
+    KeyRange::new(b"\0", b"\0")
+}
+
+/// Attaches `keys` to [`LEASE`], each with a value of 100 bytes.
+fn populate(mut world: World, keys: &[Vec<u8>]) -> World {
+    world.run(&Write::LeaseGrant(LeaseGrant { id: LEASE, ttl: 60 })).unwrap();
+    for key in keys {
+        world.run(&Write::Put(Put { key, value: &[7; 100], lease: LEASE, ..Put::default() })).unwrap();
+    }
+    world
+}
+
+/// Returns a state in which `ann` has exactly the given permissions.
+fn auth_with(permissions: Vec<Permission>) -> Auth {
+    let mut auth = enabled();
+    auth.roles.values_mut().for_each(|role| role.permissions.clear());
+    auth.roles.get_mut(&b"some"[..]).unwrap().permissions = permissions;
+    auth
+}
+
+/// Runs a task in slices of one unit. Returns its result and the number of slices without a cache miss.
+fn count_slices<T>(
+    world: &mut World,
+    mut advance: impl FnMut(&World, &mut Budget) -> Result<Progress<T>, CacheMiss>,
+) -> (T, usize) {
+    let mut slices = 1;
+    loop {
+        match advance(world, &mut Budget(1)) {
+            Ok(Progress::Done(result)) => return (result, slices),
+            Ok(Progress::More) => slices += 1,
+            Err(miss) => world.load(miss),
+        }
+        assert!(slices < 10_000, "the task makes no progress");
+    }
+}
+
+fn authorize(world: &mut World, auth: &Auth, write: &Write<'_>) -> (Result<(), ApiError>, usize) {
+    let mut task = AuthorizeTask::default();
+    count_slices(world, |world, budget| task.advance(auth, &world.store.view(), ANN, write, budget))
+}
+
+#[test]
+fn authorizing_a_lease_costs_one_unit_per_permission_however_many_puts_name_it() {
+    let keys = names(50);
+    let mut world = populate(World::in_memory(), &keys);
+    let puts = keys.iter().map(|key| Op::Put(Put { key, lease: LEASE, ..Put::default() }));
+    let txn = Write::Txn(Txn { success: puts.collect(), ..Txn::default() });
+    let grant = |key: &[u8], end: &[u8]| Permission {
+        access: Access::Write,
+        key: key.to_vec(),
+        range_end: end.to_vec(),
+    };
+    // Each put costs one unit, and so does finding the end of the lease.
+    let prefix = auth_with(vec![grant(b"k", b"l")]);
+    assert_eq!(authorize(&mut world, &prefix, &txn), (Ok(()), 50 + 1 + 1));
+    let single_keys = auth_with(keys.iter().map(|key| grant(key, b"")).collect());
+    assert_eq!(authorize(&mut world, &single_keys, &txn), (Ok(()), 50 + 50 + 1));
+}
+
+#[test]
+fn skipping_granted_ranges_decides_like_checking_every_key_of_the_lease() {
+    let candidates: [&[u8]; 7] = [b"a", b"a\0", b"aa", b"b", b"b\0", b"c", b"d"];
+    let mut allowed = 0;
+    for seed in 0..40 {
+        let mut world = World::new(seed, 8, 2, 1 << 20);
+        let keys: Vec<_> =
+            candidates.iter().filter(|_| world.random.below(2) == 0).map(|key| key.to_vec()).collect();
+        let mut world = populate(world, &keys);
+        for _ in 0..50 {
+            let permissions = (0..world.random.below(8)).map(|_| Permission {
+                access: [Access::Read, Access::Write, Access::ReadWrite][world.random.below(3)],
+                key: candidates[world.random.below(7)].to_vec(),
+                range_end: match world.random.below(10) {
+                    7 => vec![0],
+                    n => candidates.get(n).map_or(Vec::new(), |end| end.to_vec()),
+                },
+            });
+            let auth = auth_with(permissions.collect());
+            let expected =
+                keys.iter().try_for_each(|key| auth.check(ANN, Access::Write, KeyRange::new(key, b"")));
+            assert_eq!(
+                authorize(&mut world, &auth, &Write::LeaseRevoke(LEASE)).0,
+                expected,
+                "{keys:?} {auth:?}"
+            );
+            allowed += usize::from(expected.is_ok());
+        }
+    }
+    assert!((100..1900).contains(&allowed), "{allowed} of 2000 checks passed");
+}
+
+#[test]
+fn transaction_check_costs_one_unit_per_operation_and_sees_earlier_deletes() {
+    let keys = names(20);
+    let mut world = populate(World::in_memory(), &keys);
+    let mut check = |position: usize, key: &[u8], end: &[u8]| {
+        let mut ops: Vec<_> =
+            keys.iter().map(|key| Op::Put(Put { key, ignore_value: true, ..Put::default() })).collect();
+        ops.insert(position, Op::DeleteRange(DeleteRange { keys: KeyRange::new(key, end), prev_kv: false }));
+        let (ops, mut task) = (ops.iter().collect::<Vec<_>>(), CheckTask::default());
+        count_slices(&mut world, |world, budget| task.advance(&world.store.view(), &ops, budget))
+    };
+    assert_eq!(check(0, b"a", b"k000"), (Ok(()), 21));
+    assert_eq!(check(0, b"l", b"\0"), (Ok(()), 21));
+    assert_eq!(check(10, b"k000", b"k010"), (Ok(()), 21));
+    for end in [&b""[..], b"k016", b"\0"] {
+        assert_eq!(check(3, b"k015", end), (Err(ApiError::KeyNotFound), 17), "{end:?}");
+    }
+}
+
+#[test]
+fn response_limit_drops_the_response_but_never_changes_the_effect() {
+    let keys = names(100);
+    let sorted = Op::Range(Range { target: SortTarget::Value, ..Range::of(all_keys()) });
+    let delete = DeleteRange { keys: KeyRange::new(b"k010", b"k090"), prev_kv: true };
+    let put = |key| Op::Put(Put { key, ..Put::default() });
+    let success = vec![put(b"a"), sorted.clone(), Op::DeleteRange(delete), sorted, put(b"z")];
+    for write in [Write::Txn(Txn { success, ..Txn::default() }), Write::DeleteRange(delete)] {
+        let run = |bytes_max: usize| {
+            let mut world = populate(World::new(1, 4, 0, 1 << 20), &keys);
+            let (mut pending, mut held_max) = (world.begin(&write), 0);
+            pending.0.limit_response(bytes_max);
+            let result = loop {
+                match world.apply_slice(&mut pending) {
+                    Some(result) => break result,
+                    None => held_max = held_max.max(pending.0.held_bytes()),
+                }
+            };
+            world.publish();
+            (result.map(drop), held_max, world.range(&Range::of(all_keys())))
+        };
+        let (result, unlimited, expected) = run(usize::MAX);
+        assert_eq!(result, Ok(()));
+        assert_eq!(run(0), (Err(ApiError::ResponseDropped), 0, expected.clone()));
+        for bytes_max in [unlimited / 8, unlimited / 4] {
+            let (result, held_max, contents) = run(bytes_max);
+            assert_eq!((result, &contents), (Err(ApiError::ResponseDropped), &expected));
+            assert!(held_max <= 2 * bytes_max, "{held_max} bytes were held with a limit of {bytes_max}");
+        }
+    }
+}
+
+#[test]
+fn reads_of_a_transaction_are_skipped_without_a_response_and_sliced_with_one() {
+    let mut world = populate(World::new(0, 1, 0, 1 << 20), &names(50));
+    let mut slices = |keys, bytes_max| {
+        let txn = Txn { success: vec![Op::Range(Range::of(keys)); 10], ..Txn::default() };
+        let mut pending = world.begin(&Write::Txn(txn));
+        pending.0.limit_response(bytes_max);
+        1 + std::iter::repeat_with(|| world.apply_slice(&mut pending)).take_while(Option::is_none).count()
+    };
+    assert_eq!(slices(all_keys(), 0), 10);
+    assert!(slices(all_keys(), usize::MAX) >= 500);
+    assert_eq!(slices(KeyRange::new(b"x", b"y"), usize::MAX), 20);
+}
+
+#[test]
+fn sorted_range_reports_its_memory_and_holds_only_what_its_limit_needs() {
+    let mut world = populate(World::new(0, 8, 0, 1 << 20), &names(200));
+    let mut held_max = |limit, in_txn| {
+        let range =
+            Range { limit, order: SortOrder::Descend, target: SortTarget::Value, ..Range::of(all_keys()) };
+        let mut read = match in_txn {
+            false => world.begin_range(&range).unwrap(),
+            true => world.begin_txn(&Txn { success: vec![Op::Range(range)], ..Txn::default() }),
+        };
+        let mut held_max = 0;
+        while world.read_slice(&mut read).is_none() {
+            held_max = held_max.max(match &read {
+                PendingRead::Range(task) => task.held_bytes(),
+                PendingRead::Txn(task) => task.held_bytes(),
+            });
+        }
+        held_max
+    };
+    for in_txn in [false, true] {
+        assert!((200 * 100..200 * 300).contains(&held_max(0, in_txn)));
+        assert!((5 * 100..5 * 300).contains(&held_max(5, in_txn)));
+    }
+}
