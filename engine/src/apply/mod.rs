@@ -75,6 +75,7 @@ pub struct ApplyTask {
     response_bytes_max: usize,
     /// The lease revocation in progress, if one has started.
     revoke_task: Option<RevokeTask>,
+    has_added_data: bool,
 }
 
 impl ApplyTask {
@@ -101,12 +102,18 @@ impl ApplyTask {
             response_bytes: 0,
             response_bytes_max: usize::MAX,
             revoke_task: None,
+            has_added_data: false,
         })
     }
 
     /// Returns the request ID of the command.
     pub fn id(&self) -> RequestId {
         self.id
+    }
+
+    /// Returns whether the command has stored a value or a lease.
+    pub fn has_added_data(&self) -> bool {
+        self.has_added_data
     }
 
     /// Lowers the limit on the memory that the response of a transaction or a delete may hold, in bytes.
@@ -145,6 +152,22 @@ impl ApplyTask {
         store: &mut Store<W>,
         budget: &mut Budget,
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
+        let before = *budget;
+        let progress = self.advance_command(store, budget)?;
+        self.has_added_data |=
+            matches!(progress, Progress::Done(Ok(Response::Put(_) | Response::LeaseGrant { .. })));
+        // Every command costs at least one unit, even if it is rejected or changes no key.
+        if *budget == before {
+            budget.pay(1);
+        }
+        Ok(progress)
+    }
+
+    fn advance_command<W: WritePages>(
+        &mut self,
+        store: &mut Store<W>,
+        budget: &mut Budget,
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
         // The decoded command borrows from `entry` and cannot be stored next to it, so each slice decodes it
         // again. Almost all commands finish in one slice.
         let entry = self.entry.clone();
@@ -165,8 +188,16 @@ impl ApplyTask {
             Write::Alarm(alarm) => apply_alarm(store, alarm).map(Progress::Done),
             Write::LeaseGrant(grant) => lease::grant(store, grant).map(Progress::Done),
             Write::LeaseRevoke(id) => self.advance_revoke(store, budget, id),
-            Write::LeaseCheckpoint(checkpoints) => lease::checkpoint(store, checkpoints).map(Progress::Done),
-            Write::Auth(request) => apply_auth(store, principal, &request).map(Progress::Done),
+            Write::LeaseCheckpoint(checkpoints) => {
+                budget.pay(u32::try_from(checkpoints.len()).unwrap_or(u32::MAX));
+                lease::checkpoint(store, checkpoints).map(Progress::Done)
+            }
+            Write::Auth(request) => {
+                // A change copies and compares all users and roles.
+                let rows = store.auth().users.len() + store.auth().roles.len();
+                budget.pay(u32::try_from(rows).unwrap_or(u32::MAX));
+                apply_auth(store, principal, &request).map(Progress::Done)
+            }
             Write::Put(put) => self.advance_single(store, budget, Op::Put(put)),
             Write::DeleteRange(delete) => self.advance_single(store, budget, Op::DeleteRange(delete)),
             Write::Txn(txn) => self.advance_txn(store, budget, &txn),
@@ -286,6 +317,7 @@ impl ApplyTask {
         if matches!(op_task, OpTask::Range(_)) {
             budget.pay(1);
         }
+        self.has_added_data |= matches!(op, Op::Put(_));
         if !is_dropped {
             self.response_bytes += response.held_bytes();
             self.responses.push(response);

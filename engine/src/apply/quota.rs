@@ -5,7 +5,6 @@
 //! A member that such a write takes over its quota only raises the NOSPACE alarm.
 
 use crate::request::{Op, Put, Txn, Write};
-use crate::response::{OpResponse, Response, TxnResponse};
 
 /// etcd's estimate of the bytes that a version takes in addition to its key and value.
 const PUT_OVERHEAD: u64 = 256;
@@ -23,23 +22,6 @@ pub fn cost(write: &Write<'_>) -> u64 {
         Write::DeleteRange(_) | Write::Compact(_) | Write::Alarm(_) => 0,
         Write::LeaseRevoke(_) | Write::LeaseCheckpoint(_) | Write::Auth(_) => 0,
     }
-}
-
-/// Returns whether the write that produced `response` has stored a value or a lease.
-pub fn has_added_data(response: &Response) -> bool {
-    match response {
-        Response::Put(_) | Response::LeaseGrant { .. } => true,
-        Response::Txn(txn) => has_put(txn),
-        _ => false,
-    }
-}
-
-fn has_put(txn: &TxnResponse) -> bool {
-    txn.ops.iter().any(|op| match op {
-        OpResponse::Put(_) => true,
-        OpResponse::Txn(nested) => has_put(nested),
-        OpResponse::Range(_) | OpResponse::DeleteRange(_) => false,
-    })
 }
 
 fn put_cost(put: &Put<'_>) -> u64 {

@@ -15,14 +15,14 @@ use raft::{ConfChange, Entry, EntryKind, LogIndex, Raft};
 
 use super::cache_miss::CacheLoader;
 use super::cluster::conf_change::ActiveConf;
+use super::propose::Proposals;
 use super::view::ReadView;
-use super::{Fatal, Replica, WritableStore, tokens};
-use crate::apply::{ApplyResult, ApplyTask, quota};
+use super::{Config, Fatal, Replica, WritableStore, tokens};
+use crate::apply::{ApplyResult, ApplyTask};
 use crate::auth::AuthResponse;
 use crate::command::RequestId;
 use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
-use crate::membership::version::VersionSupport;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
@@ -45,6 +45,8 @@ pub struct ApplyQueue {
     blocked: bool,
     /// The results of the commands that are applied but not yet published.
     results: Vec<(RequestId, ApplyResult)>,
+    /// Whether an unpublished command has added data without being checked against this member's quota.
+    has_unchecked_growth: bool,
     /// The last entry applied, whether or not it is published.
     applied: EntryId,
     published: EntryId,
@@ -75,6 +77,7 @@ impl ApplyQueue {
             current: None,
             blocked: false,
             results: Vec::new(),
+            has_unchecked_growth: false,
             applied,
             published: applied,
             replay_end,
@@ -125,16 +128,15 @@ impl ApplyQueue {
             && self.applied.index - self.published.index < REPLAY_BATCH_ENTRIES
     }
 
-    /// Starts or continues applying the first entry. `response_bytes_max` gives the limit on the memory of a
-    /// request's response.
+    /// Starts or continues applying the first entry.
     fn apply_first(
         &mut self,
         budget: &mut Budget,
         store: &mut WritableStore,
         active_conf: &mut ActiveConf,
         raft: &mut Raft,
-        versions: &VersionSupport,
-        response_bytes_max: impl FnOnce(RequestId) -> usize,
+        config: &Config,
+        proposals: &Proposals,
     ) -> Result<EntryProgress, Fatal> {
         let entry = self.entries.front().expect("the apply queue is not empty");
         let id = EntryId { index: entry.index.0, term: entry.term.0 };
@@ -145,7 +147,7 @@ impl ApplyQueue {
                 let change = ConfChange::decode(&entry.data).map_err(|_| undecodable(id.index))?;
                 let proposed = MemberProposal::decode(&change).ok_or_else(|| undecodable(id.index))?;
                 if let MemberChange::SetCluster { attributes, .. } = &proposed.change {
-                    versions.check(attributes.version).map_err(Fatal::TooOld)?;
+                    config.versions.check(attributes.version).map_err(Fatal::TooOld)?;
                 }
                 match active_conf.apply(id.index, &change, &proposed, store, raft) {
                     Ok(result) => self.results.extend(proposed.request.map(|request| (request, result))),
@@ -159,7 +161,9 @@ impl ApplyQueue {
                         Some(ApplyTask::new(entry.data.clone()).map_err(|_| undecodable(id.index))?);
                 }
                 let current = self.current.as_mut().expect("the command was just decoded");
-                current.limit_response(response_bytes_max(current.id()));
+                // Nobody waits for a request that came from another member, is replayed, or has timed out.
+                let is_awaited = proposals.is_pending(current.id());
+                current.limit_response(if is_awaited { config.response_bytes_max } else { 0 });
                 match current.advance(store, budget) {
                     Ok(Progress::Done(mut result)) => {
                         if let Ok(Response::Auth { response: AuthResponse::Token(token, _), .. }) =
@@ -169,6 +173,7 @@ impl ApplyQueue {
                             // The suffix lets a member that is behind know which entry it has to wait for.
                             *token += &format!(".{}", id.index);
                         }
+                        self.has_unchecked_growth |= current.has_added_data() && !is_awaited;
                         self.results.push((current.id(), result));
                         self.current = None;
                         progress = EntryProgress::AppliedCommand;
@@ -210,17 +215,13 @@ impl Replica {
             self.store.pages().check_capacity().map_err(Fatal::Index)?;
             let was_partly_applied = self.applies.current.is_some();
             let Replica { applies, store, cluster, raft, loader, config, proposals, .. } = self;
-            // Nobody waits for a request that came from another member, is being replayed, or has timed out.
-            let response_bytes_max =
-                |id| if proposals.is_pending(id) { config.response_bytes_max } else { 0 };
-            let active_conf = &mut cluster.active_conf;
             match applies.apply_first(
                 &mut budget,
                 store,
-                active_conf,
+                &mut cluster.active_conf,
                 raft,
-                &config.versions,
-                response_bytes_max,
+                config,
+                proposals,
             )? {
                 EntryProgress::Applied => {}
                 EntryProgress::AppliedCommand if seeded::is(Bug::RespondBeforePublish) => {
@@ -300,11 +301,9 @@ impl Replica {
         }
         // This member has checked its own requests against its quota, but not those of other members. Writes
         // that are replayed at startup were checked when they were first applied.
-        let is_over_quota = self.maintenance.quota.is_reached(self.db_size())
+        let is_over_quota = std::mem::take(&mut self.applies.has_unchecked_growth)
             && published.index > self.applies.replay_end
-            && results.iter().any(|(id, result)| {
-                result.as_ref().is_ok_and(quota::has_added_data) && !self.proposals.is_pending(*id)
-            });
+            && self.maintenance.quota.is_reached(self.db_size());
         for (id, result) in results {
             self.deliver(now, id, result);
         }

@@ -10,7 +10,9 @@ use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
-use crate::request::{DeleteRange, KeyRange, LeaseGrant, Op, Put, Range, SortOrder, SortTarget, Txn, Write};
+use crate::request::{
+    DeleteRange, KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
+};
 use crate::types::LeaseId;
 
 const ANN: Principal<'static> = Principal::User("ann", 12);
@@ -199,5 +201,23 @@ fn sorted_range_reports_its_memory_and_holds_only_what_its_limit_needs() {
     for in_txn in [false, true] {
         assert!((200 * 100..200 * 300).contains(&held_max(0, in_txn)));
         assert!((5 * 100..5 * 300).contains(&held_max(5, in_txn)));
+    }
+}
+
+#[test]
+fn command_that_is_rejected_or_changes_no_key_still_costs_budget() {
+    let mut world = World::in_memory();
+    for (write, cost) in [
+        (Write::LeaseGrant(LeaseGrant { id: LEASE, ttl: 60 }), 1),
+        (Write::LeaseCheckpoint(vec![LeaseCheckpoint { id: LEASE, remaining: 5 }; 7]), 7),
+        (Write::LeaseRevoke(LEASE), 1),
+        (Write::Put(Put { key: b"k", lease: LEASE, ..Put::default() }), 1),
+        (Write::Put(Put { key: b"k", ..Put::default() }), 1),
+        (Write::Txn(Txn::default()), 1),
+    ] {
+        let mut budget = Budget(100);
+        let progress = world.begin(&write).0.advance(&mut world.store, &mut budget);
+        assert!(matches!(progress, Ok(Progress::Done(_))), "{write:?}");
+        assert_eq!(budget, Budget(100 - cost), "{write:?}");
     }
 }
