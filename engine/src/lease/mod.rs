@@ -11,6 +11,7 @@
 //!
 //! [`ids`] generates lease IDs. The design, the limits and the expiry rate follow etcd's `server/lease`.
 
+pub mod changes;
 pub mod ids;
 pub mod lessor;
 pub mod record;

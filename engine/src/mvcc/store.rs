@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::auth::Auth;
+use crate::lease::changes::{ChangedLeases, LeaseChanges};
 use crate::lease::record::{self, Lease};
 use crate::membership::{ClusterMembers, MemberChange};
 use crate::mvcc::CacheMiss;
@@ -62,6 +63,7 @@ pub struct Store<W> {
     /// The compactions since the last [`Store::take_compactions`], as (previous, new) compaction revisions.
     compactions: Vec<(Revision, Revision)>,
     alarms: BTreeSet<(u64, AlarmKind)>,
+    lease_changes: LeaseChanges,
     members: ClusterMembers,
     auth: Arc<Auth>,
     published_auth: Arc<Auth>,
@@ -99,6 +101,7 @@ impl<W: WritePages> Store<W> {
             reclaim,
             compactions: Vec::new(),
             alarms,
+            lease_changes: LeaseChanges::default(),
             members: ClusterMembers::default(),
             auth: Arc::default(),
             published_auth: Arc::default(),
@@ -315,6 +318,7 @@ impl<W: WritePages> Store<W> {
     pub fn put_lease(&mut self, id: LeaseId, lease: Lease) -> Result<(), CacheMiss> {
         if !seeded::is(Bug::ForgetLease) {
             self.index.put_row(Table::Lease, &record::row(id), &lease.encode())?;
+            self.lease_changes.record(id);
         }
         Ok(())
     }
@@ -326,7 +330,13 @@ impl<W: WritePages> Store<W> {
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn remove_lease(&mut self, id: LeaseId) -> Result<(), CacheMiss> {
         self.index.remove_row(Table::Lease, &record::row(id))?;
+        self.lease_changes.record(id);
         Ok(())
+    }
+
+    /// Returns a set that receives the ID of every lease whose change is published from now on.
+    pub fn subscribe_to_leases(&self) -> ChangedLeases {
+        self.lease_changes.subscribe()
     }
 
     /// Returns the members of the cluster.
@@ -425,6 +435,7 @@ impl<W: WritePages> Store<W> {
         }
         self.published = (self.index.root(), self.building);
         self.published_auth = Arc::clone(&self.auth);
+        self.lease_changes.publish();
         Ok(self.published)
     }
 

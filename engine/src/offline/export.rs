@@ -25,8 +25,9 @@ use crate::quarantine;
 use crate::replica::maintenance::checkpoint_meta::{self, CheckpointMeta};
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{Config, Fatal, WritableStore};
-use crate::snapshot::bbolt::contents::{self, SnapshotMetadata};
+use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
+use crate::snapshot::bbolt::leases;
 use crate::types::Revision;
 use crate::wal::recover::{RecoverError, Voters};
 use crate::wal::{self, Entry, EntryId, inspect};
@@ -127,7 +128,7 @@ pub fn export(
         applied: last_entry,
         conf_state,
         compacted: state.compacted,
-        leases: member.retry(|store| contents::leases(&store.view()))?,
+        leases: member.retry(|store| leases::read_all(&store.view()))?,
         alarms: member.store.alarms().collect(),
         members: member.store.members().members().cloned().collect(),
         auth: member.store.auth().clone(),

@@ -82,6 +82,11 @@ impl AttachedKeys {
         put_len_prefix(&mut self.0, 5, key.len() as u64);
         self.0.extend_from_slice(key);
     }
+
+    /// Returns the heap memory that the list holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.0.capacity()
+    }
 }
 
 /// Encodes a `LeaseTimeToLive` response. `times` holds the remaining and the granted TTL in seconds. It is

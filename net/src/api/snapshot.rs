@@ -69,6 +69,11 @@ impl Snapshot {
         self.image.pin()
     }
 
+    /// Returns an estimate of the heap memory that the snapshot holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.image.held_bytes()
+    }
+
     /// Continues computing the size of the image within `budget`. Call it until it returns
     /// [`Progress::Done`].
     ///

@@ -244,7 +244,7 @@ impl Dispatcher {
             Method::Status => HandlerResult::Message(maintenance::status(header, &self.status_info(replica))),
             Method::Defragment => self.defragment(call_key, replica),
             Method::HashKV => self.hash_kv(call_key, message, replica),
-            Method::Snapshot => return self.snapshot(call_key, message, replica),
+            Method::Snapshot => self.snapshot(call_key, message),
             Method::Hash => HandlerResult::Message(maintenance::hash(header, store_hash(replica))),
             Method::HealthCheck => {
                 health::check(message, true).map_or_else(HandlerResult::Error, HandlerResult::Message)

@@ -5,6 +5,9 @@
 //! bounded slice each, in round-robin order. After a cache miss, a task leaves the queue until the data has
 //! been loaded. The result of a finished scan is sent by `response`.
 //!
+//! The memory that a scan holds between slices is charged to its connection, and so counts towards the limit
+//! in `memory`.
+//!
 //! The queue holds only call keys; the scans themselves are in the call table. A streamed response or a watch
 //! stream that has used up its budget also joins the queue, and is made writable again when its turn comes.
 
@@ -17,6 +20,7 @@ use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
+use engine::snapshot::bbolt::leases::LeaseCopy;
 use engine::types::Revision;
 
 use super::dispatch::HandlerResult;
@@ -51,10 +55,26 @@ pub enum ScanKind {
     Txn(Box<ReadTxn>),
     /// A `HashKV` computation over all keys.
     Hash(Box<HashTask>),
+    /// Copying the leases for a snapshot.
+    SnapshotLeases(Box<LeaseCopy>),
     /// Computing the size of a snapshot before it is sent.
     SnapshotSize(Box<Snapshot>),
     /// Listing the keys attached to a lease.
     LeaseKeys(Box<LeaseKeyScan>),
+}
+
+impl ScanKind {
+    /// Returns an estimate of the memory that the scan has collected for its response, in bytes.
+    fn held_bytes(&self) -> usize {
+        match self {
+            ScanKind::Range(range) => range.held_bytes(),
+            ScanKind::Txn(txn) => txn.held_bytes(),
+            ScanKind::Hash(_) => 0,
+            ScanKind::SnapshotLeases(copy) => copy.held_bytes(),
+            ScanKind::SnapshotSize(snapshot) => snapshot.held_bytes(),
+            ScanKind::LeaseKeys(listing) => listing.held_bytes(),
+        }
+    }
 }
 
 impl Dispatcher {
@@ -143,6 +163,15 @@ impl Dispatcher {
             return Ok(());
         };
         let progress = match &mut scan.kind {
+            ScanKind::SnapshotLeases(copy) => match copy.advance(store.replica().store(), budget) {
+                Ok(Progress::Done(leases)) => {
+                    self.release_call(call_key);
+                    self.start_snapshot(call_key, leases, store.replica());
+                    return Ok(());
+                }
+                Ok(Progress::More) => Ok(Progress::More),
+                Err(miss) => Err(miss),
+            },
             ScanKind::Range(range) => range
                 .advance(&store.view(), budget)
                 .map(|progress| progress.map(Response::Range).map(HandlerResult::Response)),
@@ -153,7 +182,7 @@ impl Dispatcher {
                     })
                 })
             }),
-            ScanKind::LeaseKeys(listing) => listing.advance(now, store.replica(), *budget),
+            ScanKind::LeaseKeys(listing) => listing.advance(now, store.replica(), budget),
             ScanKind::Hash(task) => {
                 let header = Dispatcher::header_ids(store).at(task.current());
                 task.advance(&store.view(), budget).map(|progress| {
@@ -161,8 +190,10 @@ impl Dispatcher {
                 })
             }
             ScanKind::SnapshotSize(snapshot) => {
-                match snapshot.compute_size(&store.view(), &mut self.snapshot_throttle.budget) {
+                // The rate limit applies only to sending, because the client sees no progress before that.
+                match snapshot.compute_size(&store.view(), budget) {
                     Ok(Progress::Done(())) => {
+                        server.charge(call_key.call, snapshot.held_bytes());
                         let Some(CallState::Scanning(scan)) = self.calls.take(call_key) else {
                             unreachable!("the call was just matched as a scan")
                         };
@@ -171,14 +202,13 @@ impl Dispatcher {
                         };
                         return self.respond(call_key, HandlerResult::Snapshot(snapshot), server, store);
                     }
-                    Ok(Progress::More) => {
-                        self.wait_for_slice(call_key);
-                        return Ok(());
-                    }
+                    Ok(Progress::More) => Ok(Progress::More),
                     Err(miss) => Err(miss),
                 }
             }
         };
+        let is_done = matches!(progress, Ok(Progress::Done(_)));
+        server.charge(call_key.call, if is_done { 0 } else { scan.kind.held_bytes() });
         match progress {
             Ok(Progress::Done(result)) => {
                 if let HandlerResult::Response(response) = &result {

@@ -2,27 +2,25 @@
 //! position.
 //!
 //! Names and encodings follow etcd's `server/storage/schema`. This data is small, so it is collected in one
-//! step when a snapshot begins.
+//! step when a snapshot begins. The exception is the leases, which are copied and written in slices.
 
 use std::collections::BTreeMap;
 
 use raft::ConfState;
 
+use super::leases::Leases;
 use crate::auth::Auth;
 use crate::auth::record::{encode_role, encode_user};
-use crate::lease::record::{self, Lease};
-use crate::mvcc::index::table::Table;
+use crate::lease::record::Lease;
 use crate::mvcc::rows::RowKey;
-use crate::mvcc::view::View;
-use crate::mvcc::{CacheMiss, wire};
-use crate::pager::page::ReadPages;
+use crate::mvcc::wire;
 use crate::request::AlarmKind;
-use crate::types::{LeaseId, Member, Revision};
+use crate::types::{Member, Revision};
 use crate::wal::EntryId;
 
-/// The names of all buckets of etcd 3.6 except `key`, in sorted order. `key` sorts after `cluster`.
-pub const BUCKETS: [&str; 9] =
-    ["alarm", "auth", "authRoles", "authUsers", "cluster", "lease", "members", "members_removed", "meta"];
+/// The names of all buckets of etcd 3.6 except `key` and `lease`, in sorted order.
+pub const BUCKETS: [&str; 8] =
+    ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed", "meta"];
 
 /// Everything that a snapshot file contains in addition to the keys.
 #[derive(Clone, Debug, Default)]
@@ -38,39 +36,23 @@ pub struct SnapshotMetadata {
     /// All members of the cluster.
     pub members: Vec<Member>,
     /// All leases.
-    pub leases: Vec<(LeaseId, Lease)>,
+    pub leases: Leases,
     /// The users and roles.
     pub auth: Auth,
     /// The etcd storage version to declare, such as `3.6.0`.
     pub storage_version: String,
 }
 
-/// Reads all leases in `view`. This is not split into slices: 100,000 leases take a few milliseconds.
-///
-/// # Errors
-///
-/// Returns a [`CacheMiss`] if an index page must be loaded first. The same type reports a corrupt row.
-pub fn leases<R: ReadPages>(view: &View<'_, R>) -> Result<Vec<(LeaseId, Lease)>, CacheMiss> {
-    let mut leases = Vec::new();
-    let mut rows = view.index.rows(Table::Lease, &[]);
-    while let Some((key, value)) = rows.next()? {
-        let lease = record::parse_row(key, &value);
-        leases.push(lease.ok_or_else(|| CacheMiss::Corrupt(format!("malformed lease table row {key:?}")))?);
-    }
-    Ok(leases)
-}
-
 /// The key-value pairs of one bucket.
 pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Returns the rows of every bucket except `key`, by bucket name.
+/// Returns the rows of every bucket except `key` and `lease`, by bucket name.
 pub fn rows(metadata: &SnapshotMetadata) -> BTreeMap<&'static str, BucketRows> {
     let mut rows: BTreeMap<_, BucketRows> = BUCKETS.map(|bucket| (bucket, BucketRows::new())).into();
     rows.insert("alarm", metadata.alarms.iter().map(|&alarm| (alarm_key(alarm), Vec::new())).collect());
     put_auth(&metadata.auth, &mut rows);
     let version = metadata.storage_version.clone().into_bytes();
     rows.insert("cluster", [(b"clusterVersion".to_vec(), version)].into());
-    rows.insert("lease", metadata.leases.iter().map(lease_row).collect());
     let member =
         |member: &Member| (format!("{:x}", member.id).into_bytes(), member_json(member).into_bytes());
     rows.insert("members", metadata.members.iter().map(member).collect());
@@ -117,13 +99,13 @@ fn alarm_key((member, kind): (u64, AlarmKind)) -> Vec<u8> {
     key
 }
 
-/// Encodes a lease's row, whose value is a `leasepb.Lease`.
-fn lease_row((id, lease): &(LeaseId, Lease)) -> (Vec<u8>, Vec<u8>) {
+/// Encodes the value of the lease row with key `row`, which is a `leasepb.Lease`.
+pub fn lease_value(row: [u8; 8], lease: &Lease) -> Vec<u8> {
     let mut value = Vec::new();
-    for (field, number) in [(1, id.0), (2, lease.ttl), (3, lease.remaining)] {
+    for (field, number) in [(1, i64::from_be_bytes(row)), (2, lease.ttl), (3, lease.remaining)] {
         wire::put_int_field(&mut value, field, number);
     }
-    (record::row(*id).to_vec(), value)
+    value
 }
 
 fn member_json(member: &Member) -> String {
@@ -193,7 +175,7 @@ mod tests {
             compacted: Revision(-1),
             alarms: vec![(300, AlarmKind::NoSpace)],
             members: vec![member, learner],
-            leases: vec![(LeaseId(0x100), Lease { ttl: 60, remaining: 0 })],
+            leases: Leases::new(),
             auth,
             storage_version: "3.6.0".into(),
         };
@@ -208,7 +190,8 @@ mod tests {
         check("auth", b"authRevision", b"\0\0\0\0\0\0\0\x0c");
         check("authUsers", b"ann", b"\x0a\x03ann\x12\x04hash\x1a\x04some\x22\0");
         check("cluster", b"clusterVersion", b"3.6.0");
-        check("lease", b"\0\0\0\0\0\0\x01\0", b"\x08\x80\x02\x10\x3c");
+        let lease = Lease { ttl: 60, remaining: 0 };
+        assert_eq!(lease_value(*b"\0\0\0\0\0\0\x01\0", &lease), b"\x08\x80\x02\x10\x3c");
         let urls =
             r#""peerURLs":["http://a:2380","http://b:2380"],"name":"n1","clientURLs":["http://a:2379"]"#;
         let json = format!(r#"{{"id":3814096572377887232,{urls}}}"#);

@@ -6,11 +6,13 @@
 //! concurrent writes.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use sha2::{Digest, Sha256};
 
 use super::contents::{self, SnapshotMetadata};
 use super::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
+use super::leases;
 use super::tree::{PageOutput, TreeWriter};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
@@ -35,14 +37,27 @@ const DISCARD_THRESHOLD_BYTES: usize = 64 << 10;
 pub struct Image {
     metadata: SnapshotMetadata,
     rows: BucketScan,
-    /// The writer of the `key` bucket, or `None` once the current pass has finished.
-    keys: Option<TreeWriter>,
+    stage: Stage,
     pages: PageOutput,
     /// The number of bytes at the start of the output buffer that have been consumed.
     sent: usize,
     /// The number of pages in the file, known after the first pass.
     page_count: Option<u64>,
     digest: Sha256,
+}
+
+/// The bucket that the current pass is writing.
+#[derive(Debug)]
+enum Stage {
+    Keys(TreeWriter),
+    Leases {
+        /// The root page of the finished `key` bucket.
+        key_root: u64,
+        tree: TreeWriter,
+        /// Where the leases that remain to be written begin.
+        from: Bound<[u8; 8]>,
+    },
+    Finished,
 }
 
 impl Image {
@@ -53,7 +68,7 @@ impl Image {
         Image {
             metadata,
             rows,
-            keys: Some(TreeWriter::new()),
+            stage: Stage::Keys(TreeWriter::new()),
             pages,
             sent: 0,
             page_count: None,
@@ -69,6 +84,11 @@ impl Image {
     /// Returns the number of history records, including reclaimed ones, that the current pass has covered.
     pub fn records_visited(&self) -> u64 {
         self.rows.records_visited()
+    }
+
+    /// Returns an estimate of the heap memory that the copy of the leases and the buffer hold, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        leases::held_bytes(&self.metadata.leases) + self.pages.out.capacity()
     }
 
     /// Continues the first pass, which counts the pages, until it is done or `budget` is exhausted.
@@ -96,7 +116,7 @@ impl Image {
             self.page_count = Some(root + 1);
             self.pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
             self.rows.rewind();
-            self.keys = Some(TreeWriter::new());
+            self.stage = Stage::Keys(TreeWriter::new());
             put_meta(&mut self.pages.out, 0, root, root + 1, 2);
             put_meta(&mut self.pages.out, 1, root, root + 1, 1);
         }
@@ -147,7 +167,7 @@ impl Image {
         min_len: usize,
     ) -> Result<Progress<()>, CacheMiss> {
         let page_count = self.page_count.expect("the pages must be counted first");
-        if self.buffered().len() >= min_len || self.keys.is_none() {
+        if self.buffered().len() >= min_len || matches!(self.stage, Stage::Finished) {
             return Ok(Progress::Done(()));
         }
         let end = self.sent + min_len;
@@ -163,29 +183,45 @@ impl Image {
         self.digest.clone().finalize().into()
     }
 
-    /// Adds rows to the `key` bucket while `should_continue` returns true. After the last row, it writes the
-    /// other buckets and returns the ID of the root page, which is the last page.
+    /// Adds rows to the `key` and `lease` buckets while `should_continue` returns true. After the last row, it
+    /// writes the other buckets and returns the ID of the root page, which is the last page.
     fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
         mut should_continue: impl FnMut(&mut PageOutput) -> bool,
     ) -> Result<Progress<u64>, CacheMiss> {
-        let (pages, keys) = (&mut self.pages, self.keys.as_mut().expect("the pass has already finished"));
-        let progress = self.rows.advance(view, budget, |row| {
-            keys.push(pages, &row.key, row.value);
-            should_continue(pages)
-        })?;
-        Ok(match progress {
-            Progress::Done(()) => Progress::Done(self.finish()),
-            Progress::More => Progress::More,
-        })
+        let pages = &mut self.pages;
+        if let Stage::Keys(keys) = &mut self.stage {
+            let progress = self.rows.advance(view, budget, |row| {
+                keys.push(pages, &row.key, row.value);
+                should_continue(pages)
+            })?;
+            let Progress::Done(()) = progress else { return Ok(Progress::More) };
+            let key_root = std::mem::take(keys).finish(pages);
+            self.stage = Stage::Leases { key_root, tree: TreeWriter::new(), from: Bound::Unbounded };
+        }
+        let Stage::Leases { key_root, tree, from } = &mut self.stage else {
+            unreachable!("the pass has already finished");
+        };
+        for (row, lease) in self.metadata.leases.range((*from, Bound::Unbounded)) {
+            if !budget.spend() {
+                return Ok(Progress::More);
+            }
+            tree.push(pages, row, &contents::lease_value(*row, lease));
+            *from = Bound::Excluded(*row);
+            if !should_continue(pages) {
+                return Ok(Progress::More);
+            }
+        }
+        let buckets = [("key", *key_root), ("lease", std::mem::take(tree).finish(pages))];
+        self.stage = Stage::Finished;
+        Ok(Progress::Done(self.finish(buckets.into())))
     }
 
-    fn finish(&mut self) -> u64 {
+    /// Writes the small buckets and the root bucket. `buckets` holds the root pages of the others.
+    fn finish(&mut self, mut buckets: BTreeMap<&'static str, u64>) -> u64 {
         let pages = &mut self.pages;
-        let mut buckets = BTreeMap::new();
-        buckets.insert("key", self.keys.take().expect("the pass has already finished").finish(pages));
         for (name, rows) in contents::rows(&self.metadata) {
             let mut tree = TreeWriter::new();
             rows.iter().for_each(|(key, value)| tree.push(pages, key, value));
@@ -201,6 +237,7 @@ impl Image {
 mod tests {
     use super::*;
     use crate::apply::tests::world::World;
+    use crate::lease::record::Lease;
     use crate::mvcc::index::tests::pages::Random;
     use crate::request::{Compact, DeleteRange, KeyRange, Put, Write};
     use crate::snapshot::bbolt::layout::{ELEMENT_LEN, HEADER_LEN, PageKind};
@@ -339,6 +376,21 @@ mod tests {
             });
             assert_eq!(kept, live + tombstones);
         }
+    }
+
+    #[test]
+    fn leases_are_counted_and_written_in_slices() {
+        let (mut world, lease) = (World::new(1, 50, 0, 1 << 20), Lease { ttl: 60, remaining: 0 });
+        let leases = (-1000..1000_i64).map(|id| (id.to_be_bytes(), lease)).collect();
+        let metadata = SnapshotMetadata { compacted: Revision(-1), leases, ..SnapshotMetadata::default() };
+        let (mut image, mut slices) = (Image::new(metadata.clone(), Revision(1)), 1);
+        while let Progress::More = image.count(&world.store.view(), &mut Budget(100)).unwrap() {
+            slices += 1;
+        }
+        assert_eq!(slices, 20);
+        let expected: Pairs =
+            metadata.leases.keys().map(|row| (row.to_vec(), contents::lease_value(*row, &lease))).collect();
+        assert_eq!(buckets(&take_image(&mut world, metadata, &mut Random(1)))["lease"], expected);
     }
 
     fn check_round_trip(count: u32, key_len: usize, value_len: usize) {

@@ -50,7 +50,7 @@ impl LeaseKeyScan {
         &mut self,
         now: Instant,
         replica: &Replica,
-        mut budget: Budget,
+        budget: &mut Budget,
     ) -> Result<Progress<HandlerResult>, CacheMiss> {
         let LeaseKeyScan { id, caller, last_key, keys, .. } = self;
         let start = last_key.clone();
@@ -61,6 +61,7 @@ impl LeaseKeyScan {
             let last_key = last_key.get_or_insert_default();
             last_key.clear();
             last_key.extend_from_slice(key);
+            budget.charge(key.len());
             allowed.is_ok() && budget.spend()
         })?;
         Ok(match allowed {
@@ -70,6 +71,11 @@ impl LeaseKeyScan {
             }
             Ok(()) => Progress::More,
         })
+    }
+
+    /// Returns the heap memory that the collected keys hold, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.keys.held_bytes()
     }
 
     /// Encodes the `LeaseTimeToLive` response.

@@ -10,7 +10,8 @@ use engine::mvcc::hash::HashTask;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal, Replica};
 use engine::response::Response;
-use engine::snapshot::bbolt::contents::{self, SnapshotMetadata};
+use engine::snapshot::bbolt::contents::SnapshotMetadata;
+use engine::snapshot::bbolt::leases::Leases;
 use engine::types::Revision;
 
 use crate::api::route::Method;
@@ -86,21 +87,22 @@ impl Dispatcher {
         }
     }
 
-    /// Handles `Snapshot` for the currently published revision. A scan first computes the size of the image,
-    /// because every message reports the number of bytes that remain.
-    pub(in crate::service) fn snapshot(
+    /// Handles `Snapshot`. A scan copies the leases, and then calls [`Dispatcher::start_snapshot`].
+    pub(in crate::service) fn snapshot(&mut self, call_key: CallKey, message: &[u8]) -> HandlerResult {
+        match snapshot::decode(message) {
+            Ok(()) => self.start_unpinned_scan(call_key, ScanKind::SnapshotLeases(Box::default())),
+            Err(malformed) => RpcError::from(malformed).into(),
+        }
+    }
+
+    /// Starts a snapshot of the currently published revision, whose leases are `leases`. A scan first computes
+    /// the size of the image, because every message reports the number of bytes that remain.
+    pub(in crate::service) fn start_snapshot(
         &mut self,
         call_key: CallKey,
-        message: &[u8],
-        replica: &mut Replica,
-    ) -> Result<HandlerResult, Fatal> {
-        if let Err(malformed) = snapshot::decode(message) {
-            return Ok(RpcError::from(malformed).into());
-        }
-        let leases = match contents::leases(&replica.view()) {
-            Ok(leases) => leases,
-            Err(miss) => return self.retry_after_load(call_key, Method::Snapshot, message, &miss, replica),
-        };
+        leases: Leases,
+        replica: &Replica,
+    ) {
         let state = replica.store().published().1;
         let metadata = SnapshotMetadata {
             applied: replica.published(),
@@ -113,7 +115,7 @@ impl Dispatcher {
             storage_version: self.config.storage_version.clone(),
         };
         let snapshot = Box::new(Snapshot::new(metadata, state.revision));
-        Ok(self.start_scan(call_key, snapshot.pinned_revision(), ScanKind::SnapshotSize(snapshot)))
+        self.start_scan(call_key, snapshot.pinned_revision(), ScanKind::SnapshotSize(snapshot));
     }
 
     /// Handles `Defragment`. Reclaim frees space continuously, so the call only waits until the space of

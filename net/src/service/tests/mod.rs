@@ -8,6 +8,7 @@
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 mod auth;
+mod bounds;
 mod call_table;
 mod cluster;
 mod corruption;

@@ -21,9 +21,10 @@ use crate::pager::page::ReadPages;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{CallId, Config, Event, Replica, Work};
 use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
-use crate::snapshot::bbolt::contents::{self, SnapshotMetadata};
+use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
+use crate::snapshot::bbolt::leases;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 
@@ -215,7 +216,7 @@ fn image(world: &World) -> (Vec<u8>, SnapshotMetadata) {
         compacted: view.compacted,
         alarms: vec![(300, AlarmKind::NoSpace)],
         members: vec![Member { id: 99, name: "old".into(), ..Member::default() }],
-        leases: contents::leases(&view).unwrap(),
+        leases: leases::read_all(&view).unwrap(),
         auth,
         ..SnapshotMetadata::default()
     };
@@ -248,7 +249,7 @@ fn restored_member_has_the_state_of_the_snapshot() {
         assert_eq!(member.read(|view| keys(view, revision)), world.read(|view| keys(view, revision)));
         assert_eq!(member.read(|view| hash(view, revision)), world.read(|view| hash(view, revision)));
     }
-    assert_eq!(member.read(contents::leases), metadata.leases);
+    assert_eq!(member.read(leases::read_all), metadata.leases);
     for id in [LeaseId(7), LeaseId(-8)] {
         assert_eq!(member.read(|view| attached(view, id)), world.read(|view| attached(view, id)));
     }
