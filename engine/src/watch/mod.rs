@@ -499,10 +499,12 @@ impl Watchers {
         Some(Revision(oldest.0 - 1).max(self.lag.cutoff().revision))
     }
 
-    /// Returns the total size of the keys and range ends that a stream's watchers hold, in bytes, for memory
-    /// accounting.
-    pub fn key_bytes(&self, id: StreamId) -> usize {
-        self.streams[id.0 as usize].as_ref().map_or(0, |stream| stream.key_bytes)
+    /// Returns an estimate of the memory that a stream's watchers hold, including their keys, in bytes.
+    pub fn memory_bytes(&self, id: StreamId) -> usize {
+        // Besides its record, a watcher has entries in the key index and in its stream's map.
+        const WATCHER_BYTES: usize = size_of::<Watcher>() + 128;
+        let stream = self.streams[id.0 as usize].as_ref();
+        stream.map_or(0, |stream| stream.key_bytes + stream.watchers.len() * WATCHER_BYTES)
     }
 
     /// Returns the current numbers of streams, watchers and queued responses.

@@ -180,6 +180,12 @@ fn permission_of(permission: authpb::Permission) -> Option<Permission> {
 }
 
 impl OwnedAuthRequest {
+    /// Returns the memory that the request holds, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let fields = [&self.name, &self.argument, &self.range_end, &self.hash];
+        size_of::<Self>() + fields.into_iter().chain(&self.password).map(Vec::len).sum::<usize>()
+    }
+
     /// Returns the user name of an `Authenticate` request, which [`decode`] has checked to be UTF-8.
     pub fn login_name(&self) -> &str {
         str::from_utf8(&self.name).unwrap_or_default()

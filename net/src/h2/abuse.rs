@@ -117,7 +117,10 @@ pub fn remedy(limit: &str) -> &'static str {
             "the client is not reading its responses or has many incomplete requests; it must read faster \
              or use more connections"
         }
-        MEMORY_FULL_ALL => "clients are not reading their responses; this connection held the most memory",
+        MEMORY_FULL_ALL => {
+            "this connection held the most memory; check that its client reads its responses, reduce its \
+             watchers and concurrent requests, or raise --kontiki-client-memory-bytes"
+        }
         "handshake timeout" | "header timeout" | MESSAGE_TIMEOUT => {
             "the client did not finish sending in time; check for a hung client or a slow network"
         }
@@ -135,7 +138,7 @@ pub const HEADERS_TOO_LARGE: &str = "header list too large";
 pub const TOO_MANY_STREAMS: &str = "too many streams";
 /// Limit name reported when a stream or message is rejected because of [`MEMORY_BYTES_MAX`].
 pub const MEMORY_FULL: &str = "connection holds too much memory";
-/// GOAWAY debug data for the connection that holds the most memory, which is closed when all connections
+/// Limit name and GOAWAY debug data for the connection that holds the most memory when all connections
 /// together exceed their limit.
 pub const MEMORY_FULL_ALL: &str = "connections hold too much memory";
 /// Limit name reported when a call fails because of [`MESSAGE_TIME_MAX`].

@@ -96,6 +96,7 @@ pub use handlers::concurrency::ConcurrencyCall;
 use handlers::watch::WatchCalls;
 pub use local::LocalCaller;
 use local::LocalCalls;
+pub use memory::ClientMemory;
 use memory::MemoryAccount;
 use pins::Pins;
 use stats::{ClientVersionCounts, OperationCounts};
@@ -163,6 +164,8 @@ pub struct Config {
     pub client_cert_auth: bool,
     /// Signs and verifies JWTs. If `None`, simple tokens are used, which every member keeps in memory.
     pub jwt: Option<Arc<Jwt>>,
+    /// The limit on the memory held for clients, which the dispatchers of all threads share.
+    pub client_memory: Arc<ClientMemory>,
 }
 
 /// The state of one HTTP/2 connection, or of one local call.
@@ -178,11 +181,20 @@ struct Connection {
     dirty: bool,
     /// Bytes that the [`MemoryAccount`] currently attributes to this connection.
     accounted_bytes: usize,
+    /// Whether the connection was evicted to free memory, and only waits to be closed.
+    is_evicted: bool,
 }
 
 impl Connection {
     fn new(server: Transport, is_internal: bool) -> Connection {
-        Connection { server, is_internal, common_name: None, dirty: false, accounted_bytes: 0 }
+        Connection {
+            server,
+            is_internal,
+            common_name: None,
+            dirty: false,
+            accounted_bytes: 0,
+            is_evicted: false,
+        }
     }
 }
 
@@ -257,7 +269,7 @@ impl Dispatcher {
             local: LocalCalls::default(),
             internal_results: VecDeque::new(),
             scratch: Vec::new(),
-            memory: MemoryAccount::default(),
+            memory: MemoryAccount::new(Arc::clone(&config.client_memory)),
             forwarder: None,
             jwt_checker: config.jwt.clone().map(jwt::JwtVerifier::new),
             config,
@@ -307,6 +319,7 @@ impl Dispatcher {
         let Some(mut connection) = self.take_connection(conn) else { return Ok(Ok(())) };
         let outcome = self.poll_events(now, conn, &mut connection, input, store);
         self.restore_connection(conn, connection);
+        self.enforce_memory_limit();
         outcome
     }
 
@@ -672,12 +685,10 @@ impl Dispatcher {
     ) -> Result<&[u8], Fatal> {
         if let Some(mut connection) = self.conns.detach(conn.0) {
             let outcome = self.fill_responses(conn, &mut connection.server, store, bytes_left);
-            let is_over_limit = self.memory.update(&mut connection);
+            self.memory.update(&mut connection);
             self.conns.reattach(conn.0, connection);
             outcome?;
-            if is_over_limit {
-                self.evict_largest();
-            }
+            self.enforce_memory_limit();
             if *bytes_left == 0 {
                 self.mark_dirty(conn);
             }
@@ -793,8 +804,8 @@ impl Dispatcher {
         self.conns.detach(conn.0)
     }
 
-    /// Returns a connection to the table, releases its aborted calls, marks it dirty, and enforces the memory
-    /// limit.
+    /// Returns a connection to the table, releases its aborted calls, accounts its memory, and marks it
+    /// dirty.
     fn restore_connection(&mut self, conn: ConnId, mut connection: Box<Connection>) {
         if let Some(server) = connection.server.http2() {
             server.shed_unread_responses();
@@ -802,12 +813,9 @@ impl Dispatcher {
         while let Some(call) = connection.server.poll_cancelled() {
             self.release_call(CallKey { conn, call });
         }
-        let is_over_limit = self.memory.update(&mut connection);
+        self.memory.update(&mut connection);
         self.conns.reattach(conn.0, connection);
         self.mark_dirty(conn);
-        if is_over_limit {
-            self.evict_largest();
-        }
     }
 
     fn header_ids(store: &impl ReadStore) -> HeaderIds {

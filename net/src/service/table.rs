@@ -156,6 +156,8 @@ impl Dispatcher {
         match self.calls.get(call_key) {
             Some(CallState::Held(message)) => message.len(),
             Some(CallState::Concurrency { request_bytes, .. }) => *request_bytes,
+            Some(CallState::Password(request)) => request.memory_bytes(),
+            Some(CallState::KeepAlive(call)) => call.retained_bytes(),
             Some(CallState::AwaitingAuth(stream)) => stream.bytes,
             Some(CallState::Watch(call)) => self.watches.retained_bytes(call),
             _ => 0,

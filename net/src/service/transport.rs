@@ -189,6 +189,13 @@ impl Transport {
         }
     }
 
+    pub fn memory_bytes(&self) -> usize {
+        match self {
+            Http2(server) => server.memory_bytes(),
+            Local(local) => local.buffered_bytes(),
+        }
+    }
+
     /// Returns whether this is an HTTP/2 connection from a frontend thread.
     pub fn is_internal(&self) -> bool {
         matches!(self, Http2(server) if server.is_internal())

@@ -244,6 +244,7 @@ fn build(
                 .then(|| duration("compact-hash-check-time")),
         },
         scrub_interval: optional(duration("kontiki-scrub-interval")),
+        client_memory_bytes: values.uint("kontiki-client-memory-bytes"),
         initial_corrupt_check: flags::gate_enabled(&gates, "InitialCorruptCheck"),
         max_learners: values.int("max-learners"),
         auth_token: values.text("auth-token").to_owned(),

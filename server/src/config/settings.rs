@@ -118,6 +118,8 @@ pub struct Config {
     pub corruption_checks: CheckSchedule,
     /// The time between two passes of the scrub, or `None` if it is disabled.
     pub scrub_interval: Option<Duration>,
+    /// The limit on the memory that all threads together hold for client connections, in bytes.
+    pub client_memory_bytes: u64,
     /// Whether a member compares its data hash with the other members before it serves clients.
     pub initial_corrupt_check: bool,
     /// The maximum number of learners in the cluster.

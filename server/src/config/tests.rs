@@ -418,6 +418,7 @@ fn flag_values_are_converted_to_settings() {
     check("--wal-dir=/w", |c| c.wal_dir.as_deref() == Some("/w".as_ref()));
     check("--kontiki-log-mode=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
+    check("--kontiki-client-memory-bytes=9", |c| c.client_memory_bytes == 9);
     check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
     check("--kontiki-driver=portable", |c| c.io_backend == Some(IoBackendKind::Epoll));
     check("--kontiki-driver=io_uring", |c| c.io_backend == Some(IoBackendKind::IoUring));

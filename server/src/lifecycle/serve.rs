@@ -15,7 +15,9 @@ use tuning::probe::limits::{DescriptorBudget, open_files};
 use super::error::RunError;
 use super::listeners::{BoundListener, ListenAddress, ListenGuard};
 use super::reexec::reexec;
-use super::settings::{dispatcher_config, gateway_request_bytes_max, http_access, transport_config};
+use super::settings::{
+    client_memory, dispatcher_config, gateway_request_bytes_max, http_access, transport_config,
+};
 use super::shutdown::{self, ExitReason};
 use super::signals::{Signal, Signals};
 use super::startup::Prepared;
@@ -54,6 +56,7 @@ pub(super) async fn serve(
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
     let blocking_io = storage.blocking_io.clone();
     let template = ThreadTemplate {
+        client_memory: Arc::new(client_memory(config)),
         config,
         log,
         runtime,
@@ -151,6 +154,7 @@ fn start_watchdog(runtime: Runtime) -> Result<WatchdogTick, RunError> {
 
 /// The values from which the settings of each event-loop thread are built.
 struct ThreadTemplate<'a> {
+    client_memory: Arc<net::service::ClientMemory>,
     config: &'a Config,
     log: &'a Logger,
     runtime: Runtime,
@@ -166,7 +170,7 @@ impl ThreadTemplate<'_> {
         let config = self.config;
         ThreadSettings {
             runtime: self.runtime,
-            dispatcher: dispatcher_config(config, self.jwt.clone()),
+            dispatcher: dispatcher_config(config, self.jwt.clone(), Arc::clone(&self.client_memory)),
             log: self.log.clone(),
             metrics: Arc::clone(&self.metrics),
             damage: Arc::clone(&self.damage),

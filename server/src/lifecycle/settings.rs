@@ -59,7 +59,19 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings
 }
 
-pub(super) fn dispatcher_config(config: &Config, jwt: Option<Arc<Jwt>>) -> service::Config {
+/// Creates the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
+pub(super) fn client_memory(config: &Config) -> service::ClientMemory {
+    let bytes_min = request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES).saturating_mul(4);
+    service::ClientMemory::new(
+        usize::try_from(config.client_memory_bytes).unwrap_or(usize::MAX).max(bytes_min),
+    )
+}
+
+pub(super) fn dispatcher_config(
+    config: &Config,
+    jwt: Option<Arc<Jwt>>,
+    client_memory: Arc<service::ClientMemory>,
+) -> service::Config {
     service::Config {
         grpc: grpc::Config {
             http: net::h2::Config {
@@ -87,6 +99,7 @@ pub(super) fn dispatcher_config(config: &Config, jwt: Option<Arc<Jwt>>) -> servi
         no_leader_timeout: 3 * config.election_timeout,
         client_cert_auth: config.client_tls.client_cert_auth,
         jwt,
+        client_memory,
     }
 }
 

@@ -55,6 +55,9 @@ pub(crate) struct ReplicaStatus {
     pub scrub: ScrubStatus,
     /// `Defragment` calls that are waiting for space to be reclaimed.
     pub defragments_in_flight: usize,
+    /// Memory that all threads hold for client connections, in bytes.
+    pub client_memory_bytes: usize,
+    pub client_memory_limit_bytes: usize,
     pub leases_granted: u64,
     pub leases_revoked: u64,
     pub leases_renewed: u64,
@@ -96,6 +99,8 @@ impl ReplicaStatus {
             is_disk_full,
             scrub: replica.scrub_status(),
             defragments_in_flight: dispatcher.pending_defragments(),
+            client_memory_bytes: dispatcher.client_memory().used_bytes(),
+            client_memory_limit_bytes: dispatcher.client_memory().limit_bytes(),
             leases_granted: leases.granted,
             leases_revoked: leases.revoked,
             leases_renewed: leases.renewed,

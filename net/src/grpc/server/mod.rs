@@ -376,6 +376,28 @@ impl Server {
         Ok(self.expire_incomplete_messages(now) || ended)
     }
 
+    /// Aborts calls with `status`, largest first, until [`Self::memory_bytes`] is at most `target_bytes` or no
+    /// call is left. Unsent output stays in memory, so the target may not be reached.
+    pub fn abort_largest_calls(&mut self, target_bytes: usize, status: &Status) {
+        let live = self.calls.iter().filter(|call| call.phase != CallPhase::Done);
+        let mut calls: Vec<_> =
+            live.map(|call| (call.accounted_bytes + self.http.queued(call.id.0), call.id)).collect();
+        calls.sort_by_key(|&(bytes, _)| bytes);
+        self.http.record_limit(h2::abuse::MEMORY_FULL_ALL);
+        while self.memory_bytes() > target_bytes
+            && let Some((_, id)) = calls.pop()
+        {
+            // The status cannot overtake response data. gRPC clients report this reset as `RESOURCE_EXHAUSTED`.
+            if self.is_sending_message(id) {
+                self.http.reset(id.0, Reason::EnhanceYourCalm);
+            }
+            self.abort(id, status);
+            // Close the stream now, instead of waiting for the client to read it or to end its request.
+            let reason = if self.http.queued(id.0) > 0 { Reason::EnhanceYourCalm } else { Reason::NoError };
+            self.http.reset(id.0, reason);
+        }
+    }
+
     /// Returns the next aborted call that has not been reported, without waiting for more input. The call is
     /// then not reported as [`Event::Cancelled`].
     pub fn poll_cancelled(&mut self) -> Option<CallId> {

@@ -169,7 +169,9 @@ impl Dispatcher {
             Ok(hash) => hash.to_vec(),
             Err(error) => return error.into(),
         };
-        let password = request.password.clone().expect("an Authenticate request always has a password");
+        let password = request.password.as_ref().expect("an Authenticate request always has a password");
+        // The job may outlive its call and is then charged to no client, so it keeps only what bcrypt reads.
+        let password = password[..password.len().min(PASSWORD_LEN_MAX)].to_vec();
         let token = self.jwt_checker.as_ref().map(|checker| UnsignedJwt {
             jwt: Arc::clone(checker.jwt()),
             user: request.login_name().to_owned(),

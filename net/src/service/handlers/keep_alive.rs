@@ -37,6 +37,13 @@ pub struct KeepAlive {
     half_closed: bool,
 }
 
+impl KeepAlive {
+    /// Returns the bytes used by the queue of unanswered requests.
+    pub fn retained_bytes(&self) -> usize {
+        self.queue.capacity() * size_of::<LeaseId>()
+    }
+}
+
 impl Dispatcher {
     /// Registers a newly admitted `LeaseKeepAlive` call.
     pub(in crate::service) fn open_keep_alive(&mut self, call_key: CallKey, credentials: Credentials) {

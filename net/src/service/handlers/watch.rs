@@ -115,9 +115,9 @@ impl WatchCalls {
         self.watchers.close(call.stream);
     }
 
-    /// Returns the bytes used by the key ranges of a call's watchers.
+    /// Returns the bytes used by a call's watchers.
     pub(in crate::service) fn retained_bytes(&self, call: &WatchCall) -> usize {
-        self.watchers.key_bytes(call.stream)
+        self.watchers.memory_bytes(call.stream)
     }
 }
 
@@ -208,6 +208,8 @@ impl Dispatcher {
         };
         self.watches.watchers.handle_timeout(now);
         self.check_leader(now, store);
+        // Another thread may have exceeded the limit while this one has the largest connection.
+        self.enforce_memory_limit();
         while let Some(stream) = self.watches.watchers.poll_ready() {
             let call_key = self.watches.call_keys[&stream];
             if let Some(connection) = self.conns.get_mut(call_key.conn.0) {

@@ -93,9 +93,12 @@ fn check_endings(
         }
         assert_eq!(node.dispatcher.calls.select(|_| true), before[0].0.0, "{path}, {ending:?}");
         assert_eq!(node.dispatcher.pins.oldest(), before[0].2, "{path}, {ending:?}");
-        // A status that follows queued data is accounted until the client reads both.
+        // The HTTP/2 stream stays accounted until the client has read the status and ended its request.
         if matches!(ending, Ending::Deadline) {
             node.open_windows(client, stream, 1 << 20);
+            if [WATCH, KEEP_ALIVE].contains(&path) {
+                node.half_close(client, stream);
+            }
         }
         node.run_until_idle();
         assert_eq!(held(node), before, "{path}, {ending:?}");

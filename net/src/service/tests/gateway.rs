@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use engine::error::ApiError;
 use hyper::body::{Body, Frame};
 use hyper::rt::{Read, ReadBufCursor, Write};
 
-use super::node::Node;
+use super::node::{CLIENT_MEMORY, Node};
 use super::{PUT, WINDOW, put};
 use crate::grpc::{Code, LocalCall, Metadata, Status};
 use crate::http::access::AccessPolicy;
@@ -20,11 +21,11 @@ use crate::http::endpoints::{Port, Probe, Traffic, tests::FakeProbe};
 use crate::http::gateway::{self, GatewayResponse, Host};
 use crate::http::io::Rewind;
 use crate::http::serve::{HttpBackend, serve};
-use crate::service::LocalCaller;
-use crate::service::memory::BUFFERED_BYTES_MAX;
+use crate::service::{ClientMemory, LocalCaller};
 
 /// The memory that each of the other clients holds.
 const SHARE_BYTES: usize = 128 << 10;
+const LIMIT_BYTES: usize = 32 * SHARE_BYTES;
 
 #[derive(Clone)]
 struct Member(Rc<RefCell<Node>>);
@@ -115,6 +116,7 @@ impl Body for Upload {
 impl Member {
     /// Starts a member whose key `key` has a value of `len` bytes.
     fn with_value(len: usize) -> Member {
+        CLIENT_MEMORY.set(Some(Arc::new(ClientMemory::new(LIMIT_BYTES))));
         let mut node = Node::new();
         let client = node.connect(WINDOW);
         node.call::<()>(client, PUT, &put("key", &"v".repeat(len))).unwrap();
@@ -131,7 +133,7 @@ impl Member {
 
     /// Lets other clients hold all memory except for two shares.
     fn fill_memory(&self) -> Vec<LocalCall> {
-        (2..BUFFERED_BYTES_MAX / SHARE_BYTES).map(|_| self.hold(SHARE_BYTES)).collect()
+        (2..LIMIT_BYTES / SHARE_BYTES).map(|_| self.hold(SHARE_BYTES)).collect()
     }
 
     fn run<T>(&self, work: impl Future<Output = T>) -> T {
@@ -249,7 +251,13 @@ fn http1_response_stays_charged_until_its_client_has_read_it() {
             assert_eq!(is_closed(), is_memory_full, "{path}");
             let is_complete = socket.received.borrow().contains(r#"dnZ2"}"#);
             assert_eq!(is_complete, !is_memory_full, "{path}");
-            assert!(charged() < others.len() * SHARE_BYTES + 100, "{path}: {} bytes are charged", charged());
+            // A watch that is still open remains charged for the record of its watcher.
+            let watcher_bytes = 256 * member.0.borrow().dispatcher.watch_counts().0.watchers;
+            assert!(
+                charged() < others.len() * SHARE_BYTES + watcher_bytes + 100,
+                "{path}: {} bytes are charged",
+                charged()
+            );
         }
     }
 }

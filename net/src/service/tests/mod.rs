@@ -19,6 +19,7 @@ mod gateway;
 mod lease;
 mod local;
 mod members;
+mod memory;
 mod node;
 mod urgent_reclaim;
 mod watch;
@@ -542,26 +543,6 @@ fn responses_blocked_by_flow_control_are_not_buffered() {
     assert_eq!(response.kvs[0].value.len(), VALUE_LEN);
     assert_eq!(node.buffered_bytes(reader), 0);
     assert!(node.dispatcher.calls.responding() == 0);
-}
-
-#[test]
-fn largest_connection_is_evicted_when_total_memory_exceeds_the_limit() {
-    let mut node = Node::new();
-    let clients = [WINDOW; 3].map(|window| node.connect(window));
-    // Send partial messages. The second connection comes close to the per-connection limit.
-    for (client, messages) in clients.into_iter().zip([10, 50, 20]) {
-        node.send_partial_messages(client, PUT, messages, 1 << 20);
-    }
-    assert_eq!(node.dispatcher.poll_evicted(), None);
-    let more: Vec<usize> = (0..4).map(|_| node.connect(WINDOW)).collect();
-    for client in more {
-        node.send_partial_messages(client, PUT, 48, 1 << 20);
-    }
-    assert_eq!(node.dispatcher.poll_evicted(), Some(node.conn(clients[1])));
-    assert_eq!(node.dispatcher.poll_evicted(), None);
-    node.close(clients[1]);
-    let response: pb::RangeResponse = node.call(clients[0], RANGE, &get("a")).unwrap();
-    assert_eq!(response.count, 0);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The clients are served either by the replica thread's dispatcher or by that of a frontend thread. In both
 //! cases everything runs on the test's own thread.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::h2::frame::{self, Frame, flag, kind};
 use crate::h2::{self};
 use crate::hpack::{Decoder, Encoder, FieldList};
 use crate::jwt::Jwt;
-use crate::service::{self, ChannelId, ConnId, ConnKind, Dispatcher, lookup};
+use crate::service::{self, ChannelId, ClientMemory, ConnId, ConnKind, Dispatcher, lookup};
 
 /// Upper bound on a connection's output buffer, whatever the size of the response.
 const OUTPUT_LEN_MAX: usize = 512 << 10;
@@ -32,6 +32,8 @@ thread_local! {
     pub static INTERNAL_QUEUED_BYTES_MAX: Cell<usize> = const { Cell::new(h2::abuse::INTERNAL_QUEUED_BYTES_MAX) };
     /// Whether the nodes created by this test thread issue JWTs instead of simple tokens.
     pub static JWT: Cell<bool> = const { Cell::new(false) };
+    /// The memory limit that the nodes created by this test thread share, instead of a large one for each.
+    pub static CLIENT_MEMORY: RefCell<Option<Arc<ClientMemory>>> = const { RefCell::new(None) };
 }
 
 /// Returns a JWT configuration with a fixed secret, which all nodes share.
@@ -160,6 +162,8 @@ impl Node {
         let internal_queued_bytes_max = INTERNAL_QUEUED_BYTES_MAX.get();
         let http = h2::Config { internal_queued_bytes_max, ..h2::Config::default() };
         let grpc = grpc::Config { http, message_len_max: 2 << 20, route: lookup };
+        let client_memory =
+            CLIENT_MEMORY.with_borrow(Clone::clone).unwrap_or_else(|| Arc::new(ClientMemory::new(512 << 20)));
         let new_dispatcher = || {
             Dispatcher::new(service::Config {
                 grpc,
@@ -172,6 +176,7 @@ impl Node {
                 watch: engine::watch::Config::default(),
                 no_leader_timeout: Duration::from_secs(3),
                 client_cert_auth: true,
+                client_memory: Arc::clone(&client_memory),
                 jwt: JWT.get().then(|| Arc::new(shared_secret())),
             })
         };
@@ -317,33 +322,6 @@ impl Node {
         }
         data.drain(..at);
         found
-    }
-
-    /// Starts `count` calls and sends `len` bytes of each message, one byte less than its declared length.
-    pub fn send_partial_messages(&mut self, client: usize, path: &str, count: usize, len: usize) {
-        let prefix = [&[0][..], &(len as u32 + 1).to_be_bytes()].concat();
-        for _ in 0..count {
-            let Client { encoder, next_stream, .. } = &mut self.clients[client];
-            let stream = *next_stream;
-            *next_stream += 2;
-            let fields = [
-                (":method", &b"POST"[..]),
-                (":scheme", b"http"),
-                (":path", path.as_bytes()),
-                ("content-type", b"application/grpc"),
-            ];
-            let (mut block, mut out) = (Vec::new(), Vec::new());
-            encoder.encode(&fields, &mut block);
-            frame::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
-            frame::put(&mut out, kind::DATA, 0, stream, &prefix);
-            self.feed(client, &out);
-            for part in vec![0; len].chunks(frame::PAYLOAD_LEN_MAX) {
-                let mut out = Vec::new();
-                frame::put(&mut out, kind::DATA, 0, stream, part);
-                self.feed(client, &out);
-                self.flush(client);
-            }
-        }
     }
 
     /// Returns the dispatcher's ID for a client's connection.

@@ -409,6 +409,10 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-scrub-interval", Duration, "24h0m0s", Supported,
             "Time between two passes of the scrub, which reads the index and the history from disk to find \
              damage. The first pass starts at most five minutes after startup. 0 disables the scrub."),
+        define("kontiki-client-memory-bytes", Uint, "536870912", Supported,
+            "Maximum memory that all threads together hold for client connections, in bytes. Above it, \
+             calls of the connection that holds the most fail with RESOURCE_EXHAUSTED. A value below four \
+             times the size limit of a gRPC message is raised to that."),
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),

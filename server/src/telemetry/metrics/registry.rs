@@ -184,6 +184,10 @@ metrics! {
              passed. Each follower counts separately.";
         recovering_followers: OptionalGauge, "kontiki_raft_recovering_followers",
             "On the leader, the number of followers that are recovering from data loss. Otherwise 0.";
+        client_memory: OptionalGauge, "kontiki_client_memory_bytes",
+            "Memory held for client connections, in bytes. It is accurate to 256 KiB for each thread.";
+        client_memory_limit: OptionalGauge, "kontiki_client_memory_limit_bytes",
+            "Limit on the memory held for client connections, in bytes.";
         terms_rejected: IntCounter, "kontiki_raft_terms_rejected_total",
             "Number of peer messages that were rejected because their term was more than 2^32 ahead.";
     }
@@ -388,6 +392,8 @@ impl Metrics {
         self.quota_backend_bytes.set_or_omit(status.quota_bytes.map(|bytes| bytes as f64));
         self.disk_full.set_flag(status.is_disk_full);
         self.defragments_in_flight.set(status.defragments_in_flight as f64);
+        self.client_memory.set(status.client_memory_bytes as f64);
+        self.client_memory_limit.set(status.client_memory_limit_bytes as f64);
         self.put_bytes.set(status.put_bytes as f64);
         self.auth_revision.set(status.auth_revision as f64);
         self.keys.set(status.keys as f64);
