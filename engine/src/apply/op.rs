@@ -105,7 +105,10 @@ impl OpTask {
                 OpResponse::Range(response.expect("the revision was validated before execution"))
             }
             (OpTask::SingleKey, Op::Put(put)) => {
+                // A put that keeps the current value copies it, however short the request is.
+                let put_bytes = store.put_bytes();
                 let prev = store.put(put)?;
+                budget.charge((store.put_bytes() - put_bytes) as usize);
                 OpResponse::Put(PutResponse {
                     revision: store.next_revision(),
                     prev: prev.filter(|_| put.prev_kv),

@@ -221,3 +221,14 @@ fn command_that_is_rejected_or_changes_no_key_still_costs_budget() {
         assert_eq!(budget, Budget(100 - cost), "{write:?}");
     }
 }
+
+#[test]
+fn put_is_charged_for_the_bytes_that_it_stores() {
+    let (mut world, put) = (World::in_memory(), Put { key: b"k", ..Put::default() });
+    for put in [Put { value: &[7; 8 << 10], ..put }, Put { ignore_value: true, ..put }] {
+        let mut budget = Budget(100);
+        let progress = world.begin(&Write::Put(put)).0.advance(&mut world.store, &mut budget);
+        assert!(matches!(progress, Ok(Progress::Done(Ok(_)))));
+        assert_eq!(budget, Budget(100 - 1 - 8));
+    }
+}
