@@ -108,6 +108,10 @@ api_errors! {
     /// A write took effect, but its response needed too much memory. etcd has no such error.
     ResponseDropped, ResourceExhausted,
         "etcdserver: the request was applied, but its response is too large; read fewer keys in one request";
+    /// The member replaced its store with a Raft snapshot while the request was in progress. The outcome of a
+    /// write is unknown. etcd has no such error.
+    Reopening, Unavailable,
+        "etcdserver: request interrupted by a snapshot from the leader; its outcome is unknown";
     /// The member is a learner, and learners do not serve this request.
     NotSupportedForLearner, FailedPrecondition, "etcdserver: rpc not supported for learner";
     /// The API version that the client sent is not valid UTF-8.

@@ -53,6 +53,9 @@ pub(crate) struct ThreadContext<S> {
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
     /// Set when a graceful shutdown begins. From then on, new connections are closed immediately.
     pub is_draining: Cell<bool>,
+    /// Set on the replica thread while the data directory is being reopened. The replica in
+    /// [`LoopState::store`] is then the old one. Its status may be read, but it must not be run.
+    pub is_store_closed: Cell<bool>,
     /// Number of WAL writes and syncs in flight. It is always 0 on a frontend thread.
     pub wal_writes_in_flight: Cell<usize>,
     work: Rc<LocalNotify>,
@@ -82,6 +85,7 @@ impl<S> ThreadContext<S> {
             damage,
             read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES])),
             is_draining: Cell::new(false),
+            is_store_closed: Cell::new(false),
             wal_writes_in_flight: Cell::new(0),
             work,
             ticks: Notify::new(),

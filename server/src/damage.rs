@@ -1,8 +1,11 @@
 //! Decides what happens when a running member finds that its index or history is damaged.
 //!
-//! Any event-loop thread can find damage. If other voters exist, that thread quarantines the data and has the
-//! replica reopened, which starts the repair. Reopening closes the member's connections, so a damaged leader
-//! steps down at once and its clients move to other members. Without other voters, the member stops.
+//! Any event-loop thread can find damage. If other voters exist, that thread quarantines the data and
+//! restarts the process, which starts the repair. Restarting closes the member's connections, so a damaged
+//! leader steps down at once and its clients move to other members. Without other voters, the member stops.
+//!
+//! The replica is not reopened in place here, as it is for the snapshot that ends the repair. Damage can be
+//! found in the middle of applying an entry or encoding a response, and that work cannot be resumed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,14 +36,14 @@ pub(crate) struct DamageHandler {
     /// Locked by the first thread that finds damage. Any other thread that finds some waits for the end.
     disk: Mutex<OpenDisk>,
     can_repair: AtomicBool,
-    /// Reopens the replica in the same way as after a received snapshot. It returns only on failure.
-    reopen: fn() -> io::Error,
+    /// Restarts the process. It returns only on failure.
+    restart: fn() -> io::Error,
 }
 
 impl DamageHandler {
     /// Creates the handler. `data_dir` is the directory that messages name.
-    pub fn new(data_dir: PathBuf, disk: OpenDisk, reopen: fn() -> io::Error) -> DamageHandler {
-        DamageHandler { data_dir, disk: Mutex::new(disk), can_repair: AtomicBool::new(false), reopen }
+    pub fn new(data_dir: PathBuf, disk: OpenDisk, restart: fn() -> io::Error) -> DamageHandler {
+        DamageHandler { data_dir, disk: Mutex::new(disk), can_repair: AtomicBool::new(false), restart }
     }
 
     /// Records whether other members could repair `replica`. The replica thread calls this when the
@@ -73,7 +76,7 @@ impl DamageHandler {
         }
         log.error("found damaged data; restarting to repair it from peers", &[("error", &error)]);
         log.flush();
-        let cause = (self.reopen)().to_string();
+        let cause = (self.restart)().to_string();
         log.fatal("cannot restart the process. Start the member again to repair it", &[("error", &cause)])
     }
 }

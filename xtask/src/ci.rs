@@ -20,7 +20,7 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 9] = [
+const CI_DEFAULT_BACKEND: [&str; 10] = [
     "flags",
     "data-dir",
     "leader-transfer",
@@ -28,6 +28,7 @@ const CI_DEFAULT_BACKEND: [&str; 9] = [
     "no-io-uring",
     "bootstrap",
     "lost-member",
+    "reopen",
     "tls",
     "locks",
 ];

@@ -172,6 +172,12 @@ fn token_expires_unless_it_is_used() {
     assert_eq!(tokens.lookup(start, "old.6", 3), invalid);
     tokens.add(start, "abc.7".into(), "ann".into(), 3);
     tokens.add(start, "def.8".into(), "bob".into(), 3);
+    let reopened = Tokens::new(ttl, 20);
+    reopened.inherit(&tokens);
+    assert_eq!(
+        [start + ttl, start].map(|now| reopened.lookup(now, "abc.7", 3)),
+        [invalid.clone(), ann.clone()]
+    );
     let other_thread = tokens.clone();
     assert_eq!(other_thread.lookup(start + ttl / 2, "abc.7", 3), ann);
     // A thread whose clock reading is older must not shorten the lifetime.

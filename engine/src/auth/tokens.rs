@@ -120,6 +120,16 @@ impl Tokens {
         }
     }
 
+    /// Copies the tokens of `earlier`, which must be another table, with their expiry times.
+    pub fn inherit(&self, earlier: &Tokens) {
+        let earlier = earlier.table.read().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        for (text, token) in &earlier.by_text {
+            let used_after_ns = AtomicU64::new(token.used_after_ns.load(Ordering::Relaxed));
+            table.by_text.insert(text.clone(), Token { user: token.user.clone(), used_after_ns, ..*token });
+        }
+    }
+
     /// Removes the tokens that an auth request has invalidated.
     pub fn invalidate(&self, invalidated: &InvalidatedTokens) {
         let table = || self.table.write().unwrap_or_else(PoisonError::into_inner);

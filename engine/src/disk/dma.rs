@@ -116,6 +116,11 @@ impl DmaWal {
     pub fn forget(&self, file: FileName) {
         self.open_files.borrow_mut().remove(&file);
     }
+
+    /// Drops all cached handles.
+    pub fn forget_all(&self) {
+        self.open_files.borrow_mut().clear();
+    }
 }
 
 /// Calls `open` until it does not time out, at most [`OPEN_ATTEMPTS_MAX`] times.

@@ -81,6 +81,11 @@ impl NowaitReader {
     pub fn forget(&mut self, file: FileName) {
         self.files.remove(&file);
     }
+
+    /// Closes all files.
+    pub fn forget_all(&mut self) {
+        self.files.clear();
+    }
 }
 
 /// Opens a file for [`NowaitReader::add`]. This call may block.

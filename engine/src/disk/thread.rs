@@ -48,7 +48,8 @@ pub struct WalThread {
 
 enum Job {
     Execute(Op, CompletionCallback),
-    Forget(FileName),
+    /// Closes the handle of one file, or of all files.
+    Forget(Option<FileName>),
 }
 
 impl WalThread {
@@ -92,7 +93,16 @@ impl WalThread {
     ///
     /// Panics if the thread has exited.
     pub fn forget(&self, file: FileName) {
-        self.send(Job::Forget(file));
+        self.send(Job::Forget(Some(file)));
+    }
+
+    /// Like [`WalThread::forget`], for all files.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the thread has exited.
+    pub fn forget_all(&self) {
+        self.send(Job::Forget(None));
     }
 
     fn send(&self, job: Job) {
@@ -134,7 +144,7 @@ impl Worker {
                     Job::Forget(file) => {
                         // Operations that were queued earlier must still use the old handle.
                         self.run_group(std::mem::take(&mut group));
-                        self.open_files.remove(&file);
+                        self.open_files.retain(|open, _| file.is_some_and(|file| *open != file));
                     }
                 }
                 next = (bytes < GROUP_BYTES_MAX).then(|| queue.try_recv().ok()).flatten();

@@ -152,6 +152,15 @@ impl Replica {
     pub fn needs_reopen(&self) -> bool {
         self.snapshot_receiver.is_committed()
     }
+
+    /// Takes over the simple auth tokens of the replica that this one replaces, so that clients stay logged
+    /// in. It takes none if the auth revision differs, because an entry that this member has skipped may
+    /// have invalidated them.
+    pub fn inherit_tokens(&self, old: &Replica) {
+        if (self.auth().enabled, self.auth().revision) == (old.auth().enabled, old.auth().revision) {
+            self.tokens.inherit(&old.tokens);
+        }
+    }
 }
 
 /// Membership and leadership.

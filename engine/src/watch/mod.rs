@@ -37,6 +37,7 @@ mod keys;
 mod lag;
 mod poll;
 mod progress;
+mod rebase;
 mod search;
 mod stream;
 mod watcher;

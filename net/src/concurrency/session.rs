@@ -47,7 +47,23 @@ impl<H: Host> Session<'_, H> {
         Ok(call)
     }
 
+    /// Makes a unary call, and repeats it if a Raft snapshot interrupts it. Every step of a lock or an
+    /// election may be repeated, and giving up could leave a contender's key behind. The repeated call waits
+    /// in the dispatcher until the snapshot is installed.
     async fn call<A: Message + Default>(
+        &self,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<A, ConcurrencyError> {
+        loop {
+            match self.call_once(path, request).await {
+                Err(ConcurrencyError::Call(status)) if status.message == ApiError::Reopening.text() => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn call_once<A: Message + Default>(
         &self,
         path: &str,
         request: &impl Message,

@@ -47,6 +47,7 @@
 //! | `pins`, `throttle`, `memory` | revision pins, the snapshot rate limit, and the memory limit |
 //! | `local`, `transport` | calls from this thread, and the interface that they share with connections |
 //! | `forward` | forwarding from a frontend thread to the replica thread |
+//! | `suspend` | the calls and watchers of a store that is being replaced |
 //! | [`stats`] | counters for metrics |
 
 mod authn;
@@ -63,6 +64,7 @@ mod response;
 mod scan;
 pub mod stats;
 mod streams;
+mod suspend;
 mod table;
 mod throttle;
 mod transport;
@@ -227,6 +229,8 @@ pub struct Dispatcher {
     /// previous budget, so it is at the front.
     throttled_scans: VecDeque<CallKey>,
     watches: WatchCalls,
+    /// Whether the store is being replaced; see `suspend`.
+    is_suspended: bool,
     /// Connections that may have output to send.
     dirty: Vec<ConnId>,
     local: LocalCalls,
@@ -262,6 +266,7 @@ impl Dispatcher {
             scans: VecDeque::new(),
             snapshot_throttle: throttle::SnapshotThrottle::default(),
             throttled_scans: VecDeque::new(),
+            is_suspended: false,
             pins: Pins::default(),
             stall_checked_at: None,
             urgent_compaction: None,
@@ -369,6 +374,11 @@ impl Dispatcher {
                         continue;
                     }
                     let method = route::method_of(method);
+                    if self.is_suspended && admitted.is_ok() {
+                        let result = self.hold_until_resumed(call_key, method, message);
+                        self.respond(call_key, result, &mut connection.server, store)?;
+                        continue;
+                    }
                     let authenticated =
                         admitted.and_then(|()| self.authenticate_call(now, method, &credentials, store));
                     let result = match authenticated {

@@ -63,19 +63,26 @@ impl Dispatcher {
         credentials: Credentials,
         store: &mut impl ReadStore,
     ) {
-        if self.authenticate_call(now, method, &credentials, store) == Ok(AuthnResult::NeedsReadIndex) {
+        // A suspended dispatcher cannot resolve a token before it has the new store.
+        let mut must_wait = self.is_suspended;
+        if !must_wait
+            && self.authenticate_call(now, method, &credentials, store) == Ok(AuthnResult::NeedsReadIndex)
+        {
             let key = self.pending.insert(PendingCall::StreamAuth(call_key));
-            if store.read_index(now, CallId(key.to_u64())) == ReadStart::Waiting {
-                let stream = StreamAwaitingAuth {
-                    method,
-                    credentials,
-                    messages: Vec::new(),
-                    bytes: 0,
-                    half_closed: false,
-                };
-                return self.calls.insert(call_key, CallState::AwaitingAuth(Box::new(stream)));
+            must_wait = store.read_index(now, CallId(key.to_u64())) == ReadStart::Waiting;
+            if !must_wait {
+                self.pending.remove(key);
             }
-            self.pending.remove(key);
+        }
+        if must_wait {
+            let stream = StreamAwaitingAuth {
+                method,
+                credentials,
+                messages: Vec::new(),
+                bytes: 0,
+                half_closed: false,
+            };
+            return self.calls.insert(call_key, CallState::AwaitingAuth(Box::new(stream)));
         }
         self.open_handler(now, call_key, method, credentials);
     }

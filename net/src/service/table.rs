@@ -21,6 +21,7 @@ use super::scan::Scan;
 use super::streams::StreamAwaitingAuth;
 use super::{CallKey, ConnId, Dispatcher};
 use crate::api::auth::OwnedAuthRequest;
+use crate::api::route::Method;
 use crate::concurrency::cancel::CancelGuard;
 use crate::grpc::Status;
 
@@ -29,6 +30,8 @@ use crate::grpc::Status;
 pub(super) enum CallState {
     /// The request waits for a read index, a cache miss or the leader. Its message is kept for the retry.
     Held(Bytes),
+    /// The request arrived while the store was being replaced, and has not been dispatched.
+    Suspended(Method, Bytes),
     /// An Auth request waits for its password to be hashed or verified.
     Password(Box<OwnedAuthRequest>),
     /// A scan is computing the response.
@@ -154,7 +157,7 @@ impl Dispatcher {
     /// Returns the bytes that the state of a call retains from the client's requests.
     pub(super) fn retained_bytes(&self, call_key: CallKey) -> usize {
         match self.calls.get(call_key) {
-            Some(CallState::Held(message)) => message.len(),
+            Some(CallState::Held(message) | CallState::Suspended(_, message)) => message.len(),
             Some(CallState::Concurrency { request_bytes, .. }) => *request_bytes,
             Some(CallState::Password(request)) => request.memory_bytes(),
             Some(CallState::KeepAlive(call)) => call.retained_bytes(),

@@ -11,7 +11,7 @@ mod blocking;
 mod checkpoint;
 mod wal;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::thread;
@@ -21,7 +21,7 @@ use bytes::Bytes;
 use engine::disk::nowait::{self, NowaitRead, NowaitReader};
 use engine::disk::{Durability, FileName, Op, Outcome, Output, Owner, Token};
 use engine::pager::PagerError;
-use engine::replica::{CheckpointJob, Fatal, Replica, Work};
+use engine::replica::{CheckpointJob, Fatal, Replica, Urgency, Work};
 use tokio::sync::Semaphore;
 
 use crate::context::{BulkShare, ThreadContext};
@@ -53,6 +53,8 @@ pub(crate) struct DiskIo {
     /// Limits the blocking threads that reads for cache misses may occupy.
     cold_reads: Semaphore,
     checkpoint_throttle: CheckpointThrottle,
+    /// Number of unfinished tasks that [`DiskIo::spawn`] has started.
+    background_tasks: Cell<usize>,
 }
 
 impl DiskIo {
@@ -71,6 +73,7 @@ impl DiskIo {
             deferred_reads: RefCell::default(),
             cold_reads: Semaphore::new(COLD_READS_MAX),
             checkpoint_throttle: CheckpointThrottle::default(),
+            background_tasks: Cell::new(0),
         }
     }
 
@@ -100,12 +103,12 @@ impl DiskIo {
                     replica.on_disk(token, Ok(Output::Data(data)))?;
                 }
                 Work::Disk(token, op) if is_wal_write_or_sync(&op) => self.start_wal_op(token, op),
-                work => self.context.runtime.spawn_local(Rc::clone(self).run_in_background(work)),
+                work => self.spawn(Rc::clone(self).run_in_background(work)),
             }
         }
         if let Some(job) = replica.buffer_pool_mut().poll_prefault() {
             let context = Rc::clone(&self.context);
-            self.context.runtime.spawn_local(async move {
+            self.spawn(async move {
                 // Touch the pages of new history buffers here, so that the replica thread takes no page
                 // faults.
                 let buffers = context.runtime.spawn_blocking(|| job.prefault()).await;
@@ -117,7 +120,37 @@ impl DiskIo {
 
     /// Passes the replica's current checkpoint urgency to the thread that writes the checkpoint.
     pub fn update_checkpoint_urgency(&self) {
-        self.checkpoint_throttle.set_urgency(self.context.state.borrow().store.checkpoint_urgency());
+        self.checkpoint_throttle.set_urgency(match self.context.is_store_closed.get() {
+            true => Urgency::Shutdown,
+            false => self.context.state.borrow().store.checkpoint_urgency(),
+        });
+    }
+
+    /// Returns whether every operation that was started has completed and has been reported to the replica.
+    pub fn is_idle(&self) -> bool {
+        self.background_tasks.get() == 0 && self.context.wal_writes_in_flight.get() == 0
+    }
+
+    /// Closes all files and discards the deferred reads, because the replica is about to be replaced.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless [`DiskIo::is_idle`] is true.
+    pub fn close_files(&self) {
+        assert!(self.is_idle(), "a disk operation of the old replica is still in flight");
+        self.deferred_reads.take();
+        self.nowait_reader.borrow_mut().forget_all();
+        self.wal.forget_all();
+    }
+
+    /// Runs `task` in the background. [`DiskIo::is_idle`] is false until it has finished.
+    fn spawn(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
+        let this = Rc::clone(self);
+        self.background_tasks.update(|count| count + 1);
+        self.context.runtime.spawn_local(async move {
+            task.await;
+            this.background_tasks.update(|count| count - 1);
+        });
     }
 
     /// Starts a WAL write or sync before returning, so that the rest of the iteration does not delay it.
@@ -201,7 +234,7 @@ impl DiskIo {
             NowaitRead::Hit(data) => Some(data),
             NowaitRead::Miss => None,
             NowaitRead::NotOpen(path) => {
-                self.context.runtime.spawn_local(Rc::clone(self).open_for_inline_reads(file, path));
+                self.spawn(Rc::clone(self).open_for_inline_reads(file, path));
                 None
             }
         }

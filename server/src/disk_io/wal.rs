@@ -43,6 +43,14 @@ impl WalIo {
         }
     }
 
+    /// Drops all cached file handles.
+    pub(super) fn forget_all(&self) {
+        match self {
+            WalIo::Uring(files) => files.forget_all(),
+            WalIo::Thread(thread) => thread.forget_all(),
+        }
+    }
+
     /// Drops any cached handle of `file`, which is about to be renamed or removed.
     pub(super) fn forget(&self, file: FileName) {
         match self {

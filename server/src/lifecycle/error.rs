@@ -1,4 +1,4 @@
-//! The errors that prevent a member from starting or restarting.
+//! The errors that prevent a member from starting or from reopening its data directory.
 
 use std::error::Error;
 use std::io;
@@ -72,8 +72,6 @@ pub(super) enum RunError {
          good and start this one once with --force-new-cluster"
     )]
     Refounded(PathBuf),
-    #[error("cannot restart the process to install the received Raft snapshot: {0}. Start the member again")]
-    Reexec(io::Error),
 }
 
 impl RunError {

@@ -7,11 +7,12 @@
 //! 3. `serve` starts the event loops and the listeners, and waits for a reason to exit.
 //! 4. `shutdown` finishes the calls in progress, transfers leadership and writes a final checkpoint.
 //!
-//! There are four reasons to exit. After SIGTERM or SIGINT, the process terminates with that same signal, as
-//! etcd does. After the member has been removed from the cluster, it exits with status 0. After it has
-//! received a Raft snapshot, which only startup can install, the process re-executes itself. After a peer
+//! There are three reasons to exit. After SIGTERM or SIGINT, the process terminates with that same signal, as
+//! etcd does. After the member has been removed from the cluster, it exits with status 0. After a peer
 //! handshake has shown that it is too old or has founded a second cluster, it exits with an error.
-//! A member that finds damage which its peers can repair also re-executes itself; see `crate::damage`.
+//!
+//! `reopen` installs a received Raft snapshot without leaving step 3. A member that finds damage which its
+//! peers can repair re-executes itself; see `crate::damage`.
 
 mod bus_error;
 mod error;
@@ -21,6 +22,7 @@ mod listeners;
 mod open_replica;
 mod preinit;
 mod reexec;
+mod reopen;
 mod serve;
 mod settings;
 mod shutdown;
@@ -45,8 +47,7 @@ pub use uring_trial::{TRIAL_ARGUMENT, run_trial};
 /// Runs a member with `config` on the current thread, which must be the main thread.
 ///
 /// Returns success if the member was removed from the cluster, and failure if it could not start. In the
-/// latter case the reason has been logged. After a signal, a fatal error or a received snapshot, this
-/// function does not return.
+/// latter case the reason has been logged. After a signal or a fatal error, this function does not return.
 pub fn run(config: Config) -> ExitCode {
     preinit::prepare_process();
     let log = match config.open_log() {
@@ -68,7 +69,6 @@ pub fn run(config: Config) -> ExitCode {
                 ExitReason::Incompatible(StopReason::Refounded { .. }) => {
                     RunError::Refounded(member_dir(&config.data_dir))
                 }
-                ExitReason::SnapshotReceived => RunError::Reexec(reexec::reexec()),
             }
         }
         Err(error) => error,
@@ -83,12 +83,5 @@ fn run_member(config: &Config, log: &Logger) -> Result<ExitReason, RunError> {
     bus_error::install(&config.data_dir).map_err(RunError::SignalHandlers)?;
     let prepared = startup::prepare(config, log, &signals)?;
     let (runtime, profile) = (prepared.backend.runtime, prepared.backend.profile.clone());
-    let reason = runtime
-        .run(&profile, serve::serve(config, log, &signals, prepared))
-        .map_err(RunError::Executor)??;
-    Ok(match (reason, signals.pending()) {
-        // A pending signal would be lost in the re-exec, so it takes precedence.
-        (ExitReason::SnapshotReceived, Some(signal)) => ExitReason::Signal(signal),
-        (reason, _) => reason,
-    })
+    runtime.run(&profile, serve::serve(config, log, &signals, prepared)).map_err(RunError::Executor)?
 }

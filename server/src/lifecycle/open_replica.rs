@@ -1,5 +1,5 @@
-//! Opens the replica at startup, even when the disk is full. With `--force-new-cluster`, it first removes all
-//! other members from the stored membership.
+//! Opens the replica at startup or after a Raft snapshot, even when the disk is full. With
+//! `--force-new-cluster`, it first removes all other members from the stored membership.
 //!
 //! Opening can need disk space, for example to install a Raft snapshot. If there is none, startup first
 //! deletes the *reserve file*, which the data directory keeps for this purpose. If that is not enough, it
@@ -51,12 +51,15 @@ pub(super) struct ReplicaOpener<'a> {
 
 impl ReplicaOpener<'_> {
     /// Opens the replica, retrying for as long as the disk is full. With `force_new_cluster`, all other
-    /// members are removed first. A signal that arrives between two attempts terminates the process.
-    pub fn run(&self, mut force_new_cluster: bool, signals: &Signals) -> Result<OpenedReplica, RunError> {
+    /// members are removed first. One of `signals` that arrives between two attempts terminates the process.
+    pub fn run(
+        &self,
+        mut force_new_cluster: bool,
+        signals: Option<&Signals>,
+    ) -> Result<OpenedReplica, RunError> {
         if force_new_cluster && was_reexeced() {
-            // The process has re-executed itself with the same arguments to install a Raft snapshot. The flag
-            // took effect before that. Applying it again would remove the members that have been added since,
-            // one of which sent the snapshot.
+            // The process has re-executed itself with the same arguments. The flag took effect before that.
+            // Applying it again would remove the members that have been added since.
             self.log.warn(
                 "ignoring --force-new-cluster, which was already applied when this process started",
                 &[],
@@ -78,7 +81,7 @@ impl ReplicaOpener<'_> {
             }
             has_waited = true;
             std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
-            if let Some(signal) = signals.pending() {
+            if let Some(signal) = signals.and_then(Signals::pending) {
                 self.log.flush();
                 signal.terminate_process();
             }

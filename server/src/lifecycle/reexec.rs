@@ -1,4 +1,7 @@
 //! Restarts the server by replacing the process image, which keeps the process ID.
+//!
+//! A member does this when it finds damage while it is running (see `crate::damage`), and to install a Raft
+//! snapshot if its address space is limited (see `reopen`).
 
 use std::io;
 use std::os::unix::process::CommandExt;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine::error::ApiError;
 use engine::replica::handshake::StopReason;
 use net::http::endpoints::{Port, Traffic};
 use net::jwt::Jwt;
@@ -15,6 +16,7 @@ use tuning::probe::limits::{DescriptorBudget, open_files};
 use super::error::RunError;
 use super::listeners::{BoundListener, ListenAddress, ListenGuard};
 use super::reexec::reexec;
+use super::reopen::Reopener;
 use super::settings::{
     client_memory, dispatcher_config, gateway_request_bytes_max, http_access, transport_config,
 };
@@ -47,10 +49,10 @@ pub(super) async fn serve(
 ) -> Result<ExitReason, RunError> {
     // `dir` keeps the data directory locked until this function returns.
     let Prepared { credentials, listeners, existing_members, dir, backend, storage } = prepared;
+    let dir = Arc::new(dir);
     let (runtime, identity) = (backend.runtime, dir.identity());
-    // A quarantined member only rejects requests, and has no store for frontend threads to read.
     let is_quarantined = storage.opened.replica.is_quarantined();
-    let thread_count = if is_quarantined { 1 } else { backend.profile.executors.value };
+    let thread_count = backend.profile.executors.value;
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
@@ -77,6 +79,15 @@ pub(super) async fn serve(
         log.error("the index and the history are quarantined", &[("error", damage)]);
     }
 
+    let reopener = Reopener {
+        settings: storage.settings,
+        dir: Arc::clone(&dir),
+        data_dir: config.data_dir.clone(),
+        blocking_io: storage.blocking_io.clone(),
+        use_mmap: storage.use_mmap,
+        log: log.clone(),
+    };
+
     // Start the event loop.
     let (client_acceptor, _) =
         tls::open(runtime, log, ConnectionKind::Client, credentials.client_tls.clone());
@@ -94,6 +105,7 @@ pub(super) async fn serve(
     let replica = ReplicaThread::start(deps, start_watchdog(runtime)?);
     let (context, calls) = (Rc::clone(replica.context()), Rc::clone(&replica.internal_calls));
     runtime.spawn_local(maintenance::run(context, calls, config.auto_compaction));
+    runtime.spawn_local(reopener.run(Rc::clone(&replica)));
     log.info(
         "starting etcd server",
         &[
@@ -113,6 +125,9 @@ pub(super) async fn serve(
         && !is_quarantined
         && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
     {
+        if replica.context().is_store_closed.get() {
+            shutdown::abandon_installation(log, signal);
+        }
         return Ok(ExitReason::Signal(signal));
     }
 
@@ -267,7 +282,7 @@ async fn check_for_corruption(
             return Ok(Some(signal));
         }
         match outcome.take() {
-            // The member was removed or has received a snapshot. The caller finds that out for itself.
+            // The member was removed or must stop. The caller finds that out for itself.
             None if shutdown::cluster_exit_reason(replica).is_some() => return Ok(None),
             None => context.next_tick().await,
             Some(Ok(())) => {
@@ -276,6 +291,8 @@ async fn check_for_corruption(
                     .info("initial corruption checking passed; no corruption", &[("local-member-id", &id)]);
                 return Ok(None);
             }
+            // A snapshot from the leader has replaced the data that was being checked.
+            Some(Err(ApiError::Reopening)) => return Ok(None),
             Some(Err(_)) => return Err(RunError::Inconsistent { member_id }),
         }
     }

@@ -12,6 +12,7 @@ use super::signals::{Signal, Signals};
 use super::systemd;
 use crate::config::Config;
 use crate::conn::ConnectionHandler;
+use crate::telemetry::logging::Logger;
 use crate::threads::ReplicaThread;
 
 /// Time that calls in progress have to finish.
@@ -36,8 +37,6 @@ pub(super) enum ExitReason {
     Signal(Signal),
     /// The member was removed from the cluster.
     Removed,
-    /// The member was too far behind and has received a Raft snapshot, which the next start installs.
-    SnapshotReceived,
     /// A peer handshake has shown that the member must not take part in the cluster.
     Incompatible(StopReason),
 }
@@ -45,10 +44,11 @@ pub(super) enum ExitReason {
 /// Returns the reason to exit that comes from the cluster, if there is one.
 pub(super) fn cluster_exit_reason(thread: &ReplicaThread) -> Option<ExitReason> {
     let replica = &thread.context().state.borrow().store;
-    if let Some(reason) = replica.stop_reason() {
+    if thread.context().is_store_closed.get() {
+        // The peers repeat the reason in their handshakes with the new replica.
+        None
+    } else if let Some(reason) = replica.stop_reason() {
         Some(ExitReason::Incompatible(reason))
-    } else if replica.needs_reopen() {
-        Some(ExitReason::SnapshotReceived)
     } else {
         replica.is_removed().then_some(ExitReason::Removed)
     }
@@ -64,8 +64,7 @@ pub(super) async fn wait_for_exit_reason(thread: &ReplicaThread, signals: &Signa
     }
 }
 
-/// Logs `reason` and stops the member. After a received snapshot, nothing is drained or written, because the
-/// snapshot replaces the member's state.
+/// Logs `reason` and stops the member.
 pub(super) async fn shut_down(
     thread: &ReplicaThread,
     reason: ExitReason,
@@ -74,11 +73,6 @@ pub(super) async fn shut_down(
 ) {
     let log = &thread.context().log;
     match reason {
-        ExitReason::SnapshotReceived => {
-            log.info("received a Raft snapshot; restarting the process to install it", &[]);
-            // Otherwise the frontend threads would treat the exit of the replica thread as a fatal error.
-            return thread.frontends.request_drain();
-        }
         ExitReason::Signal(signal) => {
             log.info("received signal; shutting down", &[("signal", &signal.name())])
         }
@@ -107,9 +101,20 @@ pub(super) async fn shut_down(
     let started_at = Instant::now();
     thread.context().state.borrow_mut().store.decline_leadership();
     drain_calls(thread, started_at).await;
+    if let (ExitReason::Signal(signal), true) = (reason, thread.context().is_store_closed.get()) {
+        abandon_installation(log, signal);
+    }
     transfer_leadership(thread).await;
     stop_replica(thread, started_at + SHUTDOWN_TIMEOUT).await;
     log.info("closed etcd server", &[("name", &config.name)]);
+}
+
+/// Terminates the process while a blocking thread is installing a Raft snapshot. An ordinary exit would wait
+/// for that thread.
+pub(super) fn abandon_installation(log: &Logger, signal: Signal) -> ! {
+    log.info("stopping during the installation of a Raft snapshot; the next start completes it", &[]);
+    log.flush();
+    signal.terminate_process()
 }
 
 /// Stops accepting calls and waits for those in progress.
@@ -185,7 +190,11 @@ async fn transfer_leadership(thread: &ReplicaThread) {
 /// Has the replica seal the WAL and write a final checkpoint, and waits for that until `deadline`.
 async fn stop_replica(thread: &ReplicaThread, deadline: Instant) {
     let context = thread.context();
-    let is_stopped = || context.state.borrow().store.is_stopped();
+    // A received snapshot replaces the store at the next start, so no checkpoint is needed then.
+    let is_stopped = || {
+        let replica = &context.state.borrow().store;
+        replica.is_stopped() || replica.needs_reopen()
+    };
     context.state.borrow_mut().store.stop();
     thread.disk_io.update_checkpoint_urgency();
     while Instant::now() < deadline && !is_stopped() {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use engine::disk::record::Recorder;
+use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
 use net::gocompat::duration::GoDuration;
@@ -59,6 +60,10 @@ pub(super) struct Storage {
     pub opened: OpenedReplica,
     pub wal_io: WalIo,
     pub blocking_io: BlockingIo,
+    /// The settings with which the replica was opened.
+    pub settings: replica::Config,
+    /// Whether the index file may be memory-mapped.
+    pub use_mmap: bool,
 }
 
 /// The reason why a member starts with an empty data directory.
@@ -186,7 +191,8 @@ fn open_storage(
     }
     let opener =
         ReplicaOpener { settings, dir, data_dir: &config.data_dir, blocking_io: &blocking_io, use_mmap, log };
-    let opened = opener.run(config.force_new_cluster && is_initialized, signals)?;
+    let opened = opener.run(config.force_new_cluster && is_initialized, Some(signals))?;
+    let settings = opener.settings;
     if config.force_new_cluster {
         dir.set_refounded(false).map_err(RunError::data_dir)?;
     }
@@ -197,7 +203,7 @@ fn open_storage(
         dir.commit(recorder.as_ref()).map_err(RunError::data_dir)?;
     }
     let wal_io = backend.open_wal(config, dir, recorder)?;
-    Ok(Storage { opened, wal_io, blocking_io })
+    Ok(Storage { opened, wal_io, blocking_io, settings, use_mmap })
 }
 
 /// Starts recording all disk operations if `--kontiki-record-disk` is set. Crash tests use the recording.

@@ -77,6 +77,9 @@ impl InternalCalls {
     }
 
     async fn call(&self, submit: impl FnOnce(&mut Dispatcher, u64, &mut Replica)) -> Result<(), ApiError> {
+        if self.context.is_store_closed.get() {
+            return Err(ApiError::Reopening);
+        }
         let id = self.next_id.replace(self.next_id.get() + 1);
         let waiter = Rc::new(Waiter::default());
         self.waiters.borrow_mut().insert(id, Rc::clone(&waiter));

@@ -17,13 +17,20 @@ pub(crate) struct ReplicaMonitor {
     context: Rc<ThreadContext<Replica>>,
     events: RefCell<ClusterEventLog>,
     repairs: RefCell<RepairLog>,
+    /// The last status of the replica that the current one has replaced.
+    replaced: RefCell<Option<ReplicaStatus>>,
 }
 
 impl ReplicaMonitor {
     pub fn new(context: Rc<ThreadContext<Replica>>) -> ReplicaMonitor {
         let events = ClusterEventLog::new(context.log.clone(), &context.state.borrow().store);
         let repairs = RepairLog::new(context.log.clone(), Arc::clone(&context.metrics.shared));
-        ReplicaMonitor { context, events: RefCell::new(events), repairs: RefCell::new(repairs) }
+        ReplicaMonitor {
+            context,
+            events: RefCell::new(events),
+            repairs: RefCell::new(repairs),
+            replaced: RefCell::default(),
+        }
     }
 
     /// Logs and counts what has happened since the previous call. The event loop calls this in every
@@ -38,9 +45,21 @@ impl ReplicaMonitor {
         }
     }
 
+    /// Prepares for a new replica, whose counters start at zero. The old one must still be in place.
+    pub fn on_replacing(&self) {
+        self.replaced.replace(Some(self.status()));
+        self.events.borrow_mut().on_replica_replaced();
+        self.repairs.borrow_mut().on_replica_replaced();
+    }
+
     /// Captures the current status. It must not be called from within an event-loop iteration.
     pub fn status(&self) -> ReplicaStatus {
         let state = self.context.state.borrow();
-        ReplicaStatus::capture(&state.store, &state.dispatcher, self.events.borrow().is_disk_full())
+        let mut status =
+            ReplicaStatus::capture(&state.store, &state.dispatcher, self.events.borrow().is_disk_full());
+        if let Some(replaced) = &*self.replaced.borrow() {
+            status.add_counters(replaced);
+        }
+        status
     }
 }

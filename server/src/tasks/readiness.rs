@@ -37,11 +37,9 @@ impl Readiness {
     pub async fn catch_up(&self, calls: &InternalCalls) {
         let runtime = self.context.runtime;
         // A quarantined member is reopened when its snapshot has arrived, and catches up then.
-        if self.context.state.borrow().store.is_quarantined() {
-            std::future::pending::<()>().await;
-        }
-        while calls.linearizable_read().await.is_err() {
-            runtime.sleep(POLL_INTERVAL).await;
+        let is_quarantined = || self.context.state.borrow().store.is_quarantined();
+        while is_quarantined() || calls.linearizable_read().await.is_err() {
+            self.context.next_tick().await;
         }
         let started_at = Instant::now();
         while !self.context.state.borrow().store.is_registered() && started_at.elapsed() < PUBLISH_TIMEOUT {

@@ -88,6 +88,11 @@ impl ClusterEventLog {
         self.observe_leader(raft.leader().map(|leader| leader.0), raft.term().0)
     }
 
+    /// Makes the next observation compare the members, because a new replica counts its changes from zero.
+    pub fn on_replica_replaced(&mut self) {
+        self.membership_changes = u64::MAX;
+    }
+
     /// Returns whether the disk is currently considered full.
     pub fn is_disk_full(&self) -> bool {
         self.full_disk.is_some()

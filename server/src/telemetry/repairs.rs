@@ -99,6 +99,11 @@ impl RepairLog {
         RepairLog { log, metrics, in_progress: Default::default(), scrub_passes: 0 }
     }
 
+    /// Prepares for a new replica, which counts the passes of its scrub from zero.
+    pub fn on_replica_replaced(&mut self) {
+        self.scrub_passes = 0;
+    }
+
     /// Reports the repairs that have started or completed since the previous call.
     pub fn observe(&mut self, now: Instant, replica: &Replica) {
         self.observe_scrub(replica);

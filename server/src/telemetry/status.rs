@@ -65,6 +65,21 @@ pub(crate) struct ReplicaStatus {
 }
 
 impl ReplicaStatus {
+    /// Adds the counters of a replica that ran earlier in this process.
+    pub fn add_counters(&mut self, earlier: &ReplicaStatus) {
+        self.terms_rejected += earlier.terms_rejected;
+        self.proposals_failed += earlier.proposals_failed;
+        self.heartbeats_late += earlier.heartbeats_late;
+        self.read_indexes_slow += earlier.read_indexes_slow;
+        self.read_indexes_failed += earlier.read_indexes_failed;
+        self.put_bytes += earlier.put_bytes;
+        self.compacted_keys += earlier.compacted_keys;
+        self.leases_granted += earlier.leases_granted;
+        self.leases_revoked += earlier.leases_revoked;
+        self.leases_renewed += earlier.leases_renewed;
+        self.leases_expired += earlier.leases_expired;
+    }
+
     /// Captures the status of `replica` and of the replica thread's `dispatcher`.
     pub fn capture(replica: &Replica, dispatcher: &Dispatcher, is_disk_full: bool) -> ReplicaStatus {
         let (raft, store) = (replica.raft(), replica.store());

@@ -7,6 +7,7 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
+use std::cell::Cell;
 use std::future::pending;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use net::http::endpoints::Port;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
 use super::forward::{ForwardChannels, ReplicaHandle};
-use super::frontend_handles::FrontendSignals;
+use super::frontend_handles::{FrontendSignals, StoreChange};
 use super::handlers::FrontendHandler;
 use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::{BulkShare, LoopState};
@@ -46,6 +47,8 @@ pub(super) struct FrontendThread {
     handler: Rc<FrontendHandler>,
     channels: Rc<ForwardChannels>,
     signals: Arc<FrontendSignals>,
+    /// Whether the view has been replaced and the dispatcher has not resumed yet.
+    is_resuming: Cell<bool>,
 }
 
 impl FrontendThread {
@@ -66,7 +69,13 @@ impl FrontendThread {
         channels.open_channel(&mut context.state.borrow_mut().dispatcher);
         let connections = Connections::new(Rc::clone(&context), clients_max);
         let handler = Rc::new(FrontendHandler { connections, gateway, balancer, replica });
-        let thread = Rc::new(FrontendThread { event_loop, handler: Rc::clone(&handler), channels, signals });
+        let thread = Rc::new(FrontendThread {
+            event_loop,
+            handler: Rc::clone(&handler),
+            channels,
+            signals,
+            is_resuming: Cell::new(false),
+        });
         runtime.spawn_local(Rc::clone(&thread).run());
         runtime.spawn_local(Rc::clone(&thread).run_timers());
         runtime.spawn_local(Rc::clone(&thread).handle_signals());
@@ -103,12 +112,26 @@ impl FrontendThread {
         let mut state = self.event_loop.context.state.borrow_mut();
         let LoopState { store: view, dispatcher } = &mut *state;
         dispatcher.begin_iteration(now);
+        match self.signals.take_store_change() {
+            None => {}
+            Some(StoreChange::Suspend) => {
+                dispatcher.suspend();
+                self.is_resuming.set(false);
+            }
+            Some(StoreChange::Resume(new_view)) => {
+                *view = *new_view;
+                self.is_resuming.set(true);
+            }
+        }
 
         // Pin the latest version of the store, and continue reads and watches on it.
         let mut pinned = view.pin();
         dispatcher.handle_local_input(now, &mut pinned)?;
         while let Some(event) = pinned.poll_event() {
             dispatcher.on_event(now, event, &mut pinned)?;
+        }
+        if self.is_resuming.get() {
+            self.is_resuming.set(!dispatcher.resume(now, &mut pinned)?);
         }
         dispatcher.run_scans(now, Budget::SLICE, &mut pinned)?;
         dispatcher.run_watches(now, &mut pinned)?;

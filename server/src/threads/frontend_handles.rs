@@ -1,10 +1,11 @@
 //! The signals with which the replica thread wakes, monitors and drains the frontend threads.
 
 use std::cell::{Cell, RefCell};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use engine::replica::view::ReadView;
 use tokio::sync::Notify;
 
 /// Time between two checks for frontend threads whose timer has stopped.
@@ -19,6 +20,19 @@ pub(super) struct FrontendSignals {
     ticks: AtomicU64,
     drain_requested: AtomicBool,
     drained: AtomicBool,
+    store_change: Mutex<Option<StoreChange>>,
+    /// Whether `store_change` may be set. The frontend thread is woken for every write while it has watchers,
+    /// and this saves it the lock.
+    has_store_change: AtomicBool,
+}
+
+/// A step in the replacement of the store that a frontend thread has to take.
+#[derive(Debug)]
+pub(super) enum StoreChange {
+    /// The thread must stop reading its current view.
+    Suspend,
+    /// The thread continues with this view.
+    Resume(Box<ReadView>),
 }
 
 impl FrontendSignals {
@@ -35,6 +49,27 @@ impl FrontendSignals {
     /// Returns whether the server is shutting down.
     pub fn is_drain_requested(&self) -> bool {
         self.drain_requested.load(Ordering::Acquire)
+    }
+
+    /// Takes the pending change of the store, if there is one. After [`StoreChange::Suspend`], the thread
+    /// must not read its view again.
+    pub fn take_store_change(&self) -> Option<StoreChange> {
+        if !self.has_store_change.load(Ordering::Acquire) {
+            return None;
+        }
+        let mut change = self.lock_store_change();
+        self.has_store_change.store(false, Ordering::Relaxed);
+        change.take()
+    }
+
+    fn send_store_change(&self, change: StoreChange) {
+        *self.lock_store_change() = Some(change);
+        self.has_store_change.store(true, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    fn lock_store_change(&self) -> MutexGuard<'_, Option<StoreChange>> {
+        self.store_change.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reports that all calls on this thread have finished.
@@ -88,6 +123,30 @@ impl FrontendHandles {
             if handle.last_ticks.replace(ticks) == Some(ticks) {
                 handle.signals.wake.notify_one();
             }
+        }
+    }
+
+    /// Returns the number of frontend threads that have been started.
+    pub(super) fn count(&self) -> usize {
+        self.handles.borrow().len()
+    }
+
+    /// Tells all frontend threads to stop reading the store.
+    pub(super) fn request_suspend(&self) {
+        for handle in self.handles.borrow().iter() {
+            handle.signals.send_store_change(StoreChange::Suspend);
+        }
+    }
+
+    /// Returns whether all frontend threads have stopped reading the store since they were told to.
+    pub fn are_suspended(&self) -> bool {
+        self.handles.borrow().iter().all(|handle| handle.signals.lock_store_change().is_none())
+    }
+
+    /// Gives each frontend thread its view of the new store.
+    pub(super) fn resume(&self, views: Vec<ReadView>) {
+        for (handle, view) in self.handles.borrow().iter().zip(views) {
+            handle.signals.send_store_change(StoreChange::Resume(Box::new(view)));
         }
     }
 

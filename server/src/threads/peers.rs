@@ -24,7 +24,7 @@ impl PeerSink for ThreadContext<Replica> {
     }
 
     fn handshake_state(&self, member: u64) -> Option<PeerState> {
-        self.state.borrow().store.handshake_state(member)
+        self.state.borrow().store.handshake_state(member).filter(|_| !self.is_store_closed.get())
     }
 
     fn check_peer(&self, member: u64, state: &PeerState) -> Result<(), Refusal> {
@@ -104,6 +104,13 @@ impl PeerSender {
             // index is committed.
             self.flush_deferred(replica);
         }
+    }
+
+    /// Closes all peer connections and discards the deferred messages. The next call of
+    /// [`PeerSender::send_messages`] connects again.
+    pub fn disconnect(&self) {
+        self.piggyback.take();
+        self.transport.disconnect();
     }
 
     /// Records that entries were applied. `are_local` is whether this member's clients proposed all of them.

@@ -9,10 +9,11 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use engine::replica::view::ReadView;
 use engine::replica::{Fatal, Replica};
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
@@ -62,6 +63,8 @@ pub(crate) struct ReplicaThread {
     monitor: Rc<ReplicaMonitor>,
     service_jobs: Rc<ServiceJobs>,
     write_priority: RefCell<WritePriority>,
+    /// The read views for the frontend threads that have been created since the replica was replaced.
+    new_views: Cell<Vec<ReadView>>,
 }
 
 impl ReplicaThread {
@@ -114,12 +117,60 @@ impl ReplicaThread {
             peers: PeerSender::new(transport),
             monitor,
             write_priority: RefCell::new(WritePriority::new(Instant::now())),
+            new_views: Cell::default(),
             event_loop,
         }
     }
 
     pub fn context(&self) -> &Rc<ThreadContext<Replica>> {
         &self.event_loop.context
+    }
+
+    /// Stops running the replica, disconnects its peers, and suspends the dispatchers of all threads.
+    pub fn close_replica(&self) {
+        let context = self.context();
+        context.is_store_closed.set(true);
+        context.state.borrow_mut().dispatcher.suspend();
+        self.new_views.take();
+        self.frontends.request_suspend();
+        self.peers.disconnect();
+        self.disk_io.update_checkpoint_urgency();
+        context.wake();
+    }
+
+    /// Starts running `replica` instead of the closed one, which it returns. The dispatchers stay suspended.
+    pub fn replace_replica(&self, replica: Replica) -> Box<Replica> {
+        let context = self.context();
+        self.monitor.on_replacing();
+        let store = &mut context.state.borrow_mut().store;
+        replica.inherit_tokens(store);
+        context.is_store_closed.set(false);
+        context.wake();
+        Box::new(std::mem::replace(store, replica))
+    }
+
+    /// Returns whether the dispatchers have not resumed since [`ReplicaThread::close_replica`].
+    pub fn is_suspended(&self) -> bool {
+        self.context().state.borrow().dispatcher.is_suspended()
+    }
+
+    /// Makes the dispatchers of all threads serve the new replica. Returns `false` if the replica is in the
+    /// middle of applying an entry or loading data, in which case the caller tries again later.
+    pub fn try_resume(&self) -> Result<bool, Fatal> {
+        let LoopState { store: replica, dispatcher } = &mut *self.context().state.borrow_mut();
+        self.context().wake();
+        let mut views = self.new_views.take();
+        while views.len() < self.frontends.count()
+            && let Some(view) = replica.add_read_view()?
+        {
+            views.push(view);
+        }
+        if views.len() < self.frontends.count() || !dispatcher.resume(Instant::now(), replica)? {
+            self.new_views.set(views);
+            return Ok(false);
+        }
+        self.frontends.resume(views);
+        Ok(true)
     }
 
     /// Runs the event loop until the process exits.
@@ -187,6 +238,12 @@ impl ReplicaThread {
         let LoopState { store: replica, dispatcher } = &mut *state;
         dispatcher.begin_iteration(now);
         dispatcher.handle_local_input(now, replica)?;
+        if self.context().is_store_closed.get() {
+            self.internal_calls.deliver_results(dispatcher);
+            self.service_jobs.start_pending(dispatcher);
+            self.handler.connections.flush(now, &mut state, share)?;
+            return Ok(state.dispatcher.has_pending_work() || self.handler.connections.has_output(&state));
+        }
         if replica.needs_oldest_pin() {
             replica.set_oldest_pin(dispatcher.oldest_pin(now));
         }
@@ -246,7 +303,9 @@ impl ReplicaThread {
             context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, interval_max)).await;
             watchdog.record();
             let now = Instant::now();
-            if now >= replica_due {
+            if context.is_store_closed.get() {
+                replica_due = now + TICK_INTERVAL_MAX;
+            } else if now >= replica_due {
                 replica_due = context.state.borrow_mut().store.handle_timeout(now);
                 while let Some(notice) = context.state.borrow_mut().store.poll_notice() {
                     log_notice(&context.log, &notice);

@@ -22,7 +22,7 @@ pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: 
             // The request to drain has already been sent, so a thread started now would never receive it.
             return;
         }
-        if replica.readiness.may_serve_clients() {
+        if replica.readiness.may_serve_clients() && !replica.is_suspended() {
             let added = context.state.borrow_mut().store.add_read_view();
             if let Some(view) = added.unwrap_or_else(|fatal| context.exit_fatal(&fatal)) {
                 break view;

@@ -35,6 +35,7 @@ use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use engine::replica::message::Message;
 use engine::types::Member;
 use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane};
+use tokio::sync::Notify;
 
 use crate::runtime::{Runtime, Stream, reset_affinity};
 use crate::telemetry::logging::Logger;
@@ -98,6 +99,8 @@ pub(crate) struct Transport<P> {
     membership_changes: Cell<u64>,
     /// Scratch space for encoding a message.
     chunks: RefCell<Vec<Bytes>>,
+    /// Ends the inbound connections when it is notified.
+    disconnected: Notify,
 }
 
 /// The two outbound connections to one member.
@@ -152,6 +155,7 @@ impl<P: PeerSink> Transport<P> {
             has_new_announcements: Cell::new(true),
             membership_changes: Cell::new(0),
             chunks: RefCell::default(),
+            disconnected: Notify::new(),
         }
     }
 
@@ -180,6 +184,14 @@ impl<P: PeerSink> Transport<P> {
             });
             lanes.both().into_iter().for_each(|conn| conn.set_urls(urls));
         }
+    }
+
+    /// Closes every connection, so that a replica that replaces the current one takes part in new
+    /// handshakes. The next call of [`Transport::update_peers`] opens the outbound connections again.
+    pub fn disconnect(&self) {
+        self.outbound.take().values().flat_map(Lanes::both).for_each(OutboundConn::close);
+        self.has_new_announcements.set(true);
+        self.disconnected.notify_waiters();
     }
 
     /// Queues `message` for the next [`Transport::flush`]. Returns `false` if it was dropped because the
@@ -228,6 +240,7 @@ impl<P: PeerSink> Transport<P> {
             }
             return conn.reply(HelloResponse::Rejected { reason }).await;
         }
+        let disconnected = self.disconnected.notified();
         self.record_peer(&hello);
         self.sink.on_handshake(hello.from, &hello.state);
         conn.reply(HelloResponse::Accepted { version: version::ETCD.to_owned(), supported_version }).await?;
@@ -236,7 +249,11 @@ impl<P: PeerSink> Transport<P> {
             // the one that handles the disk's interrupts, so pinning would make them compete for it.
             reset_affinity();
         }
-        conn.receive_messages(&hello).await
+        let disconnected = async {
+            disconnected.await;
+            Err(io::Error::other("connection closed because the replica is being reopened"))
+        };
+        futures_lite::future::or(disconnected, conn.receive_messages(&hello)).await
     }
 
     fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {

@@ -14,7 +14,8 @@ use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
     hostile, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory, no_io_uring,
-    peer_latency, ports, power, race, reclaim, resource_limits, snapshot, soak, stall, start, tls, watch,
+    peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall, start, tls,
+    watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -138,6 +139,8 @@ enum Check {
     Locks,
     /// A member with an emptied data directory is repaired, or stops if it has founded a second cluster
     LostMember,
+    /// A follower installs a Raft snapshot without dropping its clients
+    Reopen,
     /// The server falls back to epoll when io_uring is denied
     NoIoUring,
     /// Measures puts and failover with a 1 ms round trip between members
@@ -289,6 +292,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Locks => locks::run(subject, args.count_or(600, 10_000)),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
         Check::LostMember => lost_member::run(subject),
+        Check::Reopen => reopen::run(subject),
         Check::Lists => lists::run(subject, args.scale(lists::Size::DEFAULT, lists::Size::FULL), targets),
         Check::NoIoUring => no_io_uring::run(subject),
         Check::PeerLatency => {

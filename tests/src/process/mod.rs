@@ -44,6 +44,7 @@ pub mod power;
 pub mod race;
 mod range_reader;
 pub mod reclaim;
+pub mod reopen;
 pub mod resource_limits;
 pub mod snapshot;
 pub mod soak;

@@ -400,6 +400,27 @@ fn no_progress_notification_follows_a_compaction_response() {
 }
 
 #[test]
+fn rebased_watchers_neither_miss_nor_repeat_an_event() {
+    for seed in 0..8 {
+        let mut model = Model::new(seed, config(4, 2));
+        for _ in 0..800 {
+            model.step();
+            if model.below(25) == 0 {
+                let watchers_before = model.watchers.counts().watchers;
+                model.retry_with_loads(|watchers, view| watchers.rebase(view));
+                assert_eq!(model.watchers.counts().queued, 0, "a queued event refers to the old store");
+                if model.watchers.counts().watchers < watchers_before {
+                    // The model expects a watcher to be protected until it has read the cancellation.
+                    (0..model.clients.len()).for_each(|client| while model.read(client, 1) {});
+                }
+            }
+        }
+        model.finish();
+        assert!(model.events_received > 0);
+    }
+}
+
+#[test]
 fn model_run_delivers_a_meaningful_number_of_events() {
     assert!(run(1, 4000, config(5, 3)) > 1000);
 }

@@ -97,6 +97,13 @@ impl From<CacheMiss> for StopReason {
     }
 }
 
+impl WatchCall {
+    /// Returns whether the stream has taken a batch of events that it has not sent completely.
+    pub(in crate::service) fn is_sending(&self) -> bool {
+        self.outgoing.is_some()
+    }
+}
+
 impl WatchCalls {
     pub fn new(config: watch::Config) -> WatchCalls {
         WatchCalls {
@@ -107,6 +114,12 @@ impl WatchCalls {
             has_more: false,
             events_sent: 0,
         }
+    }
+
+    /// Moves the watchers to a store that has replaced the previous one; see [`Watchers::rebase`].
+    pub(in crate::service) fn rebase(&mut self, store: &impl ReadStore) -> Result<(), CacheMiss> {
+        self.event_cache = EventCache::default();
+        self.watchers.rebase(&store.view())
     }
 
     /// Removes the watchers of a call that has left the call table.
@@ -197,6 +210,9 @@ impl Dispatcher {
     ///
     /// Returns [`Fatal`] if a record that must be matched is corrupt.
     pub fn run_watches(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        if self.is_suspended {
+            return Ok(());
+        }
         self.watches.budget = CATCH_UP_BUDGET;
         let matched = self.watches.watchers.on_published(now, &store.view(), &mut MATCH_BUDGET.clone());
         self.watches.has_more = match matched {
@@ -235,6 +251,10 @@ impl Dispatcher {
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
+        if self.is_suspended {
+            self.calls.insert(call_key, CallState::Watch(call));
+            return Ok(());
+        }
         // Guarantee a minimum, so that unsynced watchers cannot starve other streams in every iteration.
         self.watches.budget.0 = self.watches.budget.0.max(CATCH_UP_RECORDS_MIN);
         let mut writer = WatchWriter {

@@ -21,6 +21,7 @@ mod local;
 mod members;
 mod memory;
 mod node;
+mod suspend;
 mod urgent_reclaim;
 mod watch;
 

@@ -1,0 +1,85 @@
+//! Moves the watchers to a store that has replaced the one they were reading, as after a Raft snapshot.
+//!
+//! Revisions mean the same in both stores, but record numbers do not. Every watcher therefore goes back to
+//! the first revision that it has not been sent, and catches up from there like a new watcher.
+
+use std::collections::BTreeMap;
+
+use super::Watchers;
+use super::lag::{HistoryPosition, LagTracker};
+use super::stream::QueueItem;
+use super::watcher::{UnsyncedWatcher, WatcherState};
+use crate::mvcc::CacheMiss;
+use crate::mvcc::view::View;
+use crate::pager::page::ReadPages;
+use crate::types::Revision;
+
+impl Watchers {
+    /// Makes every watcher continue in the store of `view`, without a gap and without repeating an event. A
+    /// watcher whose next revision is compacted in that store is canceled, as in etcd.
+    ///
+    /// The caller must first close the streams that have not finished sending their last
+    /// [`Batch`](super::Batch).
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. Nothing has changed in that case.
+    pub fn rebase<R: ReadPages>(&mut self, view: &View<'_, R>) -> Result<(), CacheMiss> {
+        let last = view.now()?.last;
+        for stream in 0..self.streams.len() as u32 {
+            if self.streams[stream as usize].is_some() {
+                self.rebase_stream(stream, view.revision, view.compacted);
+            }
+        }
+        (self.matched, self.lag) = (last, LagTracker::new(self.config.lag));
+        (self.oldest, self.catch_up_cache) = (None, None);
+        self.on_revision_complete(HistoryPosition { seq: last, revision: view.revision });
+        Ok(())
+    }
+
+    fn rebase_stream(&mut self, stream: u32, current: Revision, compacted: Revision) {
+        let first_unsent = self.discard_queued_events(stream);
+        self.stream(stream).sending = None;
+        self.stream(stream).unsynced.clear();
+        for (id, slot) in self.stream(stream).watchers.clone() {
+            let watcher = self.table.get_mut(slot);
+            let next = match &watcher.state {
+                WatcherState::Unsynced(unsynced) => {
+                    (self.synced, self.unsynced) = (self.synced + 1, self.unsynced - 1);
+                    unsynced.from
+                }
+                _ => watcher.min_revision.max(self.complete.revision.next()),
+            };
+            let from = first_unsent.get(&slot).copied().unwrap_or(next);
+            (watcher.state, watcher.min_revision) = (WatcherState::Synced, from);
+            if from < compacted {
+                self.remove(slot);
+                self.stream(stream).reserve_compacted_id(id);
+                self.stream(stream).push(QueueItem::Compacted { id, compacted });
+            } else if from <= current {
+                watcher.state = WatcherState::Unsynced(UnsyncedWatcher { from, at: None, found: None });
+                (self.synced, self.unsynced) = (self.synced - 1, self.unsynced + 1);
+                self.stream(stream).unsynced.push_back(slot);
+            }
+        }
+        self.mark_ready(stream);
+    }
+
+    /// Removes the events from a stream's queue, and the progress notifications that would overtake them.
+    /// Returns the first removed revision of each watcher, by slot.
+    fn discard_queued_events(&mut self, stream: u32) -> BTreeMap<u32, Revision> {
+        let mut first_unsent = BTreeMap::new();
+        let items: Vec<QueueItem> = std::iter::from_fn(|| self.stream(stream).pop()).collect();
+        for item in items {
+            match item {
+                QueueItem::Events { watcher, revision, .. } => {
+                    first_unsent.entry(watcher).or_insert(revision);
+                    self.on_dequeued(item);
+                }
+                QueueItem::Progress { .. } => {}
+                _ => drop(self.stream(stream).push(item)),
+            }
+        }
+        first_unsent
+    }
+}

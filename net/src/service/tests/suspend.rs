@@ -1,0 +1,65 @@
+//! Tests what happens to the calls of a dispatcher while its store is replaced.
+
+use engine::error::ApiError;
+
+use super::node::Node;
+use super::{PUT, RANGE, WINDOW, get, put};
+use crate::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
+
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+fn resume(node: &mut Node) {
+    assert!(node.dispatcher.resume(node.now, &mut node.replica).unwrap());
+    node.run_until_idle();
+}
+
+#[test]
+fn pending_write_fails_and_new_requests_wait() {
+    let mut node = Node::new();
+    let client = node.connect(WINDOW);
+    node.block_wal(true);
+    let pending = node.send(client, PUT, &put("a", "1"));
+    node.run_until_idle();
+    node.dispatcher.suspend();
+    node.block_wal(false);
+    let (write, read) = (node.send(client, PUT, &put("b", "2")), node.send(client, RANGE, &get("a")));
+    let cancelled = node.send(client, PUT, &put("c", "3"));
+    node.cancel(client, cancelled);
+    // A second snapshot does not fail the requests that are waiting.
+    node.dispatcher.suspend();
+    node.run_until_idle();
+    let error = node.take_response::<pb::PutResponse>(client, pending).unwrap_err();
+    assert!(format!("{error:?}").contains(ApiError::Reopening.text()), "{error:?}");
+    assert!(node.messages::<pb::RangeResponse>(client, read).is_empty());
+    assert_eq!(node.replica.view().revision.0, 2);
+
+    resume(&mut node);
+    node.take_response::<pb::PutResponse>(client, write).unwrap();
+    assert_eq!(node.take_response::<pb::RangeResponse>(client, read).unwrap().count, 1);
+    assert_eq!(node.replica.view().revision.0, 3);
+}
+
+#[test]
+fn watchers_created_while_suspended_start_when_the_dispatcher_resumes() {
+    let mut node = Node::new();
+    let client = node.connect(WINDOW);
+    node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
+    let older = node.open_stream(client, WATCH, &[]);
+    node.dispatcher.suspend();
+    let newer = node.open_stream(client, WATCH, &[]);
+    let create = pb::WatchCreateRequest { key: "a".into(), start_revision: 1, ..Default::default() };
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let responses = |node: &mut Node, stream| {
+        node.run_until_idle();
+        let responses = node.messages::<pb::WatchResponse>(client, stream);
+        responses.iter().map(|response| (response.created, response.events.len())).collect::<Vec<_>>()
+    };
+    for stream in [older, newer] {
+        node.send_message(client, stream, &create);
+        assert_eq!(responses(&mut node, stream), []);
+    }
+    resume(&mut node);
+    for stream in [older, newer] {
+        assert_eq!(responses(&mut node, stream), [(true, 0), (false, 1)]);
+    }
+}

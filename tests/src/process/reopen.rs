@@ -1,0 +1,206 @@
+//! Checks that a follower installs a Raft snapshot without dropping its clients.
+//!
+//! The follower is paused while the others write more than their logs retain. Its configuration file is
+//! removed in the meantime, so a member that started over would fail.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use crate::harness::client::Client;
+use crate::harness::cluster::Cluster;
+use crate::harness::network::Network;
+use crate::harness::proto::v3lockpb::{LockRequest, LockResponse};
+use crate::harness::requests::{del, get, range};
+use crate::harness::scratch::Scratch;
+use crate::harness::server::{Binary, Process};
+use crate::harness::watch::{Watch, watch_key};
+
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
+
+const LOCK: &str = "/v3lockpb.Lock/Lock";
+
+/// Logged each time that the member has installed a snapshot and serves clients again.
+const REOPENED: &str = "reopened the store";
+
+/// Keeps the Raft log short, so that a follower that was paused needs a snapshot.
+const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-catchup-entries=5"];
+
+/// The size of the values that fill the socket buffers and the leader's window for the paused follower.
+const FILLER_BYTES: usize = 64 << 10;
+
+/// Runs the scenario with one thread and with frontend threads.
+///
+/// # Errors
+///
+/// Returns the first failure.
+pub fn run(binary: &Binary) -> CheckResult {
+    for executors in [1, 3] {
+        run_with(binary, executors)?;
+    }
+    restarts_if_address_space_is_limited(binary)?;
+    Ok("a follower kept its connections, watchers and lock waiters through two snapshots".into())
+}
+
+fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
+    let scratch = Scratch::new("reopen")?;
+    let mut binary = binary.clone();
+    binary.flags.extend(SHORT_LOG.map(String::from));
+    binary.flags.push(format!("--kontiki-executors={executors}"));
+    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
+    let leader = cluster.wait_leader()?;
+    let follower = (leader + 1) % 3;
+    cluster.stop(follower)?;
+    let config_file = scratch.path().join("follower.yaml");
+    cluster.launch_with_config_file(follower, &config_file)?;
+    cluster.wait_ready(follower)?;
+    std::fs::remove_file(config_file)?;
+
+    let reserved_kib = address_space_kib(&mut cluster, follower)?;
+    let address = cluster.clients()[follower];
+    let mut writer = Client::open(cluster.clients()[leader])?;
+    let mut client = Client::open(address)?;
+    let mut watch = open_watch(address)?;
+    let lock = LockRequest { name: "lock".into(), lease: 0 };
+
+    // Without a compaction, the watcher gets every event, and the waiter gets the lock.
+    let held: LockResponse = expect_ok(writer.call(LOCK, &lock))?;
+    let waiter = client.start(LOCK, &lock)?;
+    wait_for_lock_keys(&mut client, 2)?;
+    wait_for_watchers(address, 2)?;
+    cluster.pause(follower, true)?;
+    let revisions = write_past_the_log(&mut writer)?;
+    expect_ok(writer.delete(&del(held.key.to_vec())))?;
+    resume_and_install(&mut cluster, follower, 1)?;
+    expect_events(&mut watch, &revisions)?;
+    expect_ok(client.finish::<LockResponse>(waiter))?;
+    expect_events(&mut watch, &[put_watched(&mut client)?])?;
+    wait_for_watchers(address, 1)?;
+
+    // After a compaction, the watcher is canceled, and the waiter fails and removes its key.
+    let waiter = client.start(LOCK, &lock)?;
+    wait_for_lock_keys(&mut client, 2)?;
+    wait_for_watchers(address, 2)?;
+    cluster.pause(follower, true)?;
+    write_past_the_log(&mut writer)?;
+    let compacted = put_watched(&mut writer)?;
+    expect_ok(writer.compact(compacted, false))?;
+    write_past_the_log(&mut writer)?;
+    // The leader may have begun a snapshot before the compaction. A new leader begins another.
+    cluster.move_leader(leader, (leader + 2) % 3)?;
+    resume_and_install(&mut cluster, follower, 2)?;
+    let canceled = loop {
+        let response = watch
+            .recv(HANG_TIMEOUT)?
+            .ok_or_else(|| Failure::Violation("the watcher was not canceled".into()))?;
+        if response.canceled {
+            break response;
+        }
+    };
+    ensure(canceled.compact_revision == compacted, || format!("unexpected cancellation: {canceled:?}"))?;
+    ensure(client.finish::<LockResponse>(waiter)?.is_err(), || "two clients hold the lock".into())?;
+    wait_for_lock_keys(&mut client, 1)?;
+    ensure(expect_ok(client.range(&get("watched")))?.count == 1, || "the key is missing".into())?;
+
+    // Most of the address space is the index, so a store that was kept would nearly double it.
+    let is_released =
+        |cluster: &mut Cluster| Ok(address_space_kib(cluster, follower)? < reserved_kib + reserved_kib / 4);
+    wait_until("the old store is still mapped", || is_released(&mut cluster))?;
+    Ok(cluster.stop(follower)?)
+}
+
+/// Two stores do not fit under a limit on the address space, so the member must restart instead.
+fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<(), Failure> {
+    let scratch = Scratch::new("reopen")?;
+    let mut binary = binary.clone();
+    binary.flags.extend(SHORT_LOG.map(String::from));
+    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
+    let leader = cluster.wait_leader()?;
+    let follower = (leader + 1) % 3;
+    cluster.stop(follower)?;
+    write_past_the_log(&mut Client::open(cluster.clients()[leader])?)?;
+    let limited = ["sh", "-c", "ulimit -v 16000000 && exec \"$0\" \"$@\""].map(String::from);
+    cluster.launch_with_wrapper(follower, &limited)?;
+    cluster.wait_ready(follower)?;
+    let log = process(&mut cluster, follower).lines();
+    ensure(log.iter().any(|line| line.contains("installed a Raft snapshot")), || format!("log: {log:#?}"))
+}
+
+fn open_watch(address: SocketAddr) -> Result<Watch, Failure> {
+    let mut watch = Watch::open(address)?;
+    watch.create(watch_key("watched"))?;
+    let response = watch.recv(HANG_TIMEOUT)?;
+    ensure(response.is_some_and(|response| response.created), || "the watcher was not created".into())?;
+    Ok(watch)
+}
+
+/// Writes the watched key and returns the new revision.
+fn put_watched(client: &mut Client) -> Result<i64, Failure> {
+    Ok(expect_ok(client.put(b"watched", b"value"))?.header.map_or(0, |header| header.revision))
+}
+
+/// Writes more than the leader sends to a follower that does not respond, and more than it retains. Returns
+/// the revisions at which the watched key was written.
+fn write_past_the_log(writer: &mut Client) -> Result<Vec<i64>, Failure> {
+    let filler = vec![b'x'; FILLER_BYTES];
+    let write = |_| expect_ok(writer.put(b"filler", &filler)).and_then(|_| put_watched(writer));
+    (0..300).map(write).collect()
+}
+
+/// Lets the paused follower run, and waits until it has installed `count` snapshots in total.
+fn resume_and_install(cluster: &mut Cluster, follower: usize, count: usize) -> Result<(), Failure> {
+    cluster.pause(follower, false)?;
+    let process = process(cluster, follower);
+    let outcome = wait_until("no snapshot was installed", || {
+        ensure(process.is_running(), || "the follower exited".into())?;
+        Ok(process.lines().iter().filter(|line| line.contains(REOPENED)).count() >= count)
+    });
+    ensure(outcome.is_ok(), || format!("{outcome:?}; log: {:#?}", process.lines()))
+}
+
+fn expect_events(watch: &mut Watch, revisions: &[i64]) -> Result<(), Failure> {
+    let mut seen = Vec::new();
+    while seen.len() < revisions.len() {
+        let response =
+            watch.recv(HANG_TIMEOUT)?.ok_or_else(|| Failure::Violation("the watcher has stopped".into()))?;
+        ensure(!response.canceled, || format!("the watcher was canceled: {response:?}"))?;
+        seen.extend(response.events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision));
+    }
+    ensure(seen == revisions, || format!("expected events at {revisions:?}, but got {seen:?}"))
+}
+
+fn wait_for_lock_keys(client: &mut Client, count: i64) -> Result<(), Failure> {
+    wait_until(&format!("the lock does not have {count} keys"), || {
+        Ok(expect_ok(client.range(&range("lock/", "lock0")))?.count == count)
+    })
+}
+
+/// Waits until the member has `count` watchers. A lock waiter has one.
+fn wait_for_watchers(address: SocketAddr, count: usize) -> Result<(), Failure> {
+    wait_until(&format!("the member does not have {count} watchers"), || {
+        let (mut connection, mut metrics) = (TcpStream::connect(address)?, String::new());
+        connection.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+        connection.read_to_string(&mut metrics)?;
+        Ok(metrics.contains(&format!("\netcd_debugging_mvcc_watcher_total {count}\n")))
+    })
+}
+
+fn wait_until(failure: &str, mut is_done: impl FnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
+    let started_at = Instant::now();
+    while !is_done()? {
+        ensure(started_at.elapsed() < HANG_TIMEOUT, || failure.into())?;
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+fn address_space_kib(cluster: &mut Cluster, index: usize) -> Result<u64, Failure> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process(cluster, index).id()))?;
+    let size = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.split_whitespace().next());
+    size.and_then(|size| size.parse().ok())
+        .ok_or_else(|| Failure::Violation("the process status has no VmSize".into()))
+}
+
+fn process(cluster: &mut Cluster, index: usize) -> &mut Process {
+    cluster.members()[index].process().expect("the member has been launched")
+}
