@@ -2,7 +2,7 @@
 //!
 //! A *suspended* dispatcher reads nothing from the index or the history, and gives the replica no work. New
 //! calls wait in the call table, where they count against their connection's memory limit and end at their
-//! deadline. Watch streams stay open but send nothing.
+//! deadline. Watch streams stay open but send nothing. An open stream that asks for a new watcher is ended.
 
 use std::time::Instant;
 

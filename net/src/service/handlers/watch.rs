@@ -161,6 +161,11 @@ impl Dispatcher {
     ) -> StreamAction {
         let request = wire::decode(message);
         let allowed = match &request {
+            // The store may be replaying its log, and so be older than what clients have seen. A watcher
+            // created from it could use a revoked permission or miss events. A new stream waits instead.
+            Ok(Request::Create(_)) if self.is_suspended => {
+                return StreamAction::End(RpcError::from(ApiError::Reopening).into());
+            }
             Ok(Request::Create(create)) => self.authorize_watch(now, call_key, create.keys, store),
             _ => Ok(()),
         };

@@ -40,7 +40,7 @@ fn pending_write_fails_and_new_requests_wait() {
 }
 
 #[test]
-fn watchers_created_while_suspended_start_when_the_dispatcher_resumes() {
+fn no_watcher_is_created_until_the_dispatcher_resumes() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
@@ -54,12 +54,11 @@ fn watchers_created_while_suspended_start_when_the_dispatcher_resumes() {
         let responses = node.messages::<pb::WatchResponse>(client, stream);
         responses.iter().map(|response| (response.created, response.events.len())).collect::<Vec<_>>()
     };
-    for stream in [older, newer] {
-        node.send_message(client, stream, &create);
-        assert_eq!(responses(&mut node, stream), []);
-    }
+    node.send_message(client, older, &create);
+    node.send_message(client, newer, &create);
+    assert_eq!(responses(&mut node, newer), []);
+    let error = node.take_response::<pb::WatchResponse>(client, older).unwrap_err();
+    assert!(format!("{error:?}").contains(ApiError::Reopening.text()), "{error:?}");
     resume(&mut node);
-    for stream in [older, newer] {
-        assert_eq!(responses(&mut node, stream), [(true, 0), (false, 1)]);
-    }
+    assert_eq!(responses(&mut node, newer), [(true, 0), (false, 1)]);
 }
