@@ -50,7 +50,7 @@ pub struct PendingCommand(pub ApplyTask);
 /// A read in progress, which sees the version at which it began.
 pub enum PendingRead {
     Range(Box<RangeTask>),
-    Txn(ReadTxn),
+    Txn(Box<ReadTxn>),
 }
 
 impl World {
@@ -185,7 +185,7 @@ impl World {
     }
 
     pub fn begin_txn(&self, txn: &Txn<'_>) -> PendingRead {
-        PendingRead::Txn(ReadTxn::new(&self.store.view(), txn))
+        PendingRead::Txn(Box::new(ReadTxn::new(&self.store.view(), txn)))
     }
 
     /// Runs one slice of a read. Returns the result if the read is done.
