@@ -17,7 +17,7 @@ use crate::types::{Entry, LogIndex, MemberId, SnapshotMeta};
 /// The number of election timeouts for which the intact voters may try to elect a leader among themselves.
 const HANDOVER_TIMEOUTS: u32 = 5;
 
-/// What a member without a state machine has to remember.
+/// The Raft state of a member whose state machine is lost.
 #[derive(Debug)]
 pub(crate) struct LostState {
     /// The configuration includes all changes up to this index, although they count as unapplied.

@@ -1,4 +1,4 @@
-//! What the tools that read a stopped member have in common: their arguments, opening the data directory, and
+//! Code shared by the tools that read a stopped member: their arguments, opening the data directory, and
 //! printing progress.
 
 use std::fmt;

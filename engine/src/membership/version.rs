@@ -104,7 +104,7 @@ pub struct VersionSupport {
 }
 
 impl VersionSupport {
-    /// What this release supports.
+    /// The cluster versions that this release supports.
     pub const CURRENT: VersionSupport = VersionSupport { latest: ClusterVersion(1), imitated_new_type: None };
 
     /// Returns whether an entry of type `entry` may be proposed in a cluster of version `cluster`.

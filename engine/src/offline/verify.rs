@@ -45,7 +45,7 @@ use crate::wal::{self, Entry};
 /// Maximum number of problems that are listed for one file. Further ones are only counted.
 const PROBLEMS_PER_FILE_MAX: usize = 20;
 
-/// What a problem means for the member's data, from the least to the most serious.
+/// The effect of a problem on the member's data, from the least to the most serious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// The server works around the problem when it starts. A power failure can cause such a problem.
@@ -61,7 +61,7 @@ pub enum Severity {
 pub struct Problem {
     /// The damaged file, or `None` if the problem concerns the WAL or the directory as a whole.
     pub file: Option<FileName>,
-    /// What the problem means for the member's data.
+    /// The effect of the problem on the member's data.
     pub severity: Severity,
     /// A description for the operator.
     pub description: String,

@@ -161,7 +161,7 @@ impl ApplyQueue {
                         Some(ApplyTask::new(entry.data.clone()).map_err(|_| undecodable(id.index))?);
                 }
                 let current = self.current.as_mut().expect("the command was just decoded");
-                // Nobody waits for a request that came from another member, is replayed, or has timed out.
+                // No client waits for a request that came from another member, is replayed, or has timed out.
                 let is_awaited = proposals.is_pending(current.id());
                 current.limit_response(if is_awaited { config.response_bytes_max } else { 0 });
                 match current.advance(store, budget) {

@@ -189,7 +189,7 @@ fn lacks_stamp(disk: &mut dyn Disk, segment: u64, len: u64) -> Result<bool, Disk
 pub struct LostSegment {
     /// The number of the segment.
     pub segment: u64,
-    /// What happened to the segment.
+    /// The way in which the segment was lost.
     pub damage: SegmentDamage,
 }
 

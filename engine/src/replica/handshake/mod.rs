@@ -13,7 +13,7 @@ use crate::membership::attributes::{FoundingId, Origin};
 use crate::membership::version::{ClusterVersion, VersionSupport};
 use crate::mvcc::store::StoreState;
 
-/// What a member tells a peer when it connects to that peer.
+/// The state that a member sends to a peer when it connects to that peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerState {
     /// The highest cluster version that the sender's release supports.
