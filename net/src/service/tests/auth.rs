@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use engine::replica::Config;
-use engine::types::Member;
 use prost::Message;
 
 use super::cluster::TestCluster;
@@ -119,16 +117,7 @@ pub fn stream_is_authorized_with_the_token_that_opened_it() {
 /// rejected the watcher permanently.
 #[test]
 pub fn stream_waits_until_the_member_has_applied_its_token() {
-    let member = |id| {
-        Node::with(move |config| {
-            *config = Config::new(7, id, id);
-            config.initial_members = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
-            // Give the first member a shorter election timeout, so that it becomes the leader.
-            config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
-        })
-    };
-    let mut cluster = TestCluster::new([1, 2, 3].map(member).into());
-    cluster.run_for(Duration::from_secs(2));
+    let mut cluster = TestCluster::led_by_first(3);
     let (leader, third) = (cluster.connect(0), cluster.connect(2));
     let path = |method| format!("/etcdserverpb.Auth/{method}");
     let user = pb::AuthUserAddRequest { name: "root".into(), password: "pass".into(), ..Default::default() };
@@ -222,16 +211,7 @@ pub fn jwt_survives_a_restart_but_not_an_auth_change() {
 /// checking that the caller may read them.
 #[test]
 fn time_to_live_never_lists_a_key_that_the_caller_may_not_read() {
-    let member = |id| {
-        Node::with(move |config| {
-            *config = Config::new(7, id, id);
-            config.initial_members = [1, 2].map(|id| Member { id, ..Member::default() }).to_vec();
-            // Give the first member a shorter election timeout, so that it becomes the leader.
-            config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
-        })
-    };
-    let mut cluster = TestCluster::new([1, 2].map(member).into());
-    cluster.run_for(Duration::from_secs(2));
+    let mut cluster = TestCluster::led_by_first(2);
     let mut connect_as = |node: usize, name| {
         let client = cluster.connect(node);
         let conn = cluster.nodes[node].conn(client);

@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use engine::replica::Config;
-use engine::types::Member;
 use prost::Message;
 
 use super::cluster::TestCluster;
@@ -32,15 +30,7 @@ enum Ending {
 
 /// Returns three members, of which the first is the leader and has 200 keys.
 fn three_members() -> TestCluster {
-    let member = |id| {
-        Node::with(move |config| {
-            *config = Config::new(7, id, id);
-            config.initial_members = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
-            config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
-        })
-    };
-    let mut cluster = TestCluster::new([1, 2, 3].map(member).into());
-    cluster.run_for(Duration::from_secs(2));
+    let mut cluster = TestCluster::led_by_first(3);
     let client = cluster.connect(0);
     for n in 0..200 {
         cluster.nodes[0].send(client, PUT, &put(&format!("k{n:03}"), &"v".repeat(500)));

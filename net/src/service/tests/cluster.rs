@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use engine::replica::Config;
+use engine::types::Member;
 use prost::Message;
 
 use super::WINDOW;
@@ -17,6 +19,21 @@ pub struct TestCluster {
 impl TestCluster {
     pub fn new(nodes: Vec<Node>) -> TestCluster {
         TestCluster { nodes, unreachable_member: None }
+    }
+
+    /// Starts members with the IDs 1 to `count`, and runs them until the first has become the leader.
+    pub fn led_by_first(count: u64) -> TestCluster {
+        let member = |id| {
+            Node::with(move |config| {
+                *config = Config::new(7, id, id);
+                config.initial_members = (1..=count).map(|id| Member { id, ..Member::default() }).collect();
+                // A shorter election timeout makes the first member the leader.
+                config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
+            })
+        };
+        let mut cluster = TestCluster::new((1..=count).map(member).collect());
+        cluster.run_for(Duration::from_secs(2));
+        cluster
     }
 
     /// Connects a client to the member at index `node`.
