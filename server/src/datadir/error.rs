@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::identity::IdentityError;
 
-/// What to do about a lost identity file. Starting with an empty directory is not offered, because a single
+/// The advice for a lost identity file. Starting with an empty directory is not offered, because a single
 /// member would then begin a new cluster.
 const IDENTITY_ADVICE: &str = "copy the file from a backup of this member's directory; without one, replace \
     the member with `etcdctl member remove` and `etcdctl member add`, or run `kontiki utl snapshot restore` \

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use super::{DataDirError, GUARD, sync_dir};
 
-/// An explanation for whoever finds the file. Kontiki never reads it.
+/// An explanation for an operator who opens the file. Kontiki never reads it.
 const TEXT: &str = "\
 This directory holds the data of a Kontiki server, not of etcd.
 

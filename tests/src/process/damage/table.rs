@@ -70,7 +70,7 @@ impl Part {
     }
 }
 
-/// What happens to a [`Part`].
+/// The kind of damage that is done to a [`Part`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Damage {
     Missing,
@@ -140,7 +140,7 @@ impl Moment {
     }
 }
 
-/// What the damaged member does.
+/// The reaction of the damaged member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// It serves every acknowledged write, and reports no repair.

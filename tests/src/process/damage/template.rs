@@ -19,7 +19,7 @@ pub(super) struct Template {
     pub data: Data,
     /// The directory `member` of each member.
     pub images: Vec<Image>,
-    /// The same directories several checkpoints earlier.
+    /// Copies of the members' directories from several checkpoints earlier.
     pub older_images: Vec<Image>,
 }
 
