@@ -7,8 +7,10 @@
 //!
 //! Two properties of glommio 0.9 affect this module:
 //!
-//! - The first direct-I/O file that a thread opens on a device determines whether completions for that device
-//!   can be polled. Files are therefore opened for both reading and writing, and are never empty.
+//! - glommio reads from the first direct-I/O file that a thread opens on a device, and polls for all later
+//!   completions if that read succeeds. A read of a hole succeeds even if the device cannot be polled, and
+//!   every write then fails. Segments have holes after a sparse copy of the data directory. Files are
+//!   therefore opened for writing only, so that the read fails and completions always arrive by interrupt.
 //! - An abandoned write keeps its buffer until the kernel has finished it. The future of a write is therefore
 //!   never dropped.
 
@@ -100,7 +102,7 @@ impl DmaWal {
         }
         let path = self.directory.join(file.path().file_name().expect("a WAL path ends in a file name"));
         let mut options = OpenOptions::new();
-        options.read(true).write(true);
+        options.write(true);
         if self.synced {
             options.custom_flags(libc::O_DSYNC);
         }
@@ -154,6 +156,23 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use super::*;
+
+    /// Regression test: a member whose first segment started with a hole could not write its WAL.
+    #[test]
+    fn sparse_segment_can_be_written() {
+        let (directory, file) = (tempfile::tempdir().unwrap(), FileName::Wal(1));
+        let path = directory.path().join(file.path().file_name().unwrap());
+        std::fs::File::create(&path).unwrap().set_len(1 << 20).unwrap();
+        // There is nothing to check on a host that blocks io_uring.
+        let Ok(executor) = glommio::LocalExecutorBuilder::default().make() else { return };
+
+        let wal = DmaWal::new(directory.path().to_owned(), true, None);
+        for offset in [4096, 4096, 0] {
+            let op = Op::Write { file, offset, data: vec![7; 4096].into(), durability: Durability::Synced };
+            assert_eq!(executor.run(wal.run(op)), Ok(Output::Done));
+        }
+        assert_eq!(std::fs::read(path).unwrap()[..8192], [7; 8192]);
+    }
 
     /// Regression test: on an overloaded host, a member exited because its first open was cancelled.
     #[test]

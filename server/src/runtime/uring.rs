@@ -50,7 +50,8 @@ pub(super) fn run_frontend<T>(main: impl Future<Output = T>) -> io::Result<T> {
 /// probe of its own.
 pub(crate) fn try_uring(scratch: &Path) -> io::Result<()> {
     make(builder("trial", 1, 0))?.run(async {
-        if let Ok(file) = OpenOptions::new().read(true).write(true).dma_open(scratch).await {
+        // The file is opened for writing only, for the reason given in `engine::disk::dma`.
+        if let Ok(file) = OpenOptions::new().write(true).dma_open(scratch).await {
             let _ = file.close().await;
         }
     });
