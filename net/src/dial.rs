@@ -79,16 +79,6 @@ pub fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
 }
 
 impl OutboundSocket {
-    /// Wraps an already connected Unix stream, such as one end of a socket pair.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the stream cannot be made non-blocking.
-    pub fn from_unix(stream: UnixStream) -> io::Result<OutboundSocket> {
-        stream.set_nonblocking(true)?;
-        Ok(OutboundSocket(stream.into()))
-    }
-
     /// Converts to a non-blocking standard library stream, for the epoll backend.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use engine::mvcc::scan::Budget;
 use engine::pager::PagerError;
 use engine::replica::Fatal;
 use net::grpc::{LocalCall, Status};
-use net::service::{Dispatcher, LocalCaller};
+use net::service::{Dispatcher, LocalCaller, MemberCall};
 use tokio::sync::Notify;
 
 use crate::damage::DamageHandler;
@@ -104,6 +104,11 @@ impl<S> ThreadContext<S> {
     /// Returns `Unimplemented` if `path` names no method.
     pub fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
         self.state.borrow_mut().dispatcher.call_local(Instant::now(), path, caller)
+    }
+
+    /// Starts a call that completes when this member could serve a linearizable read.
+    pub fn linearizable_read(&self) -> MemberCall {
+        self.state.borrow_mut().dispatcher.linearizable_read(Instant::now())
     }
 
     /// Waits for [`ThreadContext::wake`]. Only the event loop may call this.

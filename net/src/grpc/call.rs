@@ -27,7 +27,7 @@ impl CallId {
 
     /// Reverses [`Self::to_u64`]. An arbitrary number yields an ID that refers to no call, or to an unrelated
     /// one.
-    pub fn from_u64(number: u64) -> CallId {
+    pub const fn from_u64(number: u64) -> CallId {
         CallId(StreamKey { slot: (number >> 32) as u32, id: number as u32 })
     }
 }

@@ -30,6 +30,9 @@ use super::status::{Code, Status};
 /// A streamed response pauses while this many bytes of complete messages have not been read.
 pub const UNREAD_BYTES_MAX: usize = 64 << 10;
 
+/// The ID that every local call has within its [`LocalServer`].
+pub const LOCAL_CALL_ID: CallId = CallId::from_u64(1);
+
 /// Maximum number of request messages that one call delivers before other work gets a turn.
 const MESSAGES_PER_TURN: usize = 256;
 
@@ -305,7 +308,7 @@ impl LocalServer {
         let shared = Rc::new(RefCell::new(Shared { key, ready_calls, ..Shared::default() }));
         let deadline = metadata.timeout.and_then(|timeout| now.checked_add(timeout));
         let mut call = Call { method, kind, metadata, ..Call::vacant() };
-        call.restart(CallId::from_u64(1), false);
+        call.restart(LOCAL_CALL_ID, false);
         let server = LocalServer {
             shared: Rc::clone(&shared),
             call,

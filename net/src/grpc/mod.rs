@@ -6,8 +6,7 @@
 //!
 //! [`metadata`] parses request headers, [`frame`] parses the message prefix, [`status`] encodes the outcome
 //! of a call, and [`stats`] counts calls for the metrics. [`http`] handles requests on the same connection
-//! that are not gRPC. [`client`] is the client side, which a frontend thread uses to forward calls. [`local`]
-//! carries a call within one thread, without HTTP/2.
+//! that are not gRPC. [`local`] carries a call within one thread, without HTTP/2.
 //!
 //! # Driving a connection
 //!
@@ -72,7 +71,6 @@
 //! - A call whose request ends with its HEADERS frame fails with `EOF` immediately.
 
 pub mod call;
-pub mod client;
 mod deadline;
 pub mod frame;
 mod gzip;
@@ -84,7 +82,6 @@ pub mod stats;
 pub mod status;
 
 pub use call::CallId;
-pub use client::Client;
 pub use http::HttpRequest;
 pub use local::LocalCall;
 pub use metadata::{Lookup, Metadata, MethodId, MethodKind, Route};

@@ -13,31 +13,6 @@ pub fn digits(code: Code) -> &'static [u8] {
     DIGITS[code as usize].as_bytes()
 }
 
-/// Parses the value of a `grpc-status` header. An unrecognized value yields [`Code::Unknown`].
-pub fn code_of(digits: &[u8]) -> Code {
-    ALL.into_iter().find(|code| self::digits(*code) == digits).unwrap_or(Code::Unknown)
-}
-
-const ALL: [Code; 17] = [
-    Code::Ok,
-    Code::Canceled,
-    Code::Unknown,
-    Code::InvalidArgument,
-    Code::DeadlineExceeded,
-    Code::NotFound,
-    Code::AlreadyExists,
-    Code::PermissionDenied,
-    Code::ResourceExhausted,
-    Code::FailedPrecondition,
-    Code::Aborted,
-    Code::OutOfRange,
-    Code::Unimplemented,
-    Code::Internal,
-    Code::Unavailable,
-    Code::DataLoss,
-    Code::Unauthenticated,
-];
-
 /// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
@@ -76,26 +51,6 @@ pub fn percent_encoded(message: &str) -> Cow<'_, [u8]> {
     Cow::Owned(encoded)
 }
 
-/// Reverses [`percent_encoded`]. Invalid escapes are left unchanged.
-pub fn percent_decoded(value: &[u8]) -> String {
-    let digit = |at: usize| char::from(*value.get(at)?).to_digit(16);
-    let mut bytes = Vec::with_capacity(value.len());
-    let mut at = 0;
-    while let Some(&byte) = value.get(at) {
-        match (byte, digit(at + 1), digit(at + 2)) {
-            (b'%', Some(high), Some(low)) => {
-                bytes.push((high << 4 | low) as u8);
-                at += 3;
-            }
-            _ => {
-                bytes.push(byte);
-                at += 1;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 fn hex(nibble: u8) -> u8 {
     b"0123456789ABCDEF"[nibble as usize]
 }
@@ -108,7 +63,6 @@ mod tests {
     fn messages_are_percent_encoded() {
         let check = |text: &str, expected: &str| {
             assert_eq!(percent_encoded(text), expected.as_bytes());
-            assert_eq!(percent_decoded(expected.as_bytes()), text);
         };
         check("", "");
         check("etcdserver: key not found", "etcdserver: key not found");
@@ -118,11 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn status_codes_round_trip_through_their_header_values() {
+    fn status_codes_are_sent_in_decimal() {
         assert_eq!((digits(Code::Ok), digits(Code::Unauthenticated)), (&b"0"[..], &b"16"[..]));
-        for (number, code) in ALL.into_iter().enumerate() {
-            assert_eq!((code as usize, code_of(digits(code))), (number, code));
-        }
-        assert_eq!(code_of(b"17"), Code::Unknown);
     }
 }

@@ -16,9 +16,6 @@ use std::time::{Duration, Instant};
 
 /// Maximum memory that one connection may hold in streams, partial requests and unsent responses.
 pub const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// Default for [`Config::internal_queued_bytes_max`](super::Config::internal_queued_bytes_max). It is higher
-/// than [`MEMORY_BYTES_MAX`] because an internal connection carries the calls of many clients.
-pub const INTERNAL_QUEUED_BYTES_MAX: usize = 256 << 20;
 /// Memory charged for each open stream, covering its state and the buffers that its slot may retain. Together
 /// with [`MEMORY_BYTES_MAX`], this limits a connection to 32,768 streams.
 pub const STREAM_COST_BYTES: usize = 2 << 10;
@@ -148,9 +145,6 @@ pub const MESSAGE_TIMEOUT: &str = "message timeout";
 /// limits.
 #[derive(Debug)]
 pub(super) struct AbuseCounters {
-    /// Disables the limits. The peer is a frontend thread of this process, which already enforces them on its
-    /// own clients.
-    is_internal: bool,
     interval_end: Instant,
     resets: u32,
     refused: u32,
@@ -164,10 +158,9 @@ pub(super) struct AbuseCounters {
 }
 
 impl AbuseCounters {
-    pub(super) fn new(now: Instant, is_internal: bool) -> AbuseCounters {
+    pub(super) fn new(now: Instant) -> AbuseCounters {
         let interval_end = now + COUNTER_INTERVAL;
         AbuseCounters {
-            is_internal,
             interval_end,
             resets: 0,
             refused: 0,
@@ -186,7 +179,7 @@ impl AbuseCounters {
             let carryover = self.allowance(self.window_updates_carryover).saturating_sub(self.window_updates);
             *self = AbuseCounters {
                 window_updates_carryover: carryover.min(WINDOW_UPDATE_CARRYOVER_MAX),
-                ..AbuseCounters::new(now, self.is_internal)
+                ..AbuseCounters::new(now)
             };
         }
     }
@@ -202,32 +195,28 @@ impl AbuseCounters {
     pub(super) fn on_reset(&mut self) -> Result<(), ConnectionError> {
         self.resets += 1;
         let max = self.finished.saturating_add(RESET_COUNT_FREE + RESET_COUNT_MAX);
-        self.check_limit(self.resets, max, "too_many_resets")
+        check_limit(self.resets, max, "too_many_resets")
     }
 
     pub(super) fn on_refused(&mut self) -> Result<(), ConnectionError> {
         self.refused += 1;
-        self.check_limit(self.refused, REFUSED_COUNT_MAX, "too_many_refused_streams")
+        check_limit(self.refused, REFUSED_COUNT_MAX, "too_many_refused_streams")
     }
 
     pub(super) fn on_settings(&mut self) -> Result<(), ConnectionError> {
         self.settings += 1;
-        self.check_limit(self.settings, SETTINGS_COUNT_MAX, "too_many_settings")
+        check_limit(self.settings, SETTINGS_COUNT_MAX, "too_many_settings")
     }
 
     pub(super) fn on_idle_frame(&mut self) -> Result<(), ConnectionError> {
         self.idle += 1;
-        self.check_limit(self.idle, self.allowance(IDLE_COUNT_MAX), "too_many_idle_frames")
+        check_limit(self.idle, self.allowance(IDLE_COUNT_MAX), "too_many_idle_frames")
     }
 
     pub(super) fn on_window_update(&mut self) -> Result<(), ConnectionError> {
         self.window_updates += 1;
         let max = self.allowance(WINDOW_UPDATE_COUNT_MAX + self.window_updates_carryover);
-        self.check_limit(self.window_updates, max, "too_many_window_updates")
-    }
-
-    fn check_limit(&self, count: u32, max: u32, text: &'static str) -> Result<(), ConnectionError> {
-        if self.is_internal { Ok(()) } else { check_limit(count, max, text) }
+        check_limit(self.window_updates, max, "too_many_window_updates")
     }
 
     /// Returns `base` plus the allowance earned by the work frames of this interval.
@@ -282,7 +271,7 @@ mod tests {
 
     #[test]
     fn each_completed_response_allows_one_more_reset() {
-        let mut counters = AbuseCounters::new(Instant::now(), false);
+        let mut counters = AbuseCounters::new(Instant::now());
         counters.on_finished(1000);
         for _ in 0..1000 + RESET_COUNT_FREE + RESET_COUNT_MAX {
             counters.on_reset().unwrap();
@@ -293,7 +282,7 @@ mod tests {
     #[test]
     fn counters_restart_in_each_interval() {
         let start = Instant::now();
-        let mut counters = AbuseCounters::new(start, false);
+        let mut counters = AbuseCounters::new(start);
         for round in 0..3 {
             counters.advance(start + COUNTER_INTERVAL * round);
             for _ in 0..SETTINGS_COUNT_MAX {
@@ -306,7 +295,7 @@ mod tests {
     #[test]
     fn unused_window_update_allowance_carries_over_to_later_intervals() {
         let start = Instant::now();
-        let mut counters = AbuseCounters::new(start, false);
+        let mut counters = AbuseCounters::new(start);
         counters.on_work(50_000);
         (1..=6).for_each(|interval| counters.advance(start + COUNTER_INTERVAL * interval));
         let count_accepted = |counters: &mut AbuseCounters| {

@@ -15,6 +15,7 @@ use engine::error::ApiError;
 use engine::replica::TokenLookup;
 use engine::replica::view::ReadStore;
 
+use super::transport::Transport;
 use super::{CallKey, ConnId, Dispatcher};
 use crate::api::route::Method;
 use crate::grpc::Metadata;
@@ -26,11 +27,9 @@ pub struct Credentials {
     token: Option<String>,
     /// Common name in the client certificate of the call's connection.
     common_name: Option<String>,
+    /// Whether the member itself makes the call. Nothing that a client sends can set this.
+    is_member: bool,
 }
-
-/// Prefix of a pseudo-token that carries an already verified user name, such as a certificate's common name.
-/// It is honoured only on internal connections. Real tokens contain no space, so they cannot collide with it.
-const VERIFIED_USER_PREFIX: &str = "certificate ";
 
 /// The authenticated user of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +38,8 @@ pub enum Caller {
     Anonymous,
     /// The user's name, and the auth revision at which the user was authenticated.
     User(String, u64),
+    /// The member itself, which has all permissions.
+    Member,
 }
 
 impl Caller {
@@ -47,6 +48,7 @@ impl Caller {
         match self {
             Caller::Anonymous => Principal::Anonymous,
             Caller::User(name, revision) => Principal::User(name, *revision),
+            Caller::Member => Principal::Member,
         }
     }
 }
@@ -62,25 +64,24 @@ pub enum AuthnResult {
 }
 
 impl Credentials {
-    /// Extracts the credentials of a call. `is_internal` and `common_name` describe the call's connection.
-    pub fn from_call(is_internal: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
+    /// Extracts the credentials of a call. `is_member` and `common_name` describe the call's connection.
+    pub fn from_call(is_member: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
         let token = metadata.auth_token().map(|token| String::from_utf8_lossy(token).into_owned());
-        if is_internal
-            && let Some(name) = token.as_ref().and_then(|token| token.strip_prefix(VERIFIED_USER_PREFIX))
-        {
-            return Credentials { common_name: Some(name.to_owned()), token: None };
-        }
         // A call that came through a gateway carries the gateway's certificate, not that of its user.
-        Credentials { token, common_name: common_name.filter(|_| !metadata.from_gateway()).cloned() }
+        Credentials {
+            token,
+            common_name: common_name.filter(|_| !metadata.from_gateway()).cloned(),
+            is_member,
+        }
     }
 
-    /// Returns the token that represents these credentials when the call is forwarded to the replica thread.
-    pub fn forwarded_token(&self) -> Option<String> {
-        match (&self.token, &self.common_name) {
-            // Replace spaces so that a client's token can never be taken for a verified user name.
-            (Some(token), _) => Some(token.replace(' ', "_")),
-            (None, name) => name.as_ref().map(|name| VERIFIED_USER_PREFIX.to_owned() + name),
-        }
+    pub fn is_member(&self) -> bool {
+        self.is_member
+    }
+
+    /// Returns the bytes that a copy of the credentials holds on the heap.
+    pub fn memory_bytes(&self) -> usize {
+        self.token.iter().chain(&self.common_name).map(String::len).sum()
     }
 }
 
@@ -112,6 +113,7 @@ impl Dispatcher {
             Method::Authenticate | Method::HealthCheck | Method::HealthList | Method::HealthWatch
         );
         match store.auth().enabled && needs_auth {
+            _ if credentials.is_member => Ok(AuthnResult::Resolved(Caller::Member)),
             true => self.resolve_principal(now, credentials, store),
             false => Ok(AuthnResult::Resolved(Caller::Anonymous)),
         }
@@ -170,9 +172,13 @@ impl Dispatcher {
             return Ok(Caller::Anonymous);
         }
         let Some(connection) = self.conns.get_mut(call_key.conn.0) else { return Ok(Caller::Anonymous) };
-        let (is_internal, common_name) = (connection.is_internal, connection.common_name.as_ref());
-        let metadata = connection.server.metadata(call_key.call);
-        let credentials = metadata.map(|metadata| Credentials::from_call(is_internal, common_name, metadata));
+        let (is_member, common_name) = (connection.is_member, connection.common_name.as_ref());
+        let credentials = match &mut connection.server {
+            Transport::Frontend(frontend) => Some(frontend.credentials(call_key.call)),
+            server => server
+                .metadata(call_key.call)
+                .map(|metadata| Credentials::from_call(is_member, common_name, metadata)),
+        };
         match self.authenticate_call(now, method, &credentials.unwrap_or_default(), store)? {
             AuthnResult::Resolved(caller) => Ok(caller),
             AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),

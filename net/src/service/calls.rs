@@ -74,15 +74,14 @@ pub(super) enum PendingCall {
     KeepAlive(CallKey),
     /// A request stream waits for a read index, after which its token can be resolved.
     StreamAuth(CallKey),
-    /// An operation that the server itself started, such as a health check, waits. The value is the ID that
-    /// the server chose for it.
-    Internal(u64),
+    /// The initial corruption check waits for the hashes of the other members.
+    CorruptionCheck(CallKey),
 }
 
 impl PendingCall {
-    /// Returns the gRPC call that is waiting, or `None` for an internal operation.
-    pub fn call_key(&self) -> Option<CallKey> {
-        Some(match self {
+    /// Returns the gRPC call that is waiting.
+    pub fn call_key(&self) -> CallKey {
+        match self {
             PendingCall::Write(call_key)
             | PendingCall::MemberAdd(call_key, _)
             | PendingCall::MoveLeader(call_key)
@@ -92,9 +91,9 @@ impl PendingCall {
             | PendingCall::Scan(call_key)
             | PendingCall::Response(call_key)
             | PendingCall::KeepAlive(call_key)
-            | PendingCall::StreamAuth(call_key) => *call_key,
-            PendingCall::Internal(_) => return None,
-        })
+            | PendingCall::StreamAuth(call_key)
+            | PendingCall::CorruptionCheck(call_key) => *call_key,
+        }
     }
 }
 

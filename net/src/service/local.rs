@@ -1,4 +1,5 @@
-//! Calls that come from the dispatcher's own thread: those of the JSON gateway, locks and elections.
+//! Calls that come from the dispatcher's own thread: those of the JSON gateway, locks, elections and the member
+//! itself.
 //!
 //! [`Dispatcher::call_local`] adds an entry to the table of connections whose transport is a single
 //! [local call](crate::grpc::local). Admission, authentication, forwarding, the handlers and the memory limit
@@ -33,13 +34,16 @@ pub enum LocalCaller {
     /// The server, as one step of a client's call that has already been admitted and counted. The step is
     /// authorized as the user with this name, whom the server has authenticated, or else as anonymous.
     Delegated(Option<String>),
+    /// The member itself. The call has all permissions, is not counted, and is exempt from the memory limit.
+    /// It does not delay a shutdown, and it fails instead of waiting while the store is being replaced.
+    Member,
 }
 
 /// The local calls of one dispatcher.
 #[derive(Debug, Default)]
 pub(super) struct LocalCalls {
     ready: Rc<ReadyCalls>,
-    /// Calls that may be able to continue a streamed response, in round-robin order.
+    /// Calls and frontend threads that may be able to continue a streamed response, in round-robin order.
     pub dirty: VecDeque<ConnId>,
     /// The deadlines of the calls that have one, with their connection keys.
     deadlines: BTreeSet<(Instant, u64)>,
@@ -70,24 +74,37 @@ impl Dispatcher {
     ///
     /// Returns `Unimplemented` if there is no such method.
     pub fn call_local(&mut self, now: Instant, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+        self.open_local(now, path, caller).map(|(_, call)| call)
+    }
+
+    /// Does the work of [`Dispatcher::call_local`], and also returns the call's entry in the connection table.
+    pub(super) fn open_local(
+        &mut self,
+        now: Instant,
+        path: &str,
+        caller: LocalCaller,
+    ) -> Result<(ConnId, LocalCall), Status> {
+        let is_member = matches!(caller, LocalCaller::Member);
         let method = metadata::lookup_path(path, self.config.grpc.route)?;
         let (metadata, user, is_internal, stats) = match caller {
             LocalCaller::Client(metadata) => (metadata, None, false, Rc::clone(&self.call_stats)),
             LocalCaller::Delegated(user) => (Metadata::default(), user, true, Rc::default()),
+            LocalCaller::Member => (Metadata::default(), None, true, Rc::default()),
         };
         let (len_max, mut opened) = (self.config.grpc.message_len_max, None);
-        self.conns.insert_with_key(|key| {
+        let key = self.conns.insert_with_key(|key| {
             let (ready, key) = (Rc::clone(&self.local.ready), key.to_u64());
             let (server, call) = LocalServer::open(now, method, metadata, len_max, stats, ready, key);
             self.local.deadlines.extend(server.deadline().map(|deadline| (deadline, key)));
             opened = Some(call);
             Box::new(Connection {
                 common_name: user,
+                is_member,
                 ..Connection::new(Transport::Local(server), is_internal)
             })
         });
-        self.local.count += 1;
-        Ok(opened.expect("the slot map has called the closure"))
+        self.local.count += usize::from(!is_member);
+        Ok((ConnId(key), opened.expect("the slot map has called the closure")))
     }
 
     /// Serves the requests that local calls have sent, and cancels the calls that have been dropped.
@@ -109,13 +126,14 @@ impl Dispatcher {
             if let Some(deadline) = server.deadline() {
                 self.local.deadlines.remove(&(deadline, key));
             }
-            self.local.count -= 1;
+            self.local.count -= usize::from(!self.conns[conn.0].is_member);
             self.close(conn);
         }
         Ok(())
     }
 
-    /// Continues the streamed responses of local calls in round-robin order, by about `bytes` bytes in total.
+    /// Continues the streamed responses of local and forwarded calls in round-robin order, by about `bytes`
+    /// bytes in total.
     ///
     /// # Errors
     ///
@@ -143,7 +161,7 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the number of local calls that have been opened and not yet dropped.
+    /// Returns the number of local calls that have been opened for clients and not yet dropped.
     pub fn local_call_count(&self) -> usize {
         self.local.count
     }

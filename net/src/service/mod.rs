@@ -22,8 +22,8 @@
 //! # Terms
 //!
 //! - The *replica thread* owns the [`Replica`]. A *frontend thread* has only a read view of the store. It
-//!   serves reads and watches itself, and forwards all other calls to the replica thread over an *internal
-//!   connection*.
+//!   serves reads and watches itself, and forwards all other calls to the replica thread in batches (see
+//!   [`forward`]).
 //! - A revision is *published* once it has been applied and made visible to readers.
 //! - A *scan* is a read that may visit many keys. It runs in bounded *slices*, so that it cannot block the
 //!   event loop.
@@ -46,7 +46,8 @@
 //! | `scan`, `response` | scans, and sending responses |
 //! | `pins`, `throttle`, `memory` | revision pins, the snapshot rate limit, and the memory limit |
 //! | `local`, `transport` | calls from this thread, and the interface that they share with connections |
-//! | `forward` | forwarding from a frontend thread to the replica thread |
+//! | `member_calls` | the local calls that the member makes on its own behalf |
+//! | [`forward`] | forwarding from a frontend thread to the replica thread |
 //! | `suspend` | the calls and watchers of a store that is being replaced |
 //! | [`stats`] | counters for metrics |
 
@@ -54,9 +55,10 @@ mod authn;
 mod authz;
 mod calls;
 mod dispatch;
-mod forward;
+pub mod forward;
 pub mod handlers;
 mod local;
+mod member_calls;
 mod memory;
 mod pins;
 mod require_leader;
@@ -77,8 +79,7 @@ use std::time::{Duration, Instant};
 use engine::error::ApiError;
 use engine::replica::view::ReadStore;
 use engine::replica::write_timings::WriteTimings;
-use engine::replica::{CallId, Event, Fatal, ReadStart, Replica};
-use engine::request::{Compact, Write};
+use engine::replica::{Event, Fatal};
 use engine::types::Revision;
 use slotmap::SlotMap;
 
@@ -86,18 +87,19 @@ use crate::api::header::HeaderIds;
 use crate::api::route::{self, RpcKind};
 use crate::api::{RpcError, maintenance};
 use crate::grpc;
-use crate::h2::{self, ConnectionError};
+use crate::h2::ConnectionError;
 use crate::jwt::{self, Jwt};
 use crate::slot_key::Key;
 use authn::{AuthnResult, Credentials};
 use calls::{CallContext, CallKey, PendingCall};
-pub use forward::ChannelId;
 use forward::Forwarder;
+pub use forward::{Batch, ForwardedRequest, ForwardedResponse, RequestBatch, ResponseBatch};
 pub use handlers::auth::{PasswordJob, PasswordResult};
 pub use handlers::concurrency::ConcurrencyCall;
 use handlers::watch::WatchCalls;
 pub use local::LocalCaller;
 use local::LocalCalls;
+pub use member_calls::MemberCall;
 pub use memory::ClientMemory;
 use memory::MemoryAccount;
 use pins::Pins;
@@ -136,9 +138,6 @@ pub enum ConnKind {
     GrpcAndHttp,
     /// Only non-gRPC HTTP requests. Used on TLS listeners that do not serve gRPC.
     Http,
-    /// gRPC calls from within this process, such as those that a frontend thread forwards. The sender has
-    /// already admitted and counted the client's call, so the receiver does neither.
-    Internal,
 }
 
 /// Settings of a [`Dispatcher`].
@@ -170,12 +169,15 @@ pub struct Config {
     pub client_memory: Arc<ClientMemory>,
 }
 
-/// The state of one HTTP/2 connection, or of one local call.
+/// The state of one HTTP/2 connection, one local call or one frontend thread.
 #[derive(Debug)]
 struct Connection {
     server: Transport,
-    /// Whether the connection was accepted as [`ConnKind::Internal`], or is a delegated local call.
+    /// Whether the calls come from the server itself or from a frontend thread. They are not admitted, counted
+    /// or charged here.
     is_internal: bool,
+    /// Whether this is a local call by [`LocalCaller::Member`].
+    is_member: bool,
     /// Common name of the client certificate, if client certificate authentication is enabled. For a
     /// delegated local call, the name of its user.
     common_name: Option<String>,
@@ -192,6 +194,7 @@ impl Connection {
         Connection {
             server,
             is_internal,
+            is_member: false,
             common_name: None,
             dirty: false,
             accounted_bytes: 0,
@@ -234,8 +237,6 @@ pub struct Dispatcher {
     /// Connections that may have output to send.
     dirty: Vec<ConnId>,
     local: LocalCalls,
-    /// Results of completed internal operations, with their IDs.
-    internal_results: VecDeque<(u64, Result<(), ApiError>)>,
     /// Reusable buffer for encoding responses.
     scratch: Vec<u8>,
     memory: MemoryAccount,
@@ -272,7 +273,6 @@ impl Dispatcher {
             urgent_compaction: None,
             dirty: Vec::new(),
             local: LocalCalls::default(),
-            internal_results: VecDeque::new(),
             scratch: Vec::new(),
             memory: MemoryAccount::new(Arc::clone(&config.client_memory)),
             forwarder: None,
@@ -290,17 +290,12 @@ impl Dispatcher {
     /// Registers a newly accepted connection that has been identified as HTTP/2.
     pub fn accept(&mut self, now: Instant, kind: ConnKind) -> ConnId {
         let mut config = self.config.grpc;
-        let is_internal = kind == ConnKind::Internal;
         config.http.serves_http = matches!(kind, ConnKind::GrpcAndHttp | ConnKind::Http);
         if kind == ConnKind::Http {
             config.route = |_, _| grpc::Lookup::UnknownService;
         }
-        if is_internal {
-            config.http = h2::Config { is_internal, max_concurrent_streams: None, ..config.http };
-        }
-        let call_stats = if is_internal { Rc::default() } else { Rc::clone(&self.call_stats) };
-        let server = Transport::Http2(grpc::Server::with_stats(config, now, call_stats));
-        let connection = Connection::new(server, is_internal);
+        let server = Transport::Http2(grpc::Server::with_stats(config, now, Rc::clone(&self.call_stats)));
+        let connection = Connection::new(server, false);
         ConnId(self.conns.insert(Box::new(connection)))
     }
 
@@ -348,7 +343,7 @@ impl Dispatcher {
                 grpc::Event::Request { call, method, metadata, message } => {
                     let call_key = CallKey { conn, call };
                     let credentials = Credentials::from_call(
-                        connection.is_internal,
+                        connection.is_member,
                         connection.common_name.as_ref(),
                         metadata,
                     );
@@ -357,45 +352,30 @@ impl Dispatcher {
                         true => Ok(()),
                         false => self.admit(method, metadata, message, store),
                     };
-                    if admitted.is_ok()
-                        && let Some(forwarder) = &mut self.forwarder
-                        && forwarder.should_forward(method, message, self.config.txn_ops_max)
-                    {
-                        match forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
-                            Some(forwarded) => {
-                                self.calls.insert(call_key, CallState::Forwarded(forwarded));
-                                // The replica thread may hold the message for as long as the call waits, so
-                                // charge at least its length to the client's connection.
-                                let queued = forwarder.send(forwarded, message, true).max(message.len());
-                                connection.server.charge(call, queued);
-                            }
-                            None => drop(connection.server.finish(call, &forward::unavailable_status())),
-                        }
+                    let result = if let Err(error) = admitted {
+                        error.into()
+                    } else if let Some(is_validated) = self.should_forward(method, message) {
+                        let head =
+                            self.forwarded_head(now, method, metadata.requires_leader(), credentials, store);
+                        let bytes = self.forward(call_key, head, Some((message, is_validated)));
+                        connection.server.charge(call, bytes);
                         continue;
-                    }
-                    let method = route::method_of(method);
-                    if self.is_suspended && admitted.is_ok() {
-                        let result = self.hold_until_resumed(call_key, method, message);
-                        self.respond(call_key, result, &mut connection.server, store)?;
-                        continue;
-                    }
-                    let authenticated =
-                        admitted.and_then(|()| self.authenticate_call(now, method, &credentials, store));
-                    let result = match authenticated {
-                        Ok(AuthnResult::Resolved(caller)) => {
-                            self.dispatch(&CallContext { now, call_key, caller }, method, message, store)?
-                        }
-                        Ok(AuthnResult::NeedsReadIndex) => {
-                            self.wait_for_token(now, call_key, method, message, store)
-                        }
-                        Err(error) => dispatch::HandlerResult::Error(error.into()),
+                    } else {
+                        self.serve_admitted(
+                            now,
+                            call_key,
+                            route::method_of(method),
+                            &credentials,
+                            message,
+                            store,
+                        )?
                     };
                     self.respond(call_key, result, &mut connection.server, store)?;
                 }
                 grpc::Event::Call { call, method, metadata } => {
                     let call_key = CallKey { conn, call };
                     let credentials = Credentials::from_call(
-                        connection.is_internal,
+                        connection.is_member,
                         connection.common_name.as_ref(),
                         metadata,
                     );
@@ -404,17 +384,18 @@ impl Dispatcher {
                         true => Ok(()),
                         false => self.admit(method, metadata, &[], store),
                     };
-                    if admitted.is_ok()
-                        && let Some(forwarder) = &mut self.forwarder
-                        && forwarder.should_forward_stream(method)
-                    {
-                        match forwarder.begin(call_key, method, metadata.requires_leader(), &credentials) {
-                            Some(forwarded) => self.calls.insert(call_key, CallState::Forwarded(forwarded)),
-                            None => drop(connection.server.finish(call, &forward::unavailable_status())),
-                        }
-                        continue;
-                    }
                     match admitted {
+                        Ok(()) if self.should_forward_stream(method) => {
+                            let head = self.forwarded_head(
+                                now,
+                                method,
+                                metadata.requires_leader(),
+                                credentials,
+                                store,
+                            );
+                            let bytes = self.forward(call_key, head, None);
+                            connection.server.charge(call, bytes);
+                        }
                         Ok(()) => self.open_call(now, call_key, route::method_of(method), credentials, store),
                         Err(error) => drop(connection.server.finish(call, &RpcError::from(error).into())),
                     }
@@ -422,7 +403,7 @@ impl Dispatcher {
                 grpc::Event::Message { call, method, message } => {
                     let call_key = CallKey { conn, call };
                     if let Some((forwarder, forwarded)) = self.forwarded(call_key) {
-                        let queued = forwarder.send(forwarded, message, false);
+                        let queued = forwarder.send(forwarded, message);
                         connection.server.charge(call, queued);
                         continue;
                     }
@@ -434,7 +415,7 @@ impl Dispatcher {
                 grpc::Event::HalfClosed { call } => {
                     let call_key = CallKey { conn, call };
                     if let Some((forwarder, forwarded)) = self.forwarded(call_key) {
-                        forwarder.end(forwarded);
+                        forwarder.half_close(forwarded);
                         continue;
                     }
                     let action = self.half_close(call_key);
@@ -442,6 +423,32 @@ impl Dispatcher {
                 }
                 grpc::Event::Cancelled { call } => self.release_call(CallKey { conn, call }),
             }
+        }
+    }
+
+    /// Authenticates and dispatches an admitted request, or holds it while the dispatcher is suspended.
+    fn serve_admitted(
+        &mut self,
+        now: Instant,
+        call_key: CallKey,
+        method: route::Method,
+        credentials: &Credentials,
+        message: &[u8],
+        store: &mut impl ReadStore,
+    ) -> Result<dispatch::HandlerResult, Fatal> {
+        if self.is_suspended {
+            // A health check must report the interruption instead of waiting for its end.
+            return Ok(match credentials.is_member() {
+                true => ApiError::Reopening.into(),
+                false => self.hold_until_resumed(call_key, method, message),
+            });
+        }
+        match self.authenticate_call(now, method, credentials, store) {
+            Ok(AuthnResult::Resolved(caller)) => {
+                self.dispatch(&CallContext { now, call_key, caller }, method, message, store)
+            }
+            Ok(AuthnResult::NeedsReadIndex) => Ok(self.wait_for_token(now, call_key, method, message, store)),
+            Err(error) => Ok(error.into()),
         }
     }
 
@@ -467,7 +474,8 @@ impl Dispatcher {
         self.config.quota_bytes
     }
 
-    /// Returns the gRPC statistics of all client connections. Internal connections are not included.
+    /// Returns the gRPC statistics of all client connections. A forwarded call is counted on its frontend
+    /// thread.
     pub fn call_stats(&self) -> &grpc::CallStats {
         &self.call_stats
     }
@@ -513,14 +521,10 @@ impl Dispatcher {
             Event::Lease { call, times } => return self.on_lease_times(now, call, times, store.replica()),
         };
         let Some(pending) = self.pending.remove(Key::from_u64(call.0)) else { return Ok(()) };
-        if let Some(call_key) = pending.call_key() {
-            self.record_write_timings(call_key, timings);
-        }
+        self.record_write_timings(pending.call_key(), timings);
         match (pending, outcome) {
-            (PendingCall::Internal(id), outcome) => {
-                let read = outcome.map_or(Ok(()), |response| response.map(|_| ()));
-                self.internal_results.push_back((id, read));
-                Ok(())
+            (PendingCall::CorruptionCheck(call_key), None) => {
+                self.deliver_result(call_key, dispatch::HandlerResult::Message(Vec::new()), store)
             }
             (PendingCall::KeepAlive(call_key), outcome) => self.with_call(call_key, |dispatcher, server| {
                 let outcome = outcome.map_or(Ok(()), |response| response.map(drop));
@@ -546,7 +550,7 @@ impl Dispatcher {
                 dispatch::HandlerResult::Message(maintenance::move_leader()),
                 store,
             ),
-            (PendingCall::MoveLeader(call_key), Some(failure)) => {
+            (PendingCall::MoveLeader(call_key) | PendingCall::CorruptionCheck(call_key), Some(failure)) => {
                 self.deliver_response(call_key, failure, store)
             }
             (PendingCall::PhysicalCompaction(call_key, revision), Some(Ok(response))) => {
@@ -625,43 +629,6 @@ impl Dispatcher {
         outcome
     }
 
-    /// Starts a linearizable read on behalf of the server itself, for example for a health check.
-    ///
-    /// [`Dispatcher::poll_internal`] returns `id` with the result.
-    pub fn internal_read(&mut self, now: Instant, id: u64, replica: &mut Replica) {
-        let key = self.pending.insert(PendingCall::Internal(id));
-        if replica.read_index(now, CallId(key.to_u64())) == ReadStart::Ready {
-            self.pending.remove(key);
-            self.internal_results.push_back((id, Ok(())));
-        }
-    }
-
-    /// Proposes a compaction at `revision` on behalf of the server itself.
-    ///
-    /// [`Dispatcher::poll_internal`] returns `id` with the result.
-    pub fn internal_compact(&mut self, now: Instant, id: u64, revision: Revision, replica: &mut Replica) {
-        let key = self.pending.insert(PendingCall::Internal(id));
-        let compact = Write::Compact(Compact { revision: revision.0, physical: false });
-        if let Err(error) = replica.propose(now, CallId(key.to_u64()), &compact, 0) {
-            self.pending.remove(key);
-            self.internal_results.push_back((id, Err(error)));
-        }
-    }
-
-    /// Starts the initial corruption check, which compares this member's data with that of the other members.
-    ///
-    /// [`Dispatcher::poll_internal`] returns `id` with the result, which is [`ApiError::Corrupt`] if the data
-    /// differs.
-    pub fn internal_corruption_check(&mut self, id: u64, replica: &mut Replica) {
-        let key = self.pending.insert(PendingCall::Internal(id));
-        replica.begin_initial_corruption_check(CallId(key.to_u64()));
-    }
-
-    /// Returns the ID and result of the next completed internal read, compaction or corruption check.
-    pub fn poll_internal(&mut self) -> Option<(u64, Result<(), ApiError>)> {
-        self.internal_results.pop_front()
-    }
-
     /// Returns the next connection that may have output to send. A connection is returned once, and again
     /// only after further activity on it.
     pub fn poll_dirty(&mut self) -> Option<ConnId> {
@@ -733,20 +700,8 @@ impl Dispatcher {
     /// Starts a graceful shutdown of all client connections, and ends all `Watch` and `Health/Watch` streams.
     pub fn shutdown(&mut self, now: Instant) {
         self.stop_streams();
-        self.shutdown_connections(now, false);
-    }
-
-    /// Starts a graceful shutdown of the internal connections. Call it after the clients of the frontend
-    /// threads have disconnected.
-    pub fn shutdown_internal(&mut self, now: Instant) {
-        self.shutdown_connections(now, true);
-    }
-
-    fn shutdown_connections(&mut self, now: Instant, internal: bool) {
         for key in self.conns.keys().collect::<Vec<_>>() {
-            if let Some(connection) =
-                self.conns.get_mut(key).filter(|connection| connection.is_internal == internal)
-            {
+            if let Some(connection) = self.conns.get_mut(key) {
                 connection.server.shutdown(now);
                 self.mark_dirty(ConnId(key));
             }
@@ -803,7 +758,7 @@ impl Dispatcher {
         {
             match connection.server {
                 Transport::Http2(_) => self.dirty.push(conn),
-                Transport::Local(_) => self.local.dirty.push_back(conn),
+                Transport::Local(_) | Transport::Frontend(_) => self.local.dirty.push_back(conn),
             }
         }
     }
@@ -817,9 +772,6 @@ impl Dispatcher {
     /// Returns a connection to the table, releases its aborted calls, accounts its memory, and marks it
     /// dirty.
     fn restore_connection(&mut self, conn: ConnId, mut connection: Box<Connection>) {
-        if let Some(server) = connection.server.http2() {
-            server.shed_unread_responses();
-        }
         while let Some(call) = connection.server.poll_cancelled() {
             self.release_call(CallKey { conn, call });
         }

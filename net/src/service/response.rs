@@ -145,13 +145,7 @@ impl Dispatcher {
         }
         match result {
             HandlerResult::Proposed => server.charge(call_key.call, 0),
-            HandlerResult::Pending => {
-                // Charge the held message to the connection. A forwarded call is charged to its client by the
-                // frontend thread instead. All of that thread's clients share the internal connection, so one
-                // of them could otherwise use up its limit and block the others.
-                let held = if server.is_internal() { 0 } else { self.retained_bytes(call_key) };
-                server.charge(call_key.call, held);
-            }
+            HandlerResult::Pending => server.charge(call_key.call, self.retained_bytes(call_key)),
             HandlerResult::Error(error) => {
                 server.reply_error(call_key.call, &error.into());
             }
@@ -244,7 +238,7 @@ impl Dispatcher {
             Some(CallState::Watch(call)) => return self.fill_watch(call_key, call, capacity, server, store),
             Some(state) => {
                 if let (CallState::Forwarded(call), Some(forwarder)) = (&state, &mut self.forwarder) {
-                    forwarder.reopen_window(*call);
+                    forwarder.grant_credit(*call);
                 }
                 self.calls.insert(call_key, state);
                 return Ok(());

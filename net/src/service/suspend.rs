@@ -32,11 +32,10 @@ impl Dispatcher {
         });
         for (_, pending) in self.pending.drain() {
             match pending {
-                PendingCall::Internal(id) => self.internal_results.push_back((id, Err(ApiError::Reopening))),
                 PendingCall::Password(_) => self.password_jobs_pending -= 1,
                 // A watch stream that waits for data is polled again when the dispatcher resumes.
                 PendingCall::Response(_) => {}
-                pending => failed.extend(pending.call_key()),
+                pending => failed.push(pending.call_key()),
             }
         }
         let status = RpcError::from(ApiError::Reopening).into();

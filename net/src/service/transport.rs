@@ -1,21 +1,23 @@
 //! The interface through which handlers receive requests and send responses.
 //!
-//! A [`Transport`] is either an HTTP/2 connection or a single local call, so no handler needs to know where a
-//! call came from. [`grpc::Server`] documents the methods.
+//! A [`Transport`] is an HTTP/2 connection, a single local call or the calls of a frontend thread, so no
+//! handler needs to know where a call came from. [`grpc::Server`] documents the methods.
 
 use std::time::Instant;
 
+use super::forward::FrontendServer;
 use crate::grpc::local::{LocalServer, UNREAD_BYTES_MAX};
 use crate::grpc::{self, CallId, Event, Metadata, MethodId, Status, stats::CallTimings};
 use crate::h2::{ConnectionError, Reason, abuse};
-use Transport::{Http2, Local};
+use Transport::{Frontend, Http2, Local};
 
-/// The server side of an HTTP/2 connection or of a local call.
+/// The server side of an HTTP/2 connection, of a local call or of forwarded calls.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "a box would add an indirection to every client request")]
 pub enum Transport {
     Http2(grpc::Server),
     Local(LocalServer),
+    Frontend(FrontendServer),
 }
 
 impl Transport {
@@ -23,7 +25,7 @@ impl Transport {
     pub fn http2(&mut self) -> Option<&mut grpc::Server> {
         match self {
             Http2(server) => Some(server),
-            Local(_) => None,
+            Local(_) | Frontend(_) => None,
         }
     }
 
@@ -36,11 +38,15 @@ impl Transport {
         match self {
             Http2(server) => server.poll_event(now, input),
             Local(local) => Ok(local.poll_event(now)),
+            Frontend(_) => Ok(None),
         }
     }
 
     pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
-        self.send_message(id, encode) && self.finish(id, &Status::OK)
+        match self {
+            Frontend(frontend) => frontend.reply_unary(id, encode),
+            _ => self.send_message(id, encode) && self.finish(id, &Status::OK),
+        }
     }
 
     pub fn reply_error(&mut self, id: CallId, status: &Status) -> bool {
@@ -51,6 +57,7 @@ impl Transport {
         match self {
             Http2(server) => server.send_message(id, encode),
             Local(local) => local.send_message(encode),
+            Frontend(frontend) => frontend.send_message(id, encode),
         }
     }
 
@@ -58,6 +65,7 @@ impl Transport {
         match self {
             Http2(server) => server.begin_message(id, len),
             Local(local) => local.begin_message(len),
+            Frontend(frontend) => frontend.begin_message(id, len),
         }
     }
 
@@ -65,6 +73,7 @@ impl Transport {
         match self {
             Http2(server) => server.push_chunk(id, encode),
             Local(local) => local.push_chunk(encode),
+            Frontend(frontend) => frontend.push_chunk(id, encode),
         }
     }
 
@@ -72,6 +81,7 @@ impl Transport {
         match self {
             Http2(server) => server.finish(id, status),
             Local(local) => local.finish(status),
+            Frontend(frontend) => frontend.finish(id, status),
         }
     }
 
@@ -79,6 +89,7 @@ impl Transport {
         match self {
             Http2(server) => server.abort(id, status),
             Local(local) => local.abort(status),
+            Frontend(frontend) => frontend.abort(id, status),
         }
     }
 
@@ -86,6 +97,7 @@ impl Transport {
         match self {
             Http2(server) => server.want_writable(id),
             Local(local) => local.want_writable(),
+            Frontend(frontend) => frontend.want_writable(id),
         }
     }
 
@@ -93,6 +105,7 @@ impl Transport {
         match self {
             Http2(server) => server.poll_writable(),
             Local(local) => local.poll_writable(),
+            Frontend(frontend) => frontend.poll_writable(),
         }
     }
 
@@ -100,6 +113,7 @@ impl Transport {
         match self {
             Http2(server) => server.queued(id),
             Local(local) => local.queued(),
+            Frontend(frontend) => frontend.queued(id),
         }
     }
 
@@ -107,6 +121,7 @@ impl Transport {
         match self {
             Http2(server) => server.can_send_unchunked(id, len),
             Local(_) => len <= UNREAD_BYTES_MAX,
+            Frontend(frontend) => frontend.can_send_unchunked(id, len),
         }
     }
 
@@ -114,6 +129,7 @@ impl Transport {
         match self {
             Http2(server) => server.is_blocked_by_client(id),
             Local(local) => local.queued() >= UNREAD_BYTES_MAX,
+            Frontend(frontend) => frontend.is_blocked_by_client(id),
         }
     }
 
@@ -121,6 +137,7 @@ impl Transport {
         match self {
             Http2(server) => server.is_live(id),
             Local(local) => local.is_live(),
+            Frontend(frontend) => frontend.method(id).is_some(),
         }
     }
 
@@ -128,19 +145,25 @@ impl Transport {
         match self {
             Http2(server) => server.method(id),
             Local(local) => local.method(),
+            Frontend(frontend) => frontend.method(id),
         }
     }
 
     /// Returns whether no status can be sent now. A local call can always end, because its caller never sees
     /// an incomplete message.
     pub fn is_sending_message(&self, id: CallId) -> bool {
-        matches!(self, Http2(server) if server.is_sending_message(id))
+        match self {
+            Http2(server) => server.is_sending_message(id),
+            Local(_) => false,
+            Frontend(frontend) => frontend.is_sending_message(id),
+        }
     }
 
     pub fn poll_cancelled(&mut self) -> Option<CallId> {
         match self {
             Http2(server) => server.poll_cancelled(),
             Local(local) => local.poll_cancelled(),
+            Frontend(frontend) => frontend.poll_cancelled(),
         }
     }
 
@@ -148,6 +171,7 @@ impl Transport {
         match self {
             Http2(server) => server.charge(id, bytes),
             Local(local) => local.charge(bytes),
+            Frontend(frontend) => frontend.charge(id, bytes),
         }
     }
 
@@ -155,6 +179,7 @@ impl Transport {
         match self {
             Http2(server) => server.metadata(id),
             Local(local) => local.metadata(),
+            Frontend(frontend) => frontend.metadata(id),
         }
     }
 
@@ -162,6 +187,7 @@ impl Transport {
         match self {
             Http2(server) => server.timings(id),
             Local(local) => local.timings(),
+            Frontend(frontend) => frontend.timings(id),
         }
     }
 
@@ -169,7 +195,7 @@ impl Transport {
     pub fn output(&self) -> &[u8] {
         match self {
             Http2(server) => server.output(),
-            Local(_) => &[],
+            Local(_) | Frontend(_) => &[],
         }
     }
 
@@ -179,6 +205,7 @@ impl Transport {
         match self {
             Http2(server) => server.output().len(),
             Local(local) => local.sent_bytes(),
+            Frontend(frontend) => frontend.sent_bytes(),
         }
     }
 
@@ -186,6 +213,7 @@ impl Transport {
         match self {
             Http2(server) => server.buffered_bytes(),
             Local(local) => local.buffered_bytes(),
+            Frontend(_) => 0,
         }
     }
 
@@ -193,18 +221,15 @@ impl Transport {
         match self {
             Http2(server) => server.memory_bytes(),
             Local(local) => local.buffered_bytes(),
+            Frontend(_) => 0,
         }
-    }
-
-    /// Returns whether this is an HTTP/2 connection from a frontend thread.
-    pub fn is_internal(&self) -> bool {
-        matches!(self, Http2(server) if server.is_internal())
     }
 
     pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
         match self {
             Http2(server) => server.handle_timeout(now),
             Local(local) => Ok(local.handle_timeout(now)),
+            Frontend(_) => Ok(false),
         }
     }
 
@@ -213,6 +238,7 @@ impl Transport {
         match self {
             Http2(server) => server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes()),
             Local(local) => local.evict(),
+            Frontend(_) => unreachable!("forwarded calls are charged on their frontend thread"),
         }
     }
 
@@ -220,6 +246,7 @@ impl Transport {
         match self {
             Http2(server) => server.on_closed(),
             Local(local) => local.on_closed(),
+            Frontend(_) => {}
         }
     }
 
@@ -228,7 +255,11 @@ impl Transport {
     }
 
     pub fn wants_input(&mut self) -> bool {
-        self.http2().is_some_and(|server| server.wants_input())
+        match self {
+            Http2(server) => server.wants_input(),
+            Local(_) => false,
+            Frontend(frontend) => frontend.has_room(),
+        }
     }
 
     pub fn next_timeout(&mut self) -> Option<Instant> {

@@ -62,6 +62,10 @@ impl<S: StoreHandle> Connections<S> {
         }
         self.context.state.borrow_mut().dispatcher.close(socket.id);
         self.table.borrow_mut().remove(socket.id);
+        // The next iteration tells the replica thread about the forwarded calls that have been cancelled.
+        if self.context.state.borrow().dispatcher.has_requests() {
+            self.context.wake();
+        }
     }
 
     /// Sends the output of all connections. The event loop calls this once per iteration, with the time at

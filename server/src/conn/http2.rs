@@ -1,20 +1,15 @@
 //! Reads from an HTTP/2 connection and passes the bytes to the dispatcher.
 //!
 //! Each connection has one task that only reads. Output is sent by the event loop (see `flush`).
-//!
-//! An *internal connection* is a Unix socket pair with both ends in this process. Frontend threads use such
-//! connections to forward gRPC calls to the replica thread.
 
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::time::Instant;
 
 use engine::replica::view::StoreHandle;
-use net::dial::OutboundSocket;
-use net::http::endpoints::{Port, Traffic};
+use net::http::endpoints::Port;
 use net::service::ConnKind;
 
 use super::handler::ConnectionHandler;
@@ -47,21 +42,6 @@ pub(super) async fn serve<H: ConnectionHandler>(
     let outcome = reader.run().await;
     reader.handler.connections().close(&reader.socket);
     outcome
-}
-
-/// Serves the server end of an internal connection until it closes.
-///
-/// # Errors
-///
-/// Returns socket errors and HTTP/2 protocol errors.
-pub(crate) async fn serve_internal<H: ConnectionHandler>(
-    handler: Rc<H>,
-    server_end: UnixStream,
-    kind: ConnKind,
-) -> io::Result<()> {
-    let stream = handler.connections().context.runtime.dial(OutboundSocket::from_unix(server_end)?)?;
-    let port = Rc::new(Port::Client(Default::default(), Traffic::Grpc));
-    serve(handler, stream, None, port, kind, Vec::new()).await
 }
 
 /// The state of a connection's reading task.

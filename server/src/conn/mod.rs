@@ -26,4 +26,3 @@ pub(crate) use accept::accept;
 pub(crate) use balancer::AcceptBalancer;
 pub(crate) use connections::Connections;
 pub(crate) use handler::{ConnectionHandler, SniffedConn};
-pub(crate) use http2::serve_internal;

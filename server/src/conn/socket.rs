@@ -30,7 +30,7 @@ pub(super) enum SendOutcome {
 /// An HTTP/2 connection, shared by its reading task and the event loop.
 pub(super) struct Http2Socket {
     pub id: ConnId,
-    /// The client's address, or `None` for a Unix socket or an internal connection.
+    /// The client's address, or `None` for a Unix socket.
     pub remote: Option<SocketAddr>,
     /// Whether a task is waiting for the socket to become writable.
     pub is_blocked: Cell<bool>,

@@ -1,8 +1,8 @@
 //! Supplies the data for `/health`, `/livez`, `/readyz`, `/metrics` and the other informational endpoints.
 //!
 //! The endpoints run on the thread that accepted the connection. They see the replica only through
-//! [`ReplicaQueries`]: one `ReplicaStatus` for each request, and the linearizable read that some health checks
-//! make.
+//! one `ReplicaStatus` for each request (see [`ReplicaQueries`]), and through the local call with which some
+//! health checks make a linearizable read.
 
 use engine::error::ApiError;
 use engine::request::AlarmKind;
@@ -20,13 +20,6 @@ pub(crate) trait ReplicaQueries {
     /// Returns the current status of the replica, or `None` if the replica thread has stopped. With
     /// `update_metrics`, the replica thread also brings its part of the metrics registry up to date.
     async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus>;
-
-    /// Waits until a linearizable read could be served.
-    ///
-    /// # Errors
-    ///
-    /// Returns the error that a client's read would get, such as a timeout when there is no quorum.
-    async fn linearizable_read(&self) -> Result<(), ApiError>;
 }
 
 /// The server as the HTTP endpoints see it.
@@ -112,7 +105,7 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
     }
 
     async fn linearizable_read(&self) -> Result<(), ApiError> {
-        self.host.handler.linearizable_read().await
+        self.host.handler.connections().context.linearizable_read().await
     }
 
     fn on_response(&self, path: &str, status: u16) {

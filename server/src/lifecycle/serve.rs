@@ -26,6 +26,7 @@ use super::startup::Prepared;
 use super::systemd;
 use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer};
+use crate::context::LoopState;
 use crate::damage::DamageHandler;
 use crate::runtime::Runtime;
 use crate::runtime::watchdog::{self, WatchdogTick};
@@ -103,8 +104,8 @@ pub(super) async fn serve(
         bcrypt_cost: config.bcrypt_cost,
     };
     let replica = ReplicaThread::start(deps, start_watchdog(runtime)?);
-    let (context, calls) = (Rc::clone(replica.context()), Rc::clone(&replica.internal_calls));
-    runtime.spawn_local(maintenance::run(context, calls, config.auto_compaction));
+    let context = Rc::clone(replica.context());
+    runtime.spawn_local(maintenance::run(context, config.auto_compaction));
     runtime.spawn_local(reopener.run(Rc::clone(&replica)));
     log.info(
         "starting etcd server",
@@ -275,8 +276,13 @@ async fn check_for_corruption(
     let (context, id) = (replica.context(), format!("{member_id:x}"));
     context.log.info("starting initial corruption check", &[("local-member-id", &id)]);
     let outcome = Rc::new(Cell::new(None));
-    let (calls, slot) = (Rc::clone(&replica.internal_calls), Rc::clone(&outcome));
-    context.runtime.spawn_local(async move { slot.set(Some(calls.check_for_corruption().await)) });
+    let call = {
+        let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
+        dispatcher.check_for_corruption(Instant::now(), store)
+    };
+    context.wake();
+    let slot = Rc::clone(&outcome);
+    context.runtime.spawn_local(async move { slot.set(Some(call.await)) });
     loop {
         if let Some(signal) = signals.pending() {
             return Ok(Some(signal));
@@ -300,7 +306,7 @@ async fn check_for_corruption(
 
 /// Waits until the member has caught up with the cluster, then logs that it is ready and notifies systemd.
 async fn announce_when_ready(replica: Rc<ReplicaThread>, addresses: [(Traffic, Vec<ListenAddress>); 2]) {
-    replica.readiness.catch_up(&replica.internal_calls).await;
+    replica.readiness.catch_up().await;
     let log = &replica.context().log;
     log.info("ready to serve client requests", &[]);
     for (traffic, addresses) in &addresses {

@@ -80,8 +80,6 @@ pub(super) fn dispatcher_config(
                 keepalive_interval: config.keepalive.interval,
                 keepalive_timeout: config.keepalive.timeout,
                 serves_http: false,
-                is_internal: false,
-                internal_queued_bytes_max: net::h2::abuse::INTERNAL_QUEUED_BYTES_MAX,
             },
             message_len_max: request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES),
             route: service::lookup,

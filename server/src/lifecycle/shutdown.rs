@@ -118,9 +118,6 @@ pub(super) fn abandon_installation(log: &Logger, signal: Signal) -> ! {
 }
 
 /// Stops accepting calls and waits for those in progress.
-///
-/// Client connections are closed first. Internal connections follow only after the frontend threads have
-/// finished, because their calls still need them.
 async fn drain_calls(thread: &ReplicaThread, started_at: Instant) {
     let context = thread.context();
     context.is_draining.set(true);
@@ -130,8 +127,6 @@ async fn drain_calls(thread: &ReplicaThread, started_at: Instant) {
     while started_at.elapsed() < DRAIN_TIMEOUT && !thread.frontends.are_drained() {
         context.runtime.sleep(POLL_INTERVAL).await;
     }
-    context.state.borrow_mut().dispatcher.shutdown_internal(Instant::now());
-    context.wake();
     while started_at.elapsed() < DRAIN_TIMEOUT && !thread.handler.connections().is_drained() {
         context.runtime.sleep(POLL_INTERVAL).await;
     }

@@ -12,16 +12,11 @@ use engine::replica::Replica;
 use engine::types::Revision;
 
 use super::auto_compaction::{Compactor, CompactorInput};
-use super::internal_calls::InternalCalls;
 use crate::config::AutoCompaction;
 use crate::context::ThreadContext;
 
 /// Checks on every timer tick whether a compaction is due or has finished. Never returns.
-pub(crate) async fn run(
-    context: Rc<ThreadContext<Replica>>,
-    calls: Rc<InternalCalls>,
-    config: AutoCompaction,
-) {
+pub(crate) async fn run(context: Rc<ThreadContext<Replica>>, config: AutoCompaction) {
     let input = || {
         let replica = &context.state.borrow().store;
         CompactorInput {
@@ -35,7 +30,8 @@ pub(crate) async fn run(
     loop {
         context.next_tick().await;
         if let Some(revision) = compactor.poll(Instant::now(), input(), &context.log) {
-            let outcome = calls.compact(revision).await;
+            let call = context.state.borrow_mut().dispatcher.compact(Instant::now(), revision);
+            let outcome = call.await;
             compactor.on_done(Instant::now(), outcome, &context.log);
         }
         progress.report_if_finished(&context);

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
 
-use super::internal_calls::InternalCalls;
 use crate::context::ThreadContext;
 
 /// Maximum wait for this member's name and client URLs to be committed. After that, the member serves anyway:
@@ -34,11 +33,11 @@ impl Readiness {
 
     /// Waits until everything that was committed before startup has been applied, and then until the
     /// membership lists this member's client URLs, from which clients take their endpoints.
-    pub async fn catch_up(&self, calls: &InternalCalls) {
+    pub async fn catch_up(&self) {
         let runtime = self.context.runtime;
         // A quarantined member is reopened when its snapshot has arrived, and catches up then.
         let is_quarantined = || self.context.state.borrow().store.is_quarantined();
-        while is_quarantined() || calls.linearizable_read().await.is_err() {
+        while is_quarantined() || self.context.linearizable_read().await.is_err() {
             self.context.next_tick().await;
         }
         let started_at = Instant::now();

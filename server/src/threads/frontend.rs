@@ -2,7 +2,7 @@
 //!
 //! A frontend thread accepts client connections and handles their TLS and HTTP/2. It serves reads and watches
 //! from a read view of the store (`engine::replica::view`), and forwards all other calls to the replica
-//! thread. The two threads communicate only through sockets, queues and atomics, and neither ever blocks on
+//! thread. The two threads communicate only through queues and atomics, and neither ever blocks on
 //! the other.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
@@ -19,7 +19,7 @@ use engine::replica::view::ReadView;
 use net::http::endpoints::Port;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
-use super::forward::{ForwardChannels, ReplicaHandle};
+use super::forward::ReplicaHandle;
 use super::frontend_handles::{FrontendSignals, StoreChange};
 use super::handlers::FrontendHandler;
 use crate::conn::{self, AcceptBalancer, Connections};
@@ -45,7 +45,6 @@ pub(crate) struct FrontendDeps {
 pub(super) struct FrontendThread {
     event_loop: EventLoop<ReadView>,
     handler: Rc<FrontendHandler>,
-    channels: Rc<ForwardChannels>,
     signals: Arc<FrontendSignals>,
     /// Whether the view has been replaced and the dispatcher has not resumed yet.
     is_resuming: Cell<bool>,
@@ -65,14 +64,12 @@ impl FrontendThread {
         let (tls_acceptor, _) = tls::open(runtime, &settings.log, ConnectionKind::Client, tls);
         let event_loop = EventLoop::new(settings, view);
         let context = Rc::clone(&event_loop.context);
-        let channels = ForwardChannels::new(Rc::clone(&context), replica.clone(), Arc::clone(&signals));
-        channels.open_channel(&mut context.state.borrow_mut().dispatcher);
+        context.state.borrow_mut().dispatcher.start_forwarding();
         let connections = Connections::new(Rc::clone(&context), clients_max);
         let handler = Rc::new(FrontendHandler { connections, gateway, balancer, replica });
         let thread = Rc::new(FrontendThread {
             event_loop,
             handler: Rc::clone(&handler),
-            channels,
             signals,
             is_resuming: Cell::new(false),
         });
@@ -112,6 +109,7 @@ impl FrontendThread {
         let mut state = self.event_loop.context.state.borrow_mut();
         let LoopState { store: view, dispatcher } = &mut *state;
         dispatcher.begin_iteration(now);
+        self.handler.replica.receive_responses(now, dispatcher);
         match self.signals.take_store_change() {
             None => {}
             Some(StoreChange::Suspend) => {
@@ -127,6 +125,8 @@ impl FrontendThread {
         // Pin the latest version of the store, and continue reads and watches on it.
         let mut pinned = view.pin();
         dispatcher.handle_local_input(now, &mut pinned)?;
+        // The replica thread can work on the new requests while this thread serves reads and writes to sockets.
+        self.handler.replica.send_requests(dispatcher);
         while let Some(event) = pinned.poll_event() {
             dispatcher.on_event(now, event, &mut pinned)?;
         }
@@ -150,8 +150,9 @@ impl FrontendThread {
         if view.flush_requests() {
             self.handler.replica.wake();
         }
-        self.channels.flush(dispatcher);
-        Ok(may_have_missed_update
+        self.handler.replica.send_requests(dispatcher);
+        Ok(self.handler.replica.prepare_to_sleep(dispatcher)
+            || may_have_missed_update
             || view.has_events()
             || dispatcher.has_pending_work()
             || connections.has_output(&state))

@@ -15,7 +15,7 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 /// frontend thread. The replica thread uses [`FrontendHandles`].
 #[derive(Debug, Default)]
 pub(super) struct FrontendSignals {
-    wake: Notify,
+    pub wake: Arc<Notify>,
     /// Number of timer ticks that the frontend thread has run.
     ticks: AtomicU64,
     drain_requested: AtomicBool,

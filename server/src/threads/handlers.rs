@@ -7,19 +7,18 @@ use std::io;
 use std::rc::Rc;
 use std::time::Instant;
 
-use engine::error::ApiError;
 use engine::replica::Replica;
 use engine::replica::view::ReadView;
 use net::grpc::HttpRequest;
 use net::http::endpoints::Port;
 use net::http::sniff::Protocol;
-use net::service::{ConnId, ConnKind};
+use net::service::ConnId;
 
-use super::forward::{Forwarded, ReplicaHandle};
+use super::forward::ReplicaHandle;
 use super::peers::ReplicaTransport;
-use crate::conn::{self, AcceptBalancer, ConnectionHandler, Connections, SniffedConn, http1};
+use crate::conn::{AcceptBalancer, ConnectionHandler, Connections, SniffedConn, http1};
 use crate::http::{Gateway, GatewayHost, HealthProbes, ReplicaQueries, serve_http2_request};
-use crate::tasks::{InternalCalls, ReplicaMonitor};
+use crate::tasks::ReplicaMonitor;
 use crate::telemetry::status::ReplicaStatus;
 
 /// Serves the connections of the replica thread.
@@ -28,27 +27,11 @@ pub(crate) struct ReplicaHandler {
     pub(super) gateway: Gateway,
     pub(super) transport: Rc<ReplicaTransport>,
     pub(super) monitor: Rc<ReplicaMonitor>,
-    pub(super) internal_calls: Rc<InternalCalls>,
 }
 
 impl ReplicaHandler {
     fn probes(self: &Rc<Self>) -> HealthProbes<ReplicaHandler> {
         HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone() } }
-    }
-
-    /// Serves a channel or a query from a frontend thread.
-    pub(super) async fn serve_forwarded(self: Rc<Self>, forwarded: Forwarded) -> io::Result<()> {
-        // Sending a result fails only if the frontend thread is no longer waiting for it.
-        match forwarded {
-            Forwarded::Channel(stream) => conn::serve_internal(self, stream, ConnKind::Internal).await?,
-            Forwarded::Status { update_metrics, respond_to } => {
-                let _ = respond_to.send(self.status(update_metrics).await);
-            }
-            Forwarded::ReadIndex { respond_to } => {
-                let _ = respond_to.send(self.linearizable_read().await);
-            }
-        }
-        Ok(())
     }
 }
 
@@ -59,10 +42,6 @@ impl ReplicaQueries for ReplicaHandler {
             context.metrics.report_replica(&status, &context.state.borrow().dispatcher);
         }
         Some(status)
-    }
-
-    async fn linearizable_read(&self) -> Result<(), ApiError> {
-        self.internal_calls.linearizable_read().await
     }
 }
 
@@ -105,10 +84,6 @@ impl FrontendHandler {
 impl ReplicaQueries for FrontendHandler {
     async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus> {
         self.replica.status(update_metrics).await
-    }
-
-    async fn linearizable_read(&self) -> Result<(), ApiError> {
-        self.replica.linearizable_read().await
     }
 }
 

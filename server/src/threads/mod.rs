@@ -9,6 +9,7 @@
 //! bulk work an iteration may do. The replica thread starts frontend threads with `spawn` and controls them
 //! through `frontend_handles`. `docs/internals/threading.md` describes the design.
 
+mod batch_queue;
 mod event_loop;
 mod forward;
 mod frontend;

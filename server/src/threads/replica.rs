@@ -17,6 +17,7 @@ use engine::replica::view::ReadView;
 use engine::replica::{Fatal, Replica};
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
+use super::forward::FrontendQueues;
 use super::frontend_handles::FrontendHandles;
 use super::handlers::ReplicaHandler;
 use super::notices::log_notice;
@@ -28,7 +29,7 @@ use crate::disk_io::{BlockingIo, DiskIo, WalIo};
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
 use crate::runtime::watchdog::WatchdogTick;
-use crate::tasks::{InternalCalls, Readiness, ReplicaMonitor, ServiceJobs};
+use crate::tasks::{Readiness, ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
 use crate::transport::{Transport, TransportConfig, TransportDeps};
 
@@ -55,9 +56,9 @@ pub(crate) struct ReplicaDeps {
 pub(crate) struct ReplicaThread {
     pub handler: Rc<ReplicaHandler>,
     pub disk_io: Rc<DiskIo>,
-    pub internal_calls: Rc<InternalCalls>,
     pub readiness: Readiness,
     pub frontends: FrontendHandles,
+    pub(super) frontend_queues: FrontendQueues,
     event_loop: EventLoop<Replica>,
     peers: PeerSender,
     monitor: Rc<ReplicaMonitor>,
@@ -94,13 +95,11 @@ impl ReplicaThread {
             },
         ));
         let monitor = Rc::new(ReplicaMonitor::new(context()));
-        let internal_calls = Rc::new(InternalCalls::new(context()));
         let handler = Rc::new(ReplicaHandler {
             connections: Connections::new(context(), clients_max),
             gateway: Gateway::new(gateway),
             transport: Rc::clone(&transport),
             monitor: Rc::clone(&monitor),
-            internal_calls: Rc::clone(&internal_calls),
         });
         ReplicaThread {
             service_jobs: Rc::new(ServiceJobs::new(context(), deps.bcrypt_cost)),
@@ -111,9 +110,9 @@ impl ReplicaThread {
                 deps.blocking_io,
                 deps.inline_read_files_max,
             )),
-            internal_calls,
             readiness: Readiness::new(context()),
             frontends: FrontendHandles::default(),
+            frontend_queues: FrontendQueues::default(),
             peers: PeerSender::new(transport),
             monitor,
             write_priority: RefCell::new(WritePriority::new(Instant::now())),
@@ -237,12 +236,15 @@ impl ReplicaThread {
         let mut state = self.context().state.borrow_mut();
         let LoopState { store: replica, dispatcher } = &mut *state;
         dispatcher.begin_iteration(now);
+        self.frontend_queues.receive_requests(now, dispatcher, replica)?;
         dispatcher.handle_local_input(now, replica)?;
         if self.context().is_store_closed.get() {
-            self.internal_calls.deliver_results(dispatcher);
             self.service_jobs.start_pending(dispatcher);
             self.handler.connections.flush(now, &mut state, share)?;
-            return Ok(state.dispatcher.has_pending_work() || self.handler.connections.has_output(&state));
+            let has_batches = self.frontend_queues.send_responses(&mut state.dispatcher);
+            return Ok(has_batches
+                || state.dispatcher.has_pending_work()
+                || self.handler.connections.has_output(&state));
         }
         if replica.needs_oldest_pin() {
             replica.set_oldest_pin(dispatcher.oldest_pin(now));
@@ -267,7 +269,6 @@ impl ReplicaThread {
         while let Some(event) = replica.poll_event() {
             dispatcher.on_event(now, event, replica)?;
         }
-        self.internal_calls.deliver_results(dispatcher);
 
         // Start the work that runs outside this loop.
         self.service_jobs.start_pending(dispatcher);
@@ -279,6 +280,7 @@ impl ReplicaThread {
         // Respond to clients before followers are told of the new commit index.
         let connections = &self.handler.connections;
         connections.flush(now, &mut state, share)?;
+        let has_batches = self.frontend_queues.send_responses(&mut state.dispatcher);
         self.peers.flush_deferred_if_due(now, &mut state.store);
 
         // This is checked last, because producing output can cause cache misses and so give the replica new
@@ -286,7 +288,7 @@ impl ReplicaThread {
         let has_more = state.store.has_more_work()
             || state.dispatcher.has_pending_work()
             || connections.has_output(&state);
-        Ok(has_inline_reads || has_more)
+        Ok(has_inline_reads || has_batches || has_more)
     }
 
     /// Runs the timers of the replica and of the connections until the process exits.

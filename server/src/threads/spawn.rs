@@ -2,13 +2,15 @@
 
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::replica::view::ReadView;
 
-use super::forward::{ForwardReceiver, replica_channel};
+use super::forward::{ForwardReceiver, StatusQuery};
 use super::frontend::{FrontendDeps, FrontendThread};
 use super::replica::ReplicaThread;
+use crate::http::ReplicaQueries;
 
 /// Delay between two checks of whether the frontend thread can be started.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -40,7 +42,9 @@ pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: 
 
 fn spawn_frontend(replica: &ReplicaThread, view: ReadView, deps: FrontendDeps) -> io::Result<()> {
     let signals = replica.frontends.add();
-    let (handle, ForwardReceiver { wake, mut forwarded }) = replica_channel();
+    let (handle, ForwardReceiver { wake, mut queries }) = replica
+        .frontend_queues
+        .add(&mut replica.context().state.borrow_mut().dispatcher, Arc::clone(&signals.wake));
     let (runtime, log) = (deps.settings.runtime, deps.settings.log.clone());
     std::thread::Builder::new().name("frontend".into()).spawn(move || {
         if let Err(error) = runtime.run_frontend(FrontendThread::serve(deps, view, signals, handle)) {
@@ -56,12 +60,9 @@ fn spawn_frontend(replica: &ReplicaThread, view: ReadView, deps: FrontendDeps) -
     });
     let handler = Rc::clone(&replica.handler);
     runtime.spawn_local(async move {
-        while let Some(item) = forwarded.recv().await {
-            let handler = Rc::clone(&handler);
-            runtime.spawn_local(async move {
-                // An error affects only this connection, and the frontend thread sees it on its own end.
-                let _ = handler.serve_forwarded(item).await;
-            });
+        while let Some(StatusQuery { update_metrics, respond_to }) = queries.recv().await {
+            // Sending fails only if the frontend thread is no longer waiting for the result.
+            let _ = respond_to.send(handler.status(update_metrics).await);
         }
     });
     Ok(())

@@ -455,21 +455,6 @@ impl Server {
         self.http.send_capacity(id.0) < h2::frame::PAYLOAD_LEN_MAX || !self.http.output().is_empty()
     }
 
-    /// Returns whether this is an internal connection. See [`h2::Config::is_internal`].
-    pub fn is_internal(&self) -> bool {
-        self.http.is_internal()
-    }
-
-    /// Resets the calls with the most unread response data if this is an internal connection that queues more
-    /// than [`h2::Config::internal_queued_bytes_max`]. Calls that were in flight are reported as cancelled.
-    pub fn shed_unread_responses(&mut self) {
-        for stream in self.http.streams_to_shed(self.calls.iter().map(|call| call.id.0)) {
-            self.abort(CallId(stream), &Status::new(Code::ResourceExhausted, h2::abuse::MEMORY_FULL));
-            // The status waits behind the queued data. Only a reset frees that.
-            self.http.reset(stream, Reason::EnhanceYourCalm);
-        }
-    }
-
     /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It counts
     /// towards the connection's limit until it is set again or the call ends.
     pub fn charge(&mut self, id: CallId, bytes: usize) {

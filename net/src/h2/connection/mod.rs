@@ -31,15 +31,6 @@ pub struct Config {
     /// etcd handles such connections with Go's `net/http` instead of grpc-go, so they use the SETTINGS of
     /// `net/http` and do not apply grpc-go's PING policy.
     pub serves_http: bool,
-    /// Whether this is an internal connection, on which a frontend thread of this process forwards the calls
-    /// of many clients.
-    ///
-    /// An internal connection is trusted. It never refuses a request for lack of memory, and the frame counters
-    /// and peer timeouts do not apply to it. The frontend thread enforces all of these for each client.
-    pub is_internal: bool,
-    /// Maximum bytes of responses that an internal connection queues for clients that do not read them. See
-    /// [`Connection::streams_to_shed`].
-    pub internal_queued_bytes_max: usize,
 }
 
 impl Default for Config {
@@ -50,8 +41,6 @@ impl Default for Config {
             keepalive_interval: Duration::from_secs(2 * 60 * 60),
             keepalive_timeout: Duration::from_secs(20),
             serves_http: false,
-            is_internal: false,
-            internal_queued_bytes_max: abuse::INTERNAL_QUEUED_BYTES_MAX,
         }
     }
 }
@@ -166,7 +155,7 @@ impl Connection {
             sender,
             recv_window: RecvWindow::new(window, CONNECTION_WINDOW_MAX),
             frame_reader: FrameReader::default(),
-            counters: AbuseCounters::new(now, config.is_internal),
+            counters: AbuseCounters::new(now),
             ping_policy: PingPolicy::new(config.ping_interval_min),
             control_replies: 0,
             shutdown: Shutdown::NotStarted,
@@ -307,28 +296,7 @@ impl Connection {
     /// Returns whether the connection has reached its memory limit. If so, nothing more should be buffered
     /// for it.
     pub fn is_full(&self) -> bool {
-        !self.config.is_internal && self.memory_bytes() >= abuse::MEMORY_BYTES_MAX
-    }
-
-    /// Returns those of `streams` that must be reset because an internal connection queues too much.
-    ///
-    /// The streams with the longest queues are chosen, until a quarter of the limit is free. A client that
-    /// reads its responses has almost nothing queued, so it does not suffer for one that has stopped.
-    pub fn streams_to_shed(&mut self, streams: impl Iterator<Item = StreamKey>) -> Vec<StreamKey> {
-        let (mut queued, max) = (self.sender.queued_bytes, self.config.internal_queued_bytes_max);
-        if !self.config.is_internal || queued <= max {
-            return Vec::new();
-        }
-        let mut queues: Vec<_> = streams.map(|key| (self.queued(key), key)).collect();
-        queues.sort_unstable_by_key(|(bytes, _)| *bytes);
-        let mut shed = Vec::new();
-        while queued > max - max / 4
-            && let Some((bytes @ 1.., key)) = queues.pop()
-        {
-            queued -= bytes;
-            shed.push(key);
-        }
-        shed
+        self.memory_bytes() >= abuse::MEMORY_BYTES_MAX
     }
 
     /// Returns the memory accounted to the connection, in bytes.
@@ -360,11 +328,6 @@ impl Connection {
     /// defined in [`abuse`].
     pub fn take_limit(&mut self) -> Option<&'static str> {
         self.limit.take()
-    }
-
-    /// Returns whether this is an internal connection. See [`Config::is_internal`].
-    pub fn is_internal(&self) -> bool {
-        self.config.is_internal
     }
 
     /// Returns the bytes that are waiting to be written to the socket.
@@ -440,8 +403,7 @@ impl Connection {
                 _ => None,
             },
         ];
-        let peer_timeouts = peer_timeouts.into_iter().filter(|_| !self.config.is_internal);
-        peer_timeouts.chain(local_timeouts).flatten().min()
+        peer_timeouts.into_iter().chain(local_timeouts).flatten().min()
     }
 
     /// Runs the timers that have expired: lingering streams, graceful shutdown and keep-alive.
@@ -460,12 +422,6 @@ impl Connection {
         if matches!(self.shutdown, Shutdown::Announced(deadline) if now >= deadline) {
             self.finish_shutdown();
         }
-        // Both ends of an internal connection are in this process. If the process was suspended, the
-        // connection must not time out when it resumes.
-        if self.config.is_internal { Ok(()) } else { self.check_peer_timeouts(now) }
-    }
-
-    fn check_peer_timeouts(&mut self, now: Instant) -> Result<(), ConnectionError> {
         let expired = |since: Instant, max: Duration| now >= since + max;
         let timed_out = |reason, text| Err(ConnectionError { reason, text });
         if self.phase < Phase::Open && expired(self.opened_at, abuse::HANDSHAKE_TIME_MAX) {

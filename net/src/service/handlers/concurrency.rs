@@ -40,7 +40,7 @@ impl Dispatcher {
         let message = Bytes::copy_from_slice(message);
         let request_bytes = message.len();
         let user = match &context.caller {
-            Caller::Anonymous => None,
+            Caller::Anonymous | Caller::Member => None,
             Caller::User(name, _) => Some(name.clone()),
         };
         self.concurrency_calls.push_back(ConcurrencyCall {

@@ -10,7 +10,7 @@ use engine::error::ApiError;
 use engine::mvcc::range::{self, RangeTask};
 use engine::mvcc::range_stream::RangeStream;
 use engine::replica::view::ReadStore;
-use engine::replica::{Fatal, ReadStart};
+use engine::replica::{Fatal, ReadStart, Replica};
 use engine::request::{Range, Write};
 use engine::response::Response;
 use engine::validate;
@@ -61,6 +61,23 @@ impl Dispatcher {
         match start {
             ReadStart::Ready => self.execute_read(context, method, message, &read, store),
             ReadStart::Waiting => Ok(HandlerResult::Pending),
+        }
+    }
+
+    /// Proposes a transaction that a frontend thread has found to be a valid write.
+    pub(in crate::service) fn propose_validated_txn(
+        &mut self,
+        context: &CallContext,
+        message: &[u8],
+        replica: &mut Replica,
+    ) -> HandlerResult {
+        let Ok(KvRequest::Txn(txn)) = kv::decode(KvMethod::Txn, message, self.config.txn_ops_max) else {
+            unreachable!("the frontend thread has decoded the transaction")
+        };
+        let write = Write::Txn(txn);
+        match replica.check_quota(context.now, &write) {
+            Ok(()) => self.propose(context, &write, message.len(), replica),
+            Err(error) => error.into(),
         }
     }
 

@@ -83,7 +83,7 @@ pub fn token_identifies_the_caller() {
     assert_eq!(code(RANGE, "b", &token), 7);
     // This token refers to a future log index, so it is rejected only after a read index.
     assert_eq!(code(RANGE, "a", "letters.99999"), 16);
-    // A client must not be able to use the pseudo-token of internal connections.
+    // A token never stands for the name in a certificate.
     assert_eq!(code(RANGE, "a", "certificate root"), 16);
 }
 

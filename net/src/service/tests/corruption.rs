@@ -3,6 +3,8 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use engine::replica::Config;
@@ -114,10 +116,10 @@ fn compaction_during_a_corruption_check_raises_no_alarm() {
 fn initial_check_detects_one_differing_byte() {
     let (mut cluster, _) = with_a_flipped_byte(CheckSchedule::default());
     let initial_check = |cluster: &mut TestCluster, node: usize| {
-        let Node { dispatcher, replica, .. } = &mut cluster.nodes[node];
-        dispatcher.internal_corruption_check(1, replica);
+        let Node { dispatcher, replica, now, .. } = &mut cluster.nodes[node];
+        let mut call = dispatcher.check_for_corruption(*now, replica);
         cluster.run_for(Duration::from_secs(1));
-        cluster.nodes[node].dispatcher.poll_internal()
+        Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop()))
     };
-    assert_eq!(initial_check(&mut cluster, 2), Some((1, Err(engine::error::ApiError::Corrupt))));
+    assert_eq!(initial_check(&mut cluster, 2), Poll::Ready(Err(engine::error::ApiError::Corrupt)));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::node::{INTERNAL_QUEUED_BYTES_MAX, Node, ON_FRONTEND};
+use super::node::{Node, ON_FRONTEND};
 use super::{PUT, WINDOW, put};
 use crate::pb::etcdserverpb as pb;
 
@@ -110,49 +110,4 @@ fn maintenance_and_cluster_calls_work_on_a_frontend_thread() {
         super::full_store::snapshot_is_streamed_in_chunks_followed_by_a_digest,
         super::members::membership_changes_return_the_same_results_and_errors_as_etcd,
     ]);
-}
-
-/// A channel has stream IDs for about a billion calls, but for only ten in tests.
-#[test]
-fn new_channel_is_opened_when_stream_ids_run_out() {
-    ON_FRONTEND.set(true);
-    let mut node = Node::new();
-    let client = node.connect(WINDOW);
-    let stream = node.open_stream(client, "/etcdserverpb.Lease/LeaseKeepAlive", &[]);
-    for _ in 0..50 {
-        node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
-    }
-    let (open, all) = node.channels();
-    assert!(
-        open == 2 && all >= 5,
-        "{open} of {all} channels are open; expected only the newest and the stream's"
-    );
-    node.send_message(client, stream, &pb::LeaseKeepAliveRequest { id: 7 });
-    node.run_until_idle();
-    assert_eq!(node.messages::<pb::LeaseKeepAliveResponse>(client, stream).len(), 1);
-    node.cancel(client, stream);
-    node.run_until_idle();
-    assert_eq!(node.channels().0, 1);
-}
-
-/// Regression test: the streams of one client, and the responses that it did not read, filled the channel's
-/// memory limit. The replica thread then refused the writes of all clients of the frontend thread.
-#[test]
-fn client_that_does_not_read_loses_its_own_calls_and_does_not_block_others() {
-    const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-    ON_FRONTEND.set(true);
-    INTERNAL_QUEUED_BYTES_MAX.set(4096);
-    let mut node = Node::new();
-    let (stalled, healthy) = (node.connect(0), node.connect(WINDOW));
-    let renew = pb::LeaseKeepAliveRequest { id: 7 };
-    let idle = [(); 8].map(|()| node.open_stream(stalled, KEEP_ALIVE, &[]));
-    let [unread, read] = [stalled, healthy].map(|client| node.open_stream(client, KEEP_ALIVE, &[]));
-    // The responses exceed the 64 KiB that the frontend thread accepts for a call that is not being read.
-    for _ in 0..60 {
-        (0..100).for_each(|_| node.send_message(stalled, unread, &renew));
-        node.send_message(healthy, read, &renew);
-        node.call::<pb::PutResponse>(healthy, PUT, &put("a", "1")).unwrap();
-    }
-    assert_eq!(node.messages::<pb::LeaseKeepAliveResponse>(healthy, read).len(), 60);
-    assert_eq!(node.forwarded_calls(), idle.len() + 1, "only the unread stream has ended");
 }

@@ -41,7 +41,7 @@ fn read_locally(node: &mut Node, client: usize, token: Option<&str>, key: &str) 
     let txn = pb::TxnRequest { success: vec![operation], ..Default::default() };
     let streams =
         [node.send_with(client, RANGE, &headers, &get(key)), node.send_with(client, TXN, &headers, &txn)];
-    assert!(!node.has_channel_output(), "a read was forwarded");
+    assert!(!node.dispatcher.has_requests(), "a read was forwarded");
     node.run_until_idle();
     let [range, txn] =
         streams.map(|stream| node.stream(client, stream).status.expect("the read has completed"));
@@ -52,7 +52,7 @@ fn read_locally(node: &mut Node, client: usize, token: Option<&str>, key: &str) 
 /// Requests a watcher for `key` on an open stream, and returns whether it was created.
 fn watch_locally(node: &mut Node, client: usize, stream: u32, key: &str) -> bool {
     node.send_message(client, stream, &create(key));
-    assert!(!node.has_channel_output(), "the watch was forwarded");
+    assert!(!node.dispatcher.has_requests(), "the watch was forwarded");
     node.run_until_idle();
     let responses = node.messages::<pb::WatchResponse>(client, stream);
     let [response] = &responses[..] else { panic!("{responses:?}") };

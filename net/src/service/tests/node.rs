@@ -20,7 +20,8 @@ use crate::h2::frame::{self, Frame, flag, kind};
 use crate::h2::{self};
 use crate::hpack::{Decoder, Encoder, FieldList};
 use crate::jwt::Jwt;
-use crate::service::{self, ChannelId, ClientMemory, ConnId, ConnKind, Dispatcher, lookup};
+use crate::service::transport::Transport;
+use crate::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher, RequestBatch, ResponseBatch, lookup};
 
 /// Upper bound on a connection's output buffer, whatever the size of the response.
 const OUTPUT_LEN_MAX: usize = 512 << 10;
@@ -28,8 +29,6 @@ const OUTPUT_LEN_MAX: usize = 512 << 10;
 thread_local! {
     /// Whether the nodes created by this test thread serve their clients from a frontend thread.
     pub static ON_FRONTEND: Cell<bool> = const { Cell::new(false) };
-    /// The `h2::Config::internal_queued_bytes_max` of the nodes created by this test thread.
-    pub static INTERNAL_QUEUED_BYTES_MAX: Cell<usize> = const { Cell::new(h2::abuse::INTERNAL_QUEUED_BYTES_MAX) };
     /// Whether the nodes created by this test thread issue JWTs instead of simple tokens.
     pub static JWT: Cell<bool> = const { Cell::new(false) };
     /// The memory limit that the nodes created by this test thread share, instead of a large one for each.
@@ -65,25 +64,17 @@ struct Frontend {
     replica_dispatcher: Dispatcher,
     /// The frontend thread's view of the store.
     read_view: ReadView,
-    channels: Vec<Channel>,
-}
-
-/// An internal connection from the frontend thread to the replica thread.
-struct Channel {
-    id: ChannelId,
-    replica_conn: ConnId,
-    /// Bytes from the replica thread that the frontend thread has not consumed yet.
-    unconsumed: Vec<u8>,
+    /// The ID of the frontend thread in `replica_dispatcher`.
+    conn: ConnId,
+    /// The requests that have been sent and that the replica thread has not handled yet.
+    requests: RequestBatch,
+    /// Whether the queue of requests, and the queue of responses, act as if they were full.
+    is_queue_full: (bool, bool),
 }
 
 impl Frontend {
     fn pin_view(&mut self) -> impl ReadStore {
         self.read_view.pin()
-    }
-
-    fn add_channel(&mut self, now: Instant, clients: &mut Dispatcher) {
-        let replica_conn = self.replica_dispatcher.accept(now, ConnKind::Internal);
-        self.channels.push(Channel { id: clients.open_channel(), replica_conn, unconsumed: Vec::new() });
     }
 }
 
@@ -159,8 +150,7 @@ impl Node {
         let mut config = replica::Config::new(7, 8, 9);
         change(&mut config);
         let mut replica = open::open(config.clone(), &mut disk, None, nonce, now).unwrap().replica;
-        let internal_queued_bytes_max = INTERNAL_QUEUED_BYTES_MAX.get();
-        let http = h2::Config { internal_queued_bytes_max, ..h2::Config::default() };
+        let http = h2::Config::default();
         let grpc = grpc::Config { http, message_len_max: 2 << 20, route: lookup };
         let client_memory =
             CLIENT_MEMORY.with_borrow(Clone::clone).unwrap_or_else(|| Arc::new(ClientMemory::new(512 << 20)));
@@ -183,10 +173,16 @@ impl Node {
         let (mut dispatcher, (clients, held)) = (new_dispatcher(), (Vec::new(), Default::default()));
         let frontend = ON_FRONTEND.get().then(|| {
             let read_view = replica.add_read_view().unwrap().expect("no entry is being applied");
-            let mut frontend =
-                Frontend { replica_dispatcher: new_dispatcher(), read_view, channels: Vec::new() };
-            frontend.add_channel(now, &mut dispatcher);
-            frontend
+            let mut replica_dispatcher = new_dispatcher();
+            let conn = replica_dispatcher.accept_frontend();
+            dispatcher.start_forwarding();
+            Frontend {
+                replica_dispatcher,
+                read_view,
+                conn,
+                requests: RequestBatch::default(),
+                is_queue_full: (false, false),
+            }
         });
         let mut node = Node {
             replica,
@@ -396,33 +392,16 @@ impl Node {
     /// Returns the number of forwarded calls that are open on the replica thread.
     pub fn forwarded_calls(&mut self) -> usize {
         let frontend = self.frontend.as_mut().expect("the clients are on a frontend thread");
-        let channels = frontend.channels.iter();
-        channels
-            .map(|channel| {
-                frontend
-                    .replica_dispatcher
-                    .conns
-                    .get_mut(channel.replica_conn.0)
-                    .expect("the channel is open")
-                    .server
-                    .http2()
-                    .expect("a channel uses HTTP/2")
-                    .stream_count()
-            })
-            .sum()
+        match &frontend.replica_dispatcher.conns[frontend.conn.0].server {
+            Transport::Frontend(server) => server.call_count(),
+            _ => unreachable!("the connection is that of the frontend thread"),
+        }
     }
 
-    /// Returns whether the frontend thread has forwarded anything since the last iteration.
-    pub fn has_channel_output(&self) -> bool {
-        let frontend = self.frontend.as_ref().expect("the clients are on a frontend thread");
-        frontend.channels.iter().any(|channel| !self.dispatcher.channel_output(channel.id).is_empty())
-    }
-
-    /// Returns the number of open channels to the replica thread, and the number opened in total.
-    pub fn channels(&self) -> (usize, u64) {
-        let frontend = self.frontend.as_ref().expect("the clients are on a frontend thread");
-        let newest = frontend.channels.last().expect("at least one channel is open");
-        (frontend.channels.len(), newest.id.0 + 1)
+    /// Sets whether the queue to the replica thread, and the queue from it, act as if they were full.
+    pub fn set_queues_full(&mut self, requests: bool, responses: bool) {
+        self.frontend.as_mut().expect("the clients are on a frontend thread").is_queue_full =
+            (requests, responses);
     }
 
     /// Limits the disk's capacity to its current usage, and returns that usage in bytes.
@@ -490,26 +469,28 @@ impl Node {
                 progressed |= self.flush(client);
             }
         }
-        progressed || self.replica.has_more_work() || self.dispatcher.has_pending_work()
+        progressed || self.replica.has_more_work() || self.dispatcher.has_pending_work() || self.can_forward()
     }
 
-    /// Runs one iteration of the frontend thread, if there is one, and copies the bytes of its channels in
-    /// both directions. Returns `false` if there was no progress.
+    fn can_forward(&self) -> bool {
+        let has_room = |frontend: &Frontend| {
+            !frontend.is_queue_full.0 && frontend.requests.is_empty() && !frontend.is_queue_full.1
+        };
+        self.dispatcher.has_requests() && self.frontend.as_ref().is_some_and(has_room)
+    }
+
+    /// Runs one iteration of the frontend thread, if there is one, and exchanges its batches in both
+    /// directions. Returns `false` if there was no progress.
     fn run_frontend_once(&mut self) -> bool {
         let Node { replica, dispatcher, frontend: Some(frontend), now, .. } = self else { return false };
         let mut progressed = false;
-        while frontend.replica_dispatcher.poll_dirty().is_some() {}
-        for channel in &mut frontend.channels {
-            let mut bytes_left = usize::MAX;
-            let from_replica =
-                frontend.replica_dispatcher.output(channel.replica_conn, replica, &mut bytes_left).unwrap();
-            let len = from_replica.len();
-            channel.unconsumed.extend(from_replica);
-            frontend.replica_dispatcher.consume_output(*now, channel.replica_conn, len);
-            let mut input = &channel.unconsumed[..];
-            dispatcher.handle_forwarded(*now, channel.id, &mut input).unwrap();
-            channel.unconsumed = input.to_vec();
-            progressed |= len > 0;
+        frontend.replica_dispatcher.flush_local_calls(replica, 256 << 10).unwrap();
+        let mut responses = ResponseBatch::default();
+        while !frontend.is_queue_full.1
+            && frontend.replica_dispatcher.poll_responses(frontend.conn, &mut responses)
+        {
+            dispatcher.handle_responses(*now, &mut responses);
+            progressed = true;
         }
         let mut guard = frontend.read_view.pin();
         while let Some(event) = guard.poll_event() {
@@ -520,28 +501,12 @@ impl Node {
         dispatcher.run_watches(*now, &mut guard).unwrap();
         drop(guard);
         frontend.read_view.set_watermark(dispatcher.oldest_pin(*now));
-        for channel in &frontend.channels {
-            let from_frontend = dispatcher.channel_output(channel.id).to_vec();
-            dispatcher.consume_channel_output(channel.id, from_frontend.len());
-            let mut input = &from_frontend[..];
-            frontend
-                .replica_dispatcher
-                .handle_input(*now, channel.replica_conn, &mut input, replica)
-                .unwrap()
-                .unwrap();
-            assert!(input.is_empty(), "the replica thread left {} forwarded bytes unconsumed", input.len());
-            progressed |= !from_frontend.is_empty();
-        }
-        if dispatcher.needs_new_channel() {
-            frontend.add_channel(*now, dispatcher);
-        }
-        while let Some(idle) = dispatcher.poll_idle_channel() {
-            let index = frontend
-                .channels
-                .iter()
-                .position(|channel| channel.id == idle)
-                .expect("the idle channel was opened earlier");
-            frontend.replica_dispatcher.close(frontend.channels.remove(index).replica_conn);
+        let Frontend { replica_dispatcher, conn, requests, is_queue_full, .. } = frontend;
+        while replica_dispatcher.wants_input(*conn)
+            && (!requests.is_empty() || !is_queue_full.0 && dispatcher.poll_requests(requests))
+        {
+            replica_dispatcher.handle_requests(*now, *conn, requests, replica).unwrap();
+            progressed = true;
         }
         progressed | frontend.read_view.flush_requests() | frontend.read_view.has_events()
     }
