@@ -159,6 +159,7 @@ mod tests {
 
     /// Regression test: a member whose first segment started with a hole could not write its WAL.
     #[test]
+    #[allow(clippy::disallowed_methods, reason = "the test needs a real file with a hole")]
     fn sparse_segment_can_be_written() {
         let (directory, file) = (tempfile::tempdir().unwrap(), FileName::Wal(1));
         let path = directory.path().join(file.path().file_name().unwrap());
