@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 
-use kontiki_tests::differential::{Rows, Suite, run_cases, run_generated};
+use kontiki_tests::differential::{Rows, Servers, Suite, run_cases, run_generated};
 use kontiki_tests::harness::server::Binary;
 
 /// Send the same requests to etcd and to the server under test, and compare the responses
@@ -23,6 +23,12 @@ struct Options {
     /// The server under test [default: $KONTIKI_BIN or the newer of target/{release,debug}/kontiki]
     #[arg(long, value_name = "PATH")]
     subject: Option<PathBuf>,
+    /// The number of threads of the subject, as a value of --kontiki-executors [default: the subject's choice]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    threads: Option<u64>,
+    /// Enable authentication on both servers, and send the calls as an ordinary user where etcd allows that
+    #[arg(long)]
+    auth: bool,
     /// In the modes cases and timing, run only the cases that cover a row whose ID starts with this prefix
     #[arg(long, value_name = "PREFIX")]
     only: Option<String>,
@@ -62,19 +68,21 @@ fn run(options: &Options) -> Result<bool, Box<dyn std::error::Error>> {
     let from_flag =
         |name, path: &Option<PathBuf>| path.as_ref().map(|path| Binary::at(name, path, "check the path"));
     let reference = from_flag("reference", &options.reference).unwrap_or_else(Binary::etcd)?;
-    let subject = from_flag("subject", &options.subject).unwrap_or_else(Binary::subject)?;
+    let mut subject = from_flag("subject", &options.subject).unwrap_or_else(Binary::subject)?;
+    subject.flags.extend(options.threads.map(|threads| format!("--kontiki-executors={threads}")));
+    let servers = Servers { reference, subject, auth: options.auth };
     let only = options.only.as_deref();
     let mut passed = true;
     for (mode, suite) in [(Mode::Cases, Suite::Standard), (Mode::Timing, Suite::Timing)] {
         if options.modes.contains(&mode) {
-            passed &= run_cases(&reference, &subject, only, suite)?.print(&Rows::load()?, only.is_none());
+            passed &= run_cases(&servers, only, suite)?.print(&Rows::load()?, only.is_none());
         }
     }
     if options.modes.contains(&Mode::Slow) {
-        passed &= run_cases(&reference, &subject, None, Suite::Slow)?.print(&Rows::load()?, false);
+        passed &= run_cases(&servers, None, Suite::Slow)?.print(&Rows::load()?, false);
     }
     if options.modes.contains(&Mode::Generated) {
-        passed &= run_generated(&reference, &subject, options.seed, options.count)?.print();
+        passed &= run_generated(&servers, options.seed, options.count)?.print();
     }
     Ok(passed)
 }

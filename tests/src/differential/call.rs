@@ -154,9 +154,7 @@ impl Call {
         }
         let request = Request::grpc(self.path(), &call.encode());
         match &normalizer.current_user {
-            Some(user) => {
-                request.with("token", normalizer.tokens.get(user).map_or("no token", String::as_str))
-            }
+            Some(user) => request.with("token", normalizer.token(user).unwrap_or("no token")),
             None => request,
         }
     }
@@ -376,6 +374,16 @@ impl Normalizer {
     /// Registers the addresses of a second member that has joined the server's cluster.
     pub fn add_server(&mut self, client: SocketAddr, peer: SocketAddr) {
         self.addresses.extend([(client.to_string(), "CLIENT-2"), (peer.to_string(), "PEER-2")]);
+    }
+
+    /// Returns the most recent token of `user`, if that user has authenticated.
+    pub fn token(&self, user: &str) -> Option<&str> {
+        self.tokens.get(user).map(String::as_str)
+    }
+
+    /// Forgets the tokens of all users.
+    pub fn forget_tokens(&mut self) {
+        self.tokens.clear();
     }
 
     /// Replaces the address placeholders in `text` with the server's real addresses.

@@ -10,6 +10,7 @@
 //! and shrinks a failing sequence to a short reproduction. Both use a [`Pair`], which owns the two servers
 //! and records their differences.
 
+mod auth;
 pub mod call;
 mod cases;
 mod generate;
@@ -25,7 +26,7 @@ mod watch_pair;
 pub use cases::{Suite, run_cases};
 pub use generate::{Generator, Kind};
 pub use http1::{HttpResponse, http1};
-pub use pair::{Finding, Pair};
+pub use pair::{Finding, Pair, Servers};
 pub use report::{CaseReport, GeneratedReport};
 pub use rows::Rows;
 pub use shrink::run_generated;

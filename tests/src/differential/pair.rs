@@ -9,9 +9,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::harness::proto::etcdserverpb::MemberAddRequest;
+use crate::harness::requests::get;
 use crate::harness::server::{Binary, Server, Site, StartError};
 use crate::harness::wire::{Conn, Request, StreamResponse};
 
+use super::auth;
 use super::call::{Call, Normalizer, Outcome, RawOutcome};
 use super::http1::{HttpResponse, http1, http1_with_body};
 use super::terse::terse;
@@ -36,6 +38,17 @@ impl Finding {
     }
 }
 
+/// The two server programs to compare, and the set-up that both of them get.
+#[derive(Clone, Debug)]
+pub struct Servers {
+    /// The etcd program that defines the expected behaviour.
+    pub reference: Binary,
+    /// The server under test.
+    pub subject: Binary,
+    /// Whether authentication is enabled before the first call, and requests carry a token.
+    pub auth: bool,
+}
+
 /// One server of a pair, with its connection.
 #[derive(Debug)]
 struct Side {
@@ -49,6 +62,8 @@ struct Side {
     normalizer: Normalizer,
     /// Whether a call of the current case has timed out. If so, its remaining calls fail immediately.
     timed_out: bool,
+    /// Whether [`Side::enable_auth`] has enabled authentication, so that requests get a token by default.
+    auth: bool,
 }
 
 impl Side {
@@ -58,22 +73,78 @@ impl Side {
         let server = Server::start(&binary, &[])?;
         let conn = Conn::open(server.client())?;
         let normalizer = Normalizer::new(server.client(), server.site().peer());
-        Ok(Side { binary, server, second: None, uses_second: false, conn, normalizer, timed_out: false })
+        Ok(Side {
+            binary,
+            server,
+            second: None,
+            uses_second: false,
+            conn,
+            normalizer,
+            timed_out: false,
+            auth: false,
+        })
+    }
+
+    /// Enables authentication, checks that the server now requires a token, and logs in.
+    fn enable_auth(&mut self) -> io::Result<()> {
+        auth::setup_calls().iter().try_for_each(|call| self.require(call))?;
+        let outcome = self.call(&get("key").into());
+        if !matches!(&outcome, Outcome::Error(status) if status.message == "etcdserver: user name is empty") {
+            let name = &self.binary.name;
+            return Err(io::Error::other(format!(
+                "{name} did not reject a call without a token: {outcome:?}"
+            )));
+        }
+        self.auth = true;
+        self.log_in()
+    }
+
+    /// Obtains new tokens if authentication is enabled. A server forgets its tokens when it restarts.
+    fn log_in(&mut self) -> io::Result<()> {
+        if !self.auth {
+            return Ok(());
+        }
+        self.normalizer.forget_tokens();
+        auth::login_calls().iter().try_for_each(|call| self.require(call))
+    }
+
+    /// Makes a call that belongs to the set-up of the server, and fails unless it succeeds.
+    fn require(&mut self, call: &Call) -> io::Result<()> {
+        match self.call(call) {
+            Outcome::Reply { .. } => Ok(()),
+            outcome => {
+                Err(io::Error::other(format!("{} failed on {}: {outcome:?}", call.name(), self.binary.name)))
+            }
+        }
+    }
+
+    /// Returns the token for a request to `path`, or `None` if requests get no token by default.
+    fn token(&self, path: &str) -> Option<&str> {
+        self.normalizer.token(auth::user_for_path(path)).filter(|_| self.auth)
+    }
+
+    /// Adds the default token to `request`, unless the request has a token of its own.
+    fn with_token(&self, request: Request) -> Request {
+        let has_token = request.headers.iter().any(|(name, _)| name == "token" || name == "authorization");
+        match self.token(path_of(&request)) {
+            Some(token) if !has_token => request.with("token", token),
+            _ => request,
+        }
     }
 
     fn add_learner(&mut self) -> Result<(), StartError> {
         let site = Site::new(&self.binary.name)?;
         let urls = [self.server.site().peer(), site.peer()].map(|peer| format!("http://{peer}"));
         let add = MemberAddRequest { peer_ur_ls: vec![urls[1].clone()], is_learner: true };
-        if let outcome @ (Outcome::Error(_) | Outcome::Broken(_)) = self.call(&add.into()) {
-            return Err(io::Error::other(format!("cannot add a learner: {outcome:?}")).into());
-        }
+        self.require(&add.into())?;
         // These flags repeat some of the site's flags. The last occurrence takes effect.
         let initial = format!("--initial-cluster=m0={},m1={}", urls[0], urls[1]);
         let flags = ["--name=m1", &initial, "--initial-cluster-state=existing"];
         let second = Server::start_at(&self.binary, site, &flags).map_err(|(error, _)| error)?;
         self.normalizer.add_server(second.client(), second.site().peer());
         self.second = Some(second);
+        // A member that joins from a snapshot does not know the tokens that were issued before it joined.
+        self.log_in()?;
         self.use_second_member(true)?;
         Ok(())
     }
@@ -93,8 +164,14 @@ impl Side {
         // Close the connection first, because etcd waits for its clients during a graceful shutdown.
         self.conn.close()?;
         self.server.restart(&self.binary)?;
+        Ok(self.reconnect()?)
+    }
+
+    /// Connects to a server that has restarted.
+    fn reconnect(&mut self) -> io::Result<()> {
         self.conn = Conn::open(self.server.client())?;
-        Ok(())
+        self.timed_out = false;
+        self.log_in()
     }
 
     fn has_storage_version(&self) -> io::Result<bool> {
@@ -108,7 +185,7 @@ impl Side {
         if self.timed_out {
             return Err(io::Error::other("not sent, because an earlier call of this case timed out"));
         }
-        let result = self.conn.exchange(request);
+        let result = self.conn.exchange(&self.with_token(request.clone()));
         self.timed_out = matches!(&result, Err(error) if is_timeout(error.kind()));
         if !matches!(
             &result,
@@ -147,17 +224,14 @@ impl Pair {
     ///
     /// # Errors
     ///
-    /// Fails if either server does not start or does not accept a connection.
-    pub fn start(reference: &Binary, subject: &Binary, flags: &[&str]) -> Result<Pair, StartError> {
-        let reference = Side::start(reference, flags)?;
-        let subject = Side::start(subject, flags)?;
-        Ok(Pair {
-            sides: [reference, subject],
-            rows: Vec::new(),
-            step: 0,
-            findings: Vec::new(),
-            checks_timing: false,
-        })
+    /// Fails if either server does not start, does not accept a connection, or fails to enable authentication.
+    pub fn start(servers: &Servers, flags: &[&str]) -> Result<Pair, StartError> {
+        let flags = [if servers.auth { &auth::FLAGS[..] } else { &[] }, flags].concat();
+        let mut sides = [Side::start(&servers.reference, &flags)?, Side::start(&servers.subject, &flags)?];
+        if servers.auth {
+            sides.iter_mut().try_for_each(Side::enable_auth)?;
+        }
+        Ok(Pair { sides, rows: Vec::new(), step: 0, findings: Vec::new(), checks_timing: false })
     }
 
     /// Enables the checks whose result depends on the speed of the machine, including the exact comparison of
@@ -234,11 +308,7 @@ impl Pair {
             let log_tail = log[log.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
             let name = binary.name.clone();
             let restarted = server.kill_and_restart(binary).map_err(|error| error.to_string());
-            let restarted = restarted.and_then(|()| {
-                self.sides[index].conn =
-                    Conn::open(self.sides[index].server.client()).map_err(|e| e.to_string())?;
-                Ok(())
-            });
+            let restarted = restarted.and_then(|()| self.sides[index].reconnect().map_err(|e| e.to_string()));
             self.record(
                 "",
                 format!(
@@ -380,7 +450,7 @@ impl Pair {
 
     /// Returns the current revision, after checking that both servers report the same one.
     pub fn revision(&mut self) -> i64 {
-        self.succeeds(crate::harness::requests::get("revision")).revision().unwrap_or_default()
+        self.succeeds(get("revision")).revision().unwrap_or_default()
     }
 
     /// Sends `request` unchanged to both servers, compares frames, headers and bodies, and returns the
@@ -405,7 +475,7 @@ impl Pair {
         normalize: impl Fn(&mut RawOutcome),
     ) -> Result<RawOutcome, String> {
         self.step += 1;
-        let path = request.headers.iter().find(|(name, _)| name == ":path").map_or("", |(_, path)| path);
+        let path = path_of(request);
         let mut outcomes = self.sides.each_mut().map(|side| {
             let response = side.exchange(request).map_err(|error| error.kind().to_string())?;
             let mut outcome = RawOutcome::read(path, response, &mut side.normalizer);
@@ -457,7 +527,9 @@ impl Pair {
     ) -> Result<HttpResponse, String> {
         self.step += 1;
         let mut responses = self.sides.each_ref().map(|side| {
-            let response = http1_with_body(side.server.client(), "POST", path, headers, body);
+            let token = side.token(path).map(|token| ("Authorization", token));
+            let headers = [headers, token.as_slice()].concat();
+            let response = http1_with_body(side.server.client(), "POST", path, &headers, body);
             let mut response = response.map_err(|error| error.to_string())?;
             normalize(&mut response);
             Ok::<_, String>(response)
@@ -487,6 +559,12 @@ impl Pair {
     /// Returns the client addresses of the reference and the subject, in that order.
     pub fn addresses(&self) -> [SocketAddr; 2] {
         self.sides.each_ref().map(|side| side.server.client())
+    }
+
+    /// Returns the client address of each server, like [`Pair::addresses`], together with `request` as that
+    /// server must receive it. Cases that open their own connections use this to get the default token.
+    pub fn requests(&self, request: &Request) -> [(SocketAddr, Request); 2] {
+        self.sides.each_ref().map(|side| (side.server.client(), side.with_token(request.clone())))
     }
 
     /// Decodes and normalizes a stream message from the reference (`side` 0) or the subject (`side` 1).
@@ -526,6 +604,10 @@ const LOG_TAIL_LINES: usize = 6;
 const LINES_MAX: usize = 8;
 /// Maximum number of characters of a request or a line in a finding.
 const TEXT_MAX: usize = 600;
+
+fn path_of(request: &Request) -> &str {
+    request.headers.iter().find(|(name, _)| name == ":path").map_or("", |(_, path)| path)
+}
 
 /// Returns whether `kind` is a socket timeout. Operating systems report it as either of two kinds.
 fn is_timeout(kind: io::ErrorKind) -> bool {

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::harness::server::{Binary, StartError};
+use crate::harness::server::StartError;
 
 use super::call::{Call, Outcome};
 use super::generate::Generator;
-use super::pair::{Finding, Pair};
+use super::pair::{Finding, Pair, Servers};
 use super::report::GeneratedReport;
 use super::terse::terse;
 
@@ -20,13 +20,8 @@ const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(90);
 /// # Errors
 ///
 /// Fails if a server does not start.
-pub fn run_generated(
-    reference: &Binary,
-    subject: &Binary,
-    seed: u64,
-    cases: usize,
-) -> Result<GeneratedReport, StartError> {
-    let mut pair = Pair::start(reference, subject, &[])?;
+pub fn run_generated(servers: &Servers, seed: u64, cases: usize) -> Result<GeneratedReport, StartError> {
+    let mut pair = Pair::start(servers, &[])?;
     let mut generator = Generator::new(seed);
     let mut report =
         GeneratedReport { seed, kinds: BTreeMap::new(), errors: BTreeMap::new(), difference: None };
@@ -47,7 +42,7 @@ pub fn run_generated(
         if let Some(finding) = findings.into_iter().reduce(Finding::and) {
             drop(pair);
             println!("difference at call {} of seed {seed}; shrinking the sequence: {finding}", calls.len());
-            let (finding, calls) = shrink(reference, subject, finding, calls)?;
+            let (finding, calls) = shrink(servers, finding, calls)?;
             report.difference = Some((finding, calls.iter().map(terse).collect()));
             break;
         }
@@ -55,19 +50,10 @@ pub fn run_generated(
     Ok(report)
 }
 
-fn shrink(
-    reference: &Binary,
-    subject: &Binary,
-    finding: Finding,
-    calls: Vec<Call>,
-) -> Result<(Finding, Vec<Call>), StartError> {
+fn shrink(servers: &Servers, finding: Finding, calls: Vec<Call>) -> Result<(Finding, Vec<Call>), StartError> {
     let deadline = Instant::now() + SHRINK_TIME_LIMIT;
     reduce(finding, calls, |candidate| {
-        if Instant::now() > deadline {
-            Ok(ReplayResult::GiveUp)
-        } else {
-            replay(reference, subject, candidate)
-        }
+        if Instant::now() > deadline { Ok(ReplayResult::GiveUp) } else { replay(servers, candidate) }
     })
 }
 
@@ -120,8 +106,8 @@ fn reduce<F, T: Clone, E>(
 }
 
 /// Sends `calls` to two new servers and stops at the first difference.
-fn replay(reference: &Binary, subject: &Binary, calls: &[Call]) -> Result<ReplayResult<Finding>, StartError> {
-    let mut pair = Pair::start(reference, subject, &[])?;
+fn replay(servers: &Servers, calls: &[Call]) -> Result<ReplayResult<Finding>, StartError> {
+    let mut pair = Pair::start(servers, &[])?;
     for (index, call) in calls.iter().enumerate() {
         pair.call(call.clone());
         if let Some(finding) = pair.take_findings().into_iter().next() {

@@ -27,7 +27,9 @@ pub struct WatchPair<'a> {
 impl<'a> WatchPair<'a> {
     /// Opens both streams. A failure is recorded as a finding.
     pub fn open(pair: &'a mut Pair) -> WatchPair<'a> {
-        let opened: io::Result<Vec<Watch>> = pair.addresses().into_iter().map(Watch::open).collect();
+        let requests = pair.requests(&Watch::request());
+        let opened: io::Result<Vec<Watch>> =
+            requests.iter().map(|(address, request)| Watch::open_with(*address, request)).collect();
         let streams = opened.unwrap_or_else(|error| {
             pair.expect(false, &format!("a watch stream can be opened to each server ({error})"));
             Vec::new()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use prost::Message;
 
 use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::wire::{Conn, StreamId, StreamResponse};
+use crate::harness::wire::{Conn, Request, StreamId, StreamResponse};
 use pb::watch_request::RequestUnion;
 
 /// One watch stream on its own connection.
@@ -24,8 +24,23 @@ impl Watch {
     ///
     /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Watch> {
+        Watch::open_with(address, &Watch::request())
+    }
+
+    /// Returns the headers that open a watch stream, as a request without a body.
+    pub fn request() -> Request {
+        Request { body: Vec::new(), end: false, ..Request::grpc("/etcdserverpb.Watch/Watch", &[]) }
+    }
+
+    /// Connects to `address` and opens the stream with `request`, which is [`Watch::request`] with any
+    /// further headers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection cannot be established.
+    pub fn open_with(address: SocketAddr, request: &Request) -> io::Result<Watch> {
         let mut conn = Conn::open(address)?;
-        let stream = conn.open_stream("/etcdserverpb.Watch/Watch")?;
+        let stream = conn.start(request)?;
         Ok(Watch { conn, stream })
     }
 

@@ -66,27 +66,30 @@ pub const CASES: &[Case] = &[
             let _ = p.post("/v3/lease/revoke", &[], r#"{"ID":"8"}"#, normalize_json);
         },
     },
-    Case {
-        rows: &["http/4/auth"],
-        run: |p| {
-            let root = r#"{"name":"root","password":"pw"}"#;
-            let _ = p.post("/v3/auth/user/add", &[], root, normalize_json);
-            let _ = p.post("/v3/auth/role/add", &[], r#"{"name":"root"}"#, normalize_json);
-            let _ = p.post("/v3/auth/user/grant", &[], r#"{"user":"root","role":"root"}"#, normalize_json);
-            let _ = p.post("/v3/auth/enable", &[], "{}", normalize_json);
-            let range = r#"{"key":"YQ=="}"#;
-            let _ = p.post("/v3/kv/range", &[], range, normalize_json);
-            for header in ["Authorization", "Grpc-Metadata-Token"] {
-                let _ = p.post("/v3/kv/range", &[(header, "wrong")], range, normalize_json);
-            }
-            let _ = p.post("/v3/auth/authenticate", &[], root, |response| {
-                normalize_json(response);
-                let token = response.body.find("\"token\"").unwrap_or_default();
-                response.body.truncate(token);
-            });
-        },
-    },
 ];
+
+/// Cases that enable authentication through the gateway.
+pub const AUTH: &[Case] = &[Case {
+    rows: &["http/4/auth"],
+    run: |p| {
+        let _ = p.post("/v3/kv/put", &[], r#"{"key":"YQ==","value":"Yg=="}"#, normalize_json);
+        let root = r#"{"name":"root","password":"pw"}"#;
+        let _ = p.post("/v3/auth/user/add", &[], root, normalize_json);
+        let _ = p.post("/v3/auth/role/add", &[], r#"{"name":"root"}"#, normalize_json);
+        let _ = p.post("/v3/auth/user/grant", &[], r#"{"user":"root","role":"root"}"#, normalize_json);
+        let _ = p.post("/v3/auth/enable", &[], "{}", normalize_json);
+        let range = r#"{"key":"YQ=="}"#;
+        let _ = p.post("/v3/kv/range", &[], range, normalize_json);
+        for header in ["Authorization", "Grpc-Metadata-Token"] {
+            let _ = p.post("/v3/kv/range", &[(header, "wrong")], range, normalize_json);
+        }
+        let _ = p.post("/v3/auth/authenticate", &[], root, |response| {
+            normalize_json(response);
+            let token = response.body.find("\"token\"").unwrap_or_default();
+            response.body.truncate(token);
+        });
+    },
+}];
 
 /// Removes the parts of a JSON response that may differ: whitespace, the cluster ID, member ID and term, and
 /// the wording of parse errors.

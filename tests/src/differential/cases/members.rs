@@ -143,10 +143,13 @@ fn compare_quorum_errors(p: &mut Pair) {
         (LeaseTimeToLiveRequest { id: 1, keys: false }.into(), UNAVAILABLE, NO_LEADER),
         (LeaseKeepAliveRequest { id: 1 }.into(), UNAVAILABLE, NO_LEADER),
     ];
-    let outcomes = p.addresses().map(|address| {
+    let requests = expected_errors.each_ref().map(|(call, ..)| p.requests(&request(call)));
+    let outcomes = [0, 1].map(|side| {
         thread::scope(|scope| {
-            let calls =
-                expected_errors.each_ref().map(|(call, ..)| scope.spawn(|| call_status(address, call)));
+            let calls = requests.each_ref().map(|requests| {
+                let (address, request) = &requests[side];
+                scope.spawn(move || call_status(*address, request))
+            });
             calls.map(|call| call.join().expect("the calling thread panicked"))
         })
     });
@@ -160,12 +163,12 @@ fn compare_quorum_errors(p: &mut Pair) {
     }
 }
 
-/// Makes `call` on a new connection and returns its gRPC status.
-fn call_status(address: SocketAddr, call: &Call) -> Result<Status, String> {
+/// Sends `request` on a new connection and returns its gRPC status.
+fn call_status(address: SocketAddr, request: &Request) -> Result<Status, String> {
     let exchange = || {
         let mut conn = Conn::open(address)?;
         conn.set_read_timeout(NO_QUORUM_TIMEOUT)?;
-        conn.exchange(&request(call))
+        conn.exchange(request)
     };
     exchange().map_err(|error: io::Error| error.to_string())?.status().ok_or_else(|| "no status".to_owned())
 }

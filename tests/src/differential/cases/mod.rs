@@ -31,9 +31,9 @@ mod wire;
 
 use std::time::Instant;
 
-use crate::harness::server::{Binary, StartError};
+use crate::harness::server::StartError;
 
-use super::pair::Pair;
+use super::pair::{Pair, Servers};
 use super::report::CaseReport;
 
 /// One hand-written test case.
@@ -77,7 +77,7 @@ const GROUPS: &[Group] = &[
         cases: watch::PROGRESS_NOTIFY,
     },
     Group { name: "http", flags: &[], cases: http::CASES },
-    Group { name: "JSON gateway", flags: &["--bcrypt-cost=4"], cases: gateway::CASES },
+    Group { name: "JSON gateway", flags: &[], cases: gateway::CASES },
     Group { name: "http, hosts", flags: &["--host-whitelist=one.host,two.host"], cases: http::HOSTS },
     Group { name: "members", flags: &[], cases: members::CASES },
     Group {
@@ -85,7 +85,6 @@ const GROUPS: &[Group] = &[
         flags: &["--strict-reconfig-check=false"],
         cases: members::NOT_STRICT,
     },
-    Group { name: "auth", flags: &["--bcrypt-cost=4"], cases: auth::CASES },
     Group { name: "locks and elections", flags: &[], cases: lock::CASES },
     // The long election timeout keeps a stall of the machine from causing a leader change.
     Group { name: "a second member", flags: &["--election-timeout=10000"], cases: follower::CASES },
@@ -100,6 +99,13 @@ const GROUPS: &[Group] = &[
         flags: &["--auto-compaction-mode=periodic", "--auto-compaction-retention=1s"],
         cases: time::PERIODIC,
     },
+];
+
+/// Groups that enable authentication themselves. Their servers start without it, whatever [`Servers::auth`]
+/// says.
+const AUTH_GROUPS: &[Group] = &[
+    Group { name: "auth", flags: &["--bcrypt-cost=4"], cases: auth::CASES },
+    Group { name: "auth, JSON gateway", flags: &["--bcrypt-cost=4"], cases: gateway::AUTH },
 ];
 
 /// Groups that cannot be made independent of the speed of the machine, and run only in [`Suite::Timing`].
@@ -153,19 +159,17 @@ pub enum Suite {
 /// # Errors
 ///
 /// Fails if a server does not start. Differences between the servers are part of the report, not errors.
-pub fn run_cases(
-    reference: &Binary,
-    subject: &Binary,
-    only: Option<&str>,
-    suite: Suite,
-) -> Result<CaseReport, StartError> {
+pub fn run_cases(servers: &Servers, only: Option<&str>, suite: Suite) -> Result<CaseReport, StartError> {
     let mut report = CaseReport::default();
-    let groups: &[&[Group]] = match suite {
-        Suite::Standard => &[GROUPS],
-        Suite::Timing => &[GROUPS, TIMING_GROUPS],
-        Suite::Slow => &[SLOW_GROUPS],
+    let without_auth = &Servers { auth: false, ..servers.clone() };
+    let lists: &[(&[Group], &Servers)] = match suite {
+        Suite::Standard => &[(GROUPS, servers), (AUTH_GROUPS, without_auth)],
+        Suite::Timing => &[(GROUPS, servers), (AUTH_GROUPS, without_auth), (TIMING_GROUPS, servers)],
+        Suite::Slow => &[(SLOW_GROUPS, servers)],
     };
-    for group in groups.iter().copied().flatten() {
+    for (group, servers) in
+        lists.iter().flat_map(|&(groups, servers)| groups.iter().map(move |group| (group, servers)))
+    {
         let is_selected =
             |case: &&Case| case.rows.iter().any(|row| only.is_none_or(|only| row.starts_with(only)));
         let mut cases = group.cases.iter().filter(is_selected).peekable();
@@ -173,7 +177,7 @@ pub fn run_cases(
             continue;
         }
         let start = Instant::now();
-        let mut pair = Pair::start(reference, subject, group.flags)?;
+        let mut pair = Pair::start(servers, group.flags)?;
         if suite != Suite::Standard {
             pair.enable_timing_checks();
         }
@@ -196,6 +200,7 @@ pub fn run_cases(
 pub fn covered_rows() -> std::collections::BTreeSet<&'static str> {
     GROUPS
         .iter()
+        .chain(AUTH_GROUPS)
         .chain(TIMING_GROUPS)
         .chain(SLOW_GROUPS)
         .flat_map(|group| group.cases)
