@@ -232,7 +232,10 @@ mod tests {
     #[test]
     fn each_part_has_its_own_report_unless_a_label_combines_them() {
         let names: Vec<_> = parse("").reports().into_iter().map(|(name, _)| name).collect();
-        assert_eq!(names, ["throughput", "idle", "restart", "maintenance", "cluster", "slow-disk"]);
+        assert_eq!(
+            names,
+            ["throughput", "kubernetes", "idle", "restart", "maintenance", "cluster", "slow-disk"]
+        );
         assert_eq!(
             parse("--part throughput,idle --label overview").reports(),
             [("overview".to_owned(), vec![Part::Throughput, Part::Idle])]

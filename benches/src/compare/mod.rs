@@ -24,6 +24,7 @@ mod etcd_benchmark;
 mod goals;
 mod host;
 mod idle;
+mod kubernetes;
 mod maintenance;
 mod pipeline;
 mod redis;
@@ -51,6 +52,8 @@ pub use scenario::{Options, SCENARIOS, Scenario};
 pub enum Part {
     /// Request rate, latency and CPU time of a single member under many workloads.
     Throughput,
+    /// Latency of each kind of request in the Kubernetes mix, at saturation and at etcd's best rate.
+    Kubernetes,
     /// CPU time and memory of a server that receives no requests.
     Idle,
     /// Time to the first read after a graceful shutdown and after kill -9.
@@ -77,6 +80,9 @@ impl Part {
     }
 }
 
+/// A function that runs one round of a part on one contender. Its third argument is the number of the round.
+type RunRound = fn(&Contender, &Options, usize, &mut Results) -> Result<(), Box<dyn Error>>;
+
 /// Runs all rounds of `parts` and adds the measurements to `results`.
 ///
 /// # Errors
@@ -90,24 +96,32 @@ pub fn run_parts(
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
     for &part in parts {
-        let rounds = match part {
-            // These parts fill one store per contender and run all of their rounds on it.
-            Part::Restart | Part::Soak => 1,
-            Part::Idle => options.idle_rounds,
-            _ => options.rounds,
+        let contenders: Vec<_> = contenders.iter().filter(|contender| part.includes(contender)).collect();
+        let (rounds, run_round): (usize, RunRound) = match part {
+            Part::Throughput => (options.rounds, scenario::run_scenarios),
+            Part::Maintenance => (options.rounds, maintenance::run_maintenance),
+            Part::Cluster => (options.rounds, cluster::run_cluster),
+            Part::Idle => (options.idle_rounds, |contender, options, _, results| {
+                idle::run_idle(contender, options, results)
+            }),
+            Part::SlowDisk => (options.rounds, |contender, options, _, results| {
+                slow_disk::run_slow_disk(contender, options, results)
+            }),
+            // These two parts fill one store per contender and run all of their rounds on it.
+            Part::Restart => {
+                (1, |contender, options, _, results| restart::run_restarts(contender, options, results))
+            }
+            Part::Soak => (1, |contender, options, _, results| soak::run_soak(contender, options, results)),
+            // This part runs the rounds itself, because the load of some depends on the results of others.
+            Part::Kubernetes => {
+                kubernetes::run_kubernetes(&contenders, options, results)?;
+                continue;
+            }
         };
         for round in 1..=rounds {
-            for contender in contenders.iter().filter(|contender| part.includes(contender)) {
+            for contender in &contenders {
                 results.begin_round(round, &contender.binary.name);
-                match part {
-                    Part::Throughput => scenario::run_scenarios(contender, options, round, results),
-                    Part::Idle => idle::run_idle(contender, options, results),
-                    Part::Restart => restart::run_restarts(contender, options, results),
-                    Part::Maintenance => maintenance::run_maintenance(contender, options, round, results),
-                    Part::Cluster => cluster::run_cluster(contender, options, round, results),
-                    Part::SlowDisk => slow_disk::run_slow_disk(contender, options, results),
-                    Part::Soak => soak::run_soak(contender, options, results),
-                }?;
+                run_round(contender, options, round, results)?;
             }
         }
     }

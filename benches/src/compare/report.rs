@@ -116,7 +116,9 @@ impl Report<'_> {
         text += &format!("- Command: `{}`\n", command_line(std::env::args().skip(1)));
 
         let Options { rounds, idle_rounds, soak_minutes, duration, keys, value_len, .. } = *self.options;
-        text += &format!("- Data: {keys} random keys of 16 bytes, with values of {value_len} bytes\n");
+        if self.parts != [Part::Kubernetes] {
+            text += &format!("- Data: {keys} random keys of 16 bytes, with values of {value_len} bytes\n");
+        }
         if self.parts != [Part::Soak] {
             text += &format!("- Rounds: {rounds}, with {} s per scenario\n", duration.as_secs_f64());
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use load::Summary;
+use load::{Latencies, Summary};
 
 /// The measurements of one scenario on one server in one round.
 #[derive(Clone, Copy, Debug, Default)]
@@ -98,8 +98,12 @@ impl Metric {
 impl Sample {
     /// Returns this sample with the rate and the latencies of `summary`.
     pub(super) fn with_timing(self, summary: &Summary) -> Sample {
-        let latencies = Some([0.5, 0.99, 0.999].map(|quantile| summary.latencies.quantile(quantile)));
-        Sample { rate: summary.rate(), latencies, ..self }
+        Sample { rate: summary.rate(), ..self.with_latencies(&summary.latencies) }
+    }
+
+    /// Returns this sample with the percentiles of `latencies`.
+    pub(super) fn with_latencies(self, latencies: &Latencies) -> Sample {
+        Sample { latencies: Some([0.5, 0.99, 0.999].map(|quantile| latencies.quantile(quantile))), ..self }
     }
 
     /// Returns every metric that was measured, with its value.
@@ -211,6 +215,11 @@ impl Results {
     /// Returns the median over the rounds, or `None` if nothing was recorded.
     pub fn median(&self, server: &str, scenario: &str, metric: Metric) -> Option<f64> {
         median(self.values(server, scenario, metric))
+    }
+
+    /// Returns the maximum over the rounds, or `None` if nothing was recorded.
+    pub(super) fn max(&self, server: &str, scenario: &str, metric: Metric) -> Option<f64> {
+        self.values(server, scenario, metric).into_iter().reduce(f64::max)
     }
 
     /// Formats the minimum and the maximum over the rounds. Returns `None` if there are fewer than two

@@ -331,7 +331,7 @@ fn measure(
                 None => LoadMode::ClosedLoop { streams: clients },
             };
             let mix = Mix::open(target, &MixPlan { connections, clients, mode, duration, seed })?;
-            Box::new(move || mix.run())
+            Box::new(move || Ok(mix.run()?.total))
         }
         Watch(watchers, scope, puts) => {
             let plan = WatchPlan { watchers, connections, scope, puts, value_len, duration };

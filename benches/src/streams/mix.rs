@@ -3,7 +3,7 @@
 //! The mix consists of single-object reads, updates guarded by the object's revision, creations and
 //! deletions, and list pages. Each client owns its objects, so it can check every response.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -30,17 +30,46 @@ const OBJECT_LEN: [i64; 2] = [300, 2000];
 /// The maximum number of keys in a list page.
 const PAGE_LIMIT: i64 = 500;
 
-/// The operations of a client and their shares in percent.
+/// The operations of a client and their shares in percent. An update or a deletion of an object that does not
+/// exist becomes a creation.
 const OPERATIONS: [(Operation, u64); 4] =
-    [(Operation::Get, 47), (Operation::Update, 45), (Operation::DeleteOrCreate, 6), (Operation::Page, 2)];
+    [(Operation::Get, 47), (Operation::Update, 45), (Operation::Delete, 6), (Operation::Page, 2)];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Operation {
+/// A kind of request in the Kubernetes mix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Operation {
+    /// A linearizable read of one object.
     Get,
+    /// A transaction that replaces an object if its revision is unchanged.
     Update,
-    /// Deletes the object if it exists, and otherwise creates it.
-    DeleteOrCreate,
+    /// A transaction that writes an object if it does not exist.
+    Create,
+    /// A transaction that deletes an object if its revision is unchanged.
+    Delete,
+    /// A linearizable read of up to 500 objects.
     Page,
+}
+
+impl Operation {
+    /// Returns the name of this kind of request in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Operation::Get => "get",
+            Operation::Update => "update",
+            Operation::Create => "create",
+            Operation::Delete => "delete",
+            Operation::Page => "list page",
+        }
+    }
+}
+
+/// The measurements of a run of the Kubernetes mix.
+#[derive(Clone, Debug)]
+pub struct MixSummary {
+    /// The measurements of all requests together.
+    pub total: Summary,
+    /// The latencies of each kind of request that was sent.
+    pub by_operation: BTreeMap<Operation, Latencies>,
 }
 
 /// The parameters of a run of the Kubernetes mix.
@@ -88,15 +117,14 @@ impl Mix {
         let count = plan.connections * plan.clients;
         let clients = (0..count).map(|number| Client::new(number as u64, plan.seed)).collect();
         let mut mix = Mix { plan: *plan, connections, clients, idle: (0..count).collect() };
-        let mut unused = Latencies::default();
         for object in 0..OBJECTS {
             while let Some(client) = mix.idle.pop_front() {
                 let conn = &mut mix.connections[client / plan.clients];
-                mix.clients[client].send(conn, Operation::DeleteOrCreate, object, Instant::now())?;
+                mix.clients[client].send(conn, Operation::Create, object, Instant::now())?;
             }
             let end = Instant::now() + DRAIN_TIMEOUT;
             while mix.idle.len() < count && Instant::now() < end {
-                mix.poll_once(end, &mut unused)?;
+                mix.poll_once(end, |_, _| {})?;
             }
         }
         Ok(mix)
@@ -104,47 +132,70 @@ impl Mix {
 
     /// Sends requests for the planned duration and returns the measurements.
     ///
+    /// At a fixed rate, latency counts from the time at which a request was due. Requests that are still
+    /// waiting for a client at the end are sent afterwards, because leaving them out would hide the longest
+    /// latencies of a server that has fallen behind.
+    ///
     /// # Errors
     ///
     /// Returns an error if a connection or a request fails, or if a response does not match the client's
     /// objects.
-    pub fn run(mut self) -> io::Result<Summary> {
+    pub fn run(mut self) -> io::Result<MixSummary> {
+        let MixPlan { mode, duration, .. } = self.plan;
         let start = Instant::now();
-        let end = start + self.plan.duration;
+        let end = start + duration;
         let mut latencies = Latencies::default();
-        let mut sent = 0u64;
-        while Instant::now() < end {
+        let mut by_operation = BTreeMap::<Operation, Latencies>::new();
+        let (mut sent, mut completed) = (0u64, 0u64);
+        loop {
             let now = Instant::now();
-            let due = |sent: u64| match self.plan.mode {
-                LoadMode::ClosedLoop { .. } => now,
-                LoadMode::OpenLoop { rate } => start + Duration::from_secs_f64(sent as f64 / rate),
+            // Returns the time at which the request after the first `sent` is due, if there is one.
+            let due = |sent: u64| {
+                let due = match mode {
+                    LoadMode::ClosedLoop { .. } => now,
+                    LoadMode::OpenLoop { rate } => start + Duration::from_secs_f64(sent as f64 / rate),
+                };
+                (due < end).then_some(due)
             };
             // If no client is idle, a due request has to wait, and the wait counts towards its latency.
-            while due(sent) <= now
+            while let Some(due) = due(sent).filter(|due| *due <= now)
                 && let Some(client) = self.idle.pop_front()
             {
                 let conn = &mut self.connections[client / self.plan.clients];
-                self.clients[client].send_random(conn, due(sent))?;
+                self.clients[client].send_random(conn, due)?;
                 sent += 1;
             }
-            let next = if self.idle.is_empty() { end } else { due(sent).min(end) };
-            self.poll_once(next, &mut latencies)?;
-        }
-        let (elapsed, completed) = (start.elapsed(), latencies.len() as u64);
-        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
-        while self.idle.len() < self.clients.len() && Instant::now() < drain_deadline {
-            self.poll_once(drain_deadline, &mut latencies)?;
+            let is_finished = due(sent).is_none() && self.idle.len() == self.clients.len();
+            if is_finished || now >= end + DRAIN_TIMEOUT {
+                break;
+            }
+            let next = due(sent).filter(|_| !self.idle.is_empty()).unwrap_or(end + DRAIN_TIMEOUT);
+            self.poll_once(next, |operation, latency| {
+                latencies.add(latency);
+                by_operation.entry(operation).or_default().add(latency);
+                completed += u64::from(Instant::now() < end);
+            })?;
         }
         let failures = (self.clients.len() - self.idle.len()) as u64;
         let operations = latencies.len() as u64;
-        let kept_up = match self.plan.mode {
+        let kept_up = match mode {
             LoadMode::ClosedLoop { .. } => true,
-            LoadMode::OpenLoop { rate } => completed as f64 > 0.95 * rate * elapsed.as_secs_f64(),
+            LoadMode::OpenLoop { rate } => completed as f64 > 0.95 * rate * duration.as_secs_f64(),
         };
-        Ok(Summary { completed, failures, first_failure: None, elapsed, operations, latencies, kept_up })
+        let total = Summary {
+            completed,
+            failures,
+            first_failure: None,
+            elapsed: duration,
+            operations,
+            latencies,
+            kept_up,
+        };
+        Ok(MixSummary { total, by_operation })
     }
 
-    fn poll_once(&mut self, end: Instant, latencies: &mut Latencies) -> io::Result<()> {
+    /// Waits for responses until `end` at the latest, and calls `record` with the latency of each.
+    fn poll_once(&mut self, end: Instant, mut record: impl FnMut(Operation, Duration)) -> io::Result<()> {
         let timeout = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
         let (clients, idle, per_connection) = (&mut self.clients, &mut self.idle, self.plan.clients);
         poll_connections(&mut self.connections, timeout, |connection, _, stream, message| {
@@ -153,7 +204,8 @@ impl Mix {
             let at = at.ok_or_else(|| {
                 io::Error::other("received a response on a stream that has no request in flight")
             })?;
-            latencies.add(candidates[at].on_response(message)?);
+            let client = &mut candidates[at];
+            record(client.in_flight.0, client.on_response(message)?);
             idle.push_back(connection * per_connection + at);
             Ok(())
         })
@@ -187,11 +239,9 @@ impl Client {
     fn send_random(&mut self, conn: &mut GrpcConnection, due: Instant) -> io::Result<()> {
         let (operation, _) = OPERATIONS[self.random.weighted(OPERATIONS.iter().map(|(_, weight)| *weight))];
         let object = self.random.below(OBJECTS as u64) as usize;
-        // An object that does not exist cannot be updated, so it is created instead.
-        let operation = if self.objects[object] == 0 && operation == Operation::Update {
-            Operation::DeleteOrCreate
-        } else {
-            operation
+        let operation = match operation {
+            Operation::Update | Operation::Delete if self.objects[object] == 0 => Operation::Create,
+            operation => operation,
         };
         self.send(conn, operation, object, due)
     }
@@ -215,11 +265,11 @@ impl Client {
                 let pods = pb::RangeRequest { limit: PAGE_LIMIT, ..range(&*key, PODS_END) };
                 conn.start_unary(RANGE, &pods.encode_to_vec())?
             }
-            Operation::DeleteOrCreate if revision != 0 => {
+            Operation::Delete => {
                 let delete = txn([is_unchanged], [op(del(&*key))], [op(get(&*key))]);
                 conn.start_unary(TXN, &delete.encode_to_vec())?
             }
-            Operation::Update | Operation::DeleteOrCreate => {
+            Operation::Update | Operation::Create => {
                 let len = self.random.between(OBJECT_LEN[0], OBJECT_LEN[1]) as usize;
                 let write = txn([is_unchanged], [op(put(&*key, vec![b'v'; len]))], [op(get(&*key))]);
                 conn.start_unary(TXN, &write.encode_to_vec())?
@@ -237,7 +287,7 @@ impl Client {
             // Field 4 of a RangeResponse is `count`, and field 2 of a TxnResponse is `succeeded`.
             Operation::Get => number(message, 4).unwrap_or(0) == u64::from(revision != 0),
             Operation::Page => store_revision >= revision,
-            Operation::Update | Operation::DeleteOrCreate => number(message, 2) == Some(1),
+            Operation::Update | Operation::Create | Operation::Delete => number(message, 2) == Some(1),
         };
         if !is_expected {
             return Err(io::Error::other(format!(
@@ -246,8 +296,8 @@ impl Client {
         }
         self.objects[object] = match operation {
             Operation::Get | Operation::Page => revision,
-            Operation::DeleteOrCreate if revision != 0 => 0,
-            Operation::Update | Operation::DeleteOrCreate => store_revision,
+            Operation::Delete => 0,
+            Operation::Update | Operation::Create => store_revision,
         };
         self.stream = 0;
         Ok(self.due.elapsed())

@@ -15,7 +15,7 @@ mod reads;
 mod renewals;
 mod watch;
 
-pub use mix::{Mix, MixPlan};
+pub use mix::{Mix, MixPlan, MixSummary, Operation};
 pub use reads::{ReadKind, ReadPlan, run_reads};
 pub use renewals::{RenewalPlan, Renewals};
 pub use watch::{WatchPlan, WatchScope, Watchers};
