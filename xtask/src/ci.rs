@@ -46,6 +46,13 @@ const NIGHTLY_DEFAULT_BACKEND: [&str; 7] =
 /// Process checks that also run nightly with a frontend thread.
 const NIGHTLY_FRONTEND_THREAD: [&str; 3] = ["watch", "tls", "lists"];
 
+/// The configurations in which the compatibility suites run nightly, as options that all of them accept.
+const SUITE_CONFIGURATIONS: [&[&str]; 4] =
+    [&["--threads", "1"], &["--threads", "1", "--auth"], &["--threads", "3"], &["--threads", "3", "--auth"]];
+
+/// The suites in `tests/borrowed`.
+const BORROWED_SUITES: [&str; 3] = ["etcd-common", "kubernetes", "envtest"];
+
 /// The faults injected into a cluster of three processes: routine operations and a failing disk.
 const CLUSTER_FAULTS: &str = "leader killed,rolling restart,member replaced,disk failing";
 
@@ -118,6 +125,7 @@ fn process_checks() -> Vec<Step> {
         script("borrowed/get-etcd.sh", &["etcd36"]),
         built("differential", &["cases"]),
         built("differential", &["generated", "--cases", "3000"]),
+        built("differential", &["--threads", "3", "--auth", "--only", "watch/", "--cases", "1000"]),
     ];
     steps.extend(process_matrix(&CI_DEFAULT_BACKEND, &CI_EACH_BACKEND, &CI_FRONTEND_THREAD));
     steps.push(process(&["damage", "--only", CI_DAMAGE_CELLS]));
@@ -134,7 +142,7 @@ fn nightly_checks() -> Vec<Step> {
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));
     steps.push(process(&["damage"]));
     steps.push(script("clients/run.sh", &[SERVER, "go", "etcdctl"]));
-    steps.push(script("borrowed/etcd-common/run.sh", &[SERVER]));
+    steps.extend(suite_matrix());
     let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];
     steps.push(Step::cargo(simulator).args(["--bugs", SEEDED_BUGS]));
     steps
@@ -147,6 +155,17 @@ fn process_matrix(default_backend: &[&str], each_backend: &[&str], frontend_thre
         steps.extend(each_backend.iter().map(|check| process(&[check, "--driver", backend])));
     }
     steps.extend(frontend_thread.iter().map(|check| process(&[check, "--cores", "2"])));
+    steps
+}
+
+/// Returns a step for the differential tests and for each borrowed suite, in each configuration.
+fn suite_matrix() -> Vec<Step> {
+    let mut steps = Vec::new();
+    for options in SUITE_CONFIGURATIONS {
+        steps.push(built("differential", options));
+        let borrowed = |suite| script(&format!("borrowed/{suite}/run.sh"), options).args([SERVER]);
+        steps.extend(BORROWED_SUITES.map(borrowed));
+    }
     steps
 }
 

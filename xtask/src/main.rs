@@ -51,9 +51,8 @@ enum Command {
     Borrowed {
         /// The suite to run
         suite: Suite,
-        /// The server to test, or --reference for etcd [default: a release build of Kontiki]
-        #[arg(allow_hyphen_values = true)]
-        server: Option<String>,
+        #[command(flatten)]
+        options: SuiteOptions,
     },
     /// Benchmark Kontiki, etcd and other stores alternately, and write a report
     #[command(disable_help_flag = true)]
@@ -65,6 +64,22 @@ enum Command {
 struct Forwarded {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<String>,
+}
+
+/// The options that the scripts of all suites in `tests/borrowed` accept.
+#[derive(clap::Args)]
+struct SuiteOptions {
+    /// The server to test [default: a release build of Kontiki]
+    server: Option<String>,
+    /// Test etcd 3.6 instead
+    #[arg(long, conflicts_with_all = ["server", "threads"])]
+    reference: bool,
+    /// The number of server threads, as a value of --kontiki-executors [default: the server's choice]
+    #[arg(long, value_name = "N")]
+    threads: Option<String>,
+    /// Enable authentication, and send the suite's requests as an authenticated user
+    #[arg(long)]
+    auth: bool,
 }
 
 /// A test suite in `tests/borrowed`.
@@ -97,7 +112,7 @@ fn main() -> ExitCode {
                     && power_cut::run(&options, &root().join("target/release/kontiki"))
             }
         },
-        Command::Borrowed { suite, server } => run_suite(suite, server.as_deref()),
+        Command::Borrowed { suite, options } => run_suite(suite, &options),
         Command::Bench(Forwarded { args }) => {
             let release = ["--release"];
             build_server(&args, &release) && program("kontiki-benches", "compare", &release, &args).run()
@@ -106,12 +121,16 @@ fn main() -> ExitCode {
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs a third-party test suite against `server`, or against a new release build.
-fn run_suite(suite: Suite, server: Option<&str>) -> bool {
+/// Runs a third-party test suite against the server that `options` names, or against a new release build.
+fn run_suite(suite: Suite, options: &SuiteOptions) -> bool {
     let suite = suite.to_possible_value().expect("no suite is hidden");
     let script = format!("tests/borrowed/{}/run.sh", suite.get_name());
-    (server.is_some() || build_server(&[], &["--release"]))
-        && Step::new("bash", [script.as_str()].into_iter().chain(server)).run()
+    let step = Step::new("bash", [script.as_str()])
+        .args(options.threads.iter().flat_map(|threads| ["--threads", threads]))
+        .args(options.auth.then_some("--auth"))
+        .args(options.reference.then_some("--reference"))
+        .args(options.server.as_deref());
+    (options.server.is_some() || options.reference || build_server(&[], &["--release"])) && step.run()
 }
 
 /// Runs the simulator. The seeded bugs are compiled in only if `args` asks it to search for them.

@@ -7,6 +7,7 @@ package envtest
 import (
 	"context"
 	"fmt"
+	"os"
 	"testing"
 	"time"
 
@@ -51,6 +52,10 @@ func widgetDefinition() *apiextensionsv1.CustomResourceDefinition {
 // TestAPIServer creates, updates, lists, watches and deletes objects of a built-in and a custom resource.
 func TestAPIServer(t *testing.T) {
 	environment := &envtest.Environment{CRDs: []*apiextensionsv1.CustomResourceDefinition{widgetDefinition()}}
+	usesAuth := os.Getenv("SUITE_AUTH") != ""
+	if usesAuth {
+		configureAuth(t, &environment.ControlPlane)
+	}
 	config, err := environment.Start()
 	if err != nil {
 		t.Fatal(err)
@@ -60,6 +65,9 @@ func TestAPIServer(t *testing.T) {
 			t.Errorf("stop: %v", err)
 		}
 	})
+	if usesAuth {
+		checkAuthIsEnabled(t, environment.ControlPlane.Etcd.URL)
+	}
 	config.QPS, config.Burst = 1000, 1000
 	api, err := client.NewWithWatch(config, client.Options{})
 	if err != nil {

@@ -1,35 +1,35 @@
 #!/usr/bin/env bash
 # Runs etcd's own tests/common suite in end-to-end mode against the server under test.
 #
-#   run.sh [--reference | SUBJECT]
+#   [ONLY=REGEX] run.sh [--threads N] [--auth] [--reference | SUBJECT]
 #
-# SUBJECT is the server program, by default $KONTIKI_BIN or target/release/kontiki. --reference uses etcd 3.6.
+# ../suite.sh describes the options, and common/with_auth_test.go implements --auth.
 # The suite drives the server with etcdctl, with one and three members, without TLS and with each TLS
-# configuration. skips.tsv lists the tests to skip.
+# configuration. skips.tsv lists the tests to skip. When ONLY is set, nothing is skipped and the total is not
+# checked.
 #
 # The suite uses fixed ports from 20000 up, so it runs in private network namespaces if the system allows
 # that. The membership tests spend most of their time sleeping. Each gets its own namespace and runs in
 # parallel with the rest.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-root=$(cd "$here/../../.." && pwd)
-bin="$root/tests/borrowed/bin"
+source "$here/../suite.sh"
 module=go.etcd.io/etcd/tests/v3
 parallel_tests=(TestMemberAdd TestMemberRemove)
 
-side=kontiki subject=${1:-${KONTIKI_BIN:-$root/target/release/kontiki}}
-bash "$root/tests/borrowed/get-etcd.sh"
-if [ "$subject" = --reference ]; then side=etcd subject="$bin/etcd36/etcd"; fi
-[ -x "$subject" ] || { echo "$subject is not executable; run cargo build --release -p kontiki" >&2; exit 1; }
-subject=$(realpath "$subject")
-
+bash "$root/tests/borrowed/get-etcd.sh" etcd36
 cd "$here"
 go mod download "$module"
 read -r version source < <(go list -m -f '{{.Version}} {{.Dir}}' "$module")
-program="$bin/etcd-common/$version/common.test"
-[ -x "$program" ] || go test -c -tags e2e -o "$program" "$module/common"
+# Build a copy of the suite's package to which our files have been added.
+built="$bin/etcd-common/$version-$(fingerprint common/*.go go.mod)"
+program="$built/common.test"
+mkdir -p "$built/common"
+install -m 644 "$source"/common/*.go common/*.go "$built/common"
+cp go.mod go.sum "$built"
+build_tests "$program" "$built" -tags e2e ./common
 
-logs="$root/target/tmp/etcd-common-$side"
+logs="$root/target/tmp/etcd-common-$configuration"
 rm -rf "$logs"
 mkdir -p "$logs"
 scratch=$(mktemp -d "$root/target/tmp/etcd-common.XXXXXX")
@@ -53,13 +53,18 @@ run() { # NAME ARGUMENT...: runs the test program and writes its output to $logs
     "${@:2}") >"$logs/$1.log" 2>&1 || true
 }
 
-skips=$(printf '^%s$|' "${parallel_tests[@]}")
-if [ "$side" = kontiki ]; then skips+=$(awk -F '\t' '!/^#/ { print $1 }' skips.tsv | paste -sd '|'); fi
-for name in "${parallel_tests[@]}"; do
-  run "$name" -test.run "^$name\$" &
-  if [ "${#isolated[@]}" = 0 ]; then wait; fi
-done
-run others -test.skip "${skips%|}"
-wait
+if [ -n "${ONLY:-}" ]; then
+  run selected -test.run "$ONLY"
+else
+  skips=$(printf '^%s$|' "${parallel_tests[@]}")
+  if [ "$side" = kontiki ]; then skips+=$(awk -F '\t' '!/^#/ { print $1 }' skips.tsv | paste -sd '|'); fi
+  for name in "${parallel_tests[@]}"; do
+    run "$name" -test.run "^$name\$" &
+    if [ "${#isolated[@]}" = 0 ]; then wait; fi
+  done
+  run others -test.skip "${skips%|}"
+  wait
+fi
 cat "$logs"/*.log | awk -f "$root/tests/borrowed/leaves.awk" | sort -k 3 >"$logs/leaves"
-awk -v side="$side" -v all=250 -f skips.awk skips.tsv "$logs/leaves" || { echo "logs: $logs" >&2; exit 1; }
+awk -v side="$side" -v configuration="$configuration" -v all=250 -v filtered="${ONLY:+1}" \
+  -f skips.awk skips.tsv "$logs/leaves" || { echo "logs: $logs" >&2; exit 1; }

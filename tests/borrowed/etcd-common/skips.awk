@@ -1,14 +1,15 @@
 # Summarizes a run of etcd's tests/common, and fails if a test failed or the total is wrong.
 #
-#   awk -v side=SIDE -v all=TOTAL -f skips.awk skips.tsv LEAVES
+#   awk -v side=SIDE -v configuration=NAME -v all=TOTAL [-v filtered=1] -f skips.awk skips.tsv LEAVES
 #
 # LEAVES is the output of ../leaves.awk. With side=etcd, no pattern was skipped, and each pattern of skips.tsv
 # must match as many tests as its line states. Otherwise the tests in skips.tsv are counted as skipped.
+# With filtered=1, only some tests were selected, so skips.tsv and the total do not apply.
 
 BEGIN { FS = "\t" }
 
 FILENAME == ARGV[1] {
-  if ($0 !~ /^#/) { pattern[++lines] = $1; expected[lines] = $2; reasons[$3] += $2 }
+  if ($0 !~ /^#/ && !filtered) { pattern[++lines] = $1; expected[lines] = $2; reasons[$3] += $2 }
   next
 }
 
@@ -30,12 +31,13 @@ END {
     list = ""
   }
   skipped += count["skip"]
-  printf "etcd-common, %s: %d passed, %d failed, %d skipped%s\n", side, count["pass"], count["fail"], skipped, list
-  if (count["pass"] + count["fail"] + skipped != all) {
+  printf "etcd-common, %s: %d passed, %d failed, %d skipped%s\n",
+    configuration, count["pass"], count["fail"], skipped, list
+  if (!filtered && count["pass"] + count["fail"] + skipped != all) {
     print count["pass"] + count["fail"] + skipped " tests in total, expected " all
     problems++
   }
-  exit problems > 0
+  exit problems > 0 || count["pass"] == 0
 }
 
 # Matches like go test's -skip flag: each slash-separated element of the pattern must match the corresponding

@@ -2,7 +2,7 @@
 //
 // It has the same functions as the original. Instead of embedding etcd, it starts the program named by
 // ETCD_UNDER_TEST, so that apiserver's tests can run against any etcd-compatible server. Each test gets a new
-// server. run.sh copies this file over the original.
+// server. run.sh replaces the original with this package.
 package testserver
 
 import (
@@ -57,18 +57,30 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	if err != nil {
 		t.Fatal(err)
 	}
-	client, err := kubernetes.New(clientv3.Config{
+	clientConfig := clientv3.Config{
 		TLS:         tls,
 		Endpoints:   strings.Split(join(config.AdvertiseClientUrls), ","),
 		DialTimeout: dialTimeout,
 		Logger:      zap.NewNop(),
-	})
-	if err != nil {
-		t.Fatal(err)
+	}
+	var client *kubernetes.Client
+	if usesAuth {
+		client = connectWithAuth(t, clientConfig)
+	} else {
+		client = connect(t, clientConfig)
 	}
 	recorder := storagetesting.NewKubernetesRecorder(client.Kubernetes)
 	client.KV = storagetesting.NewKVRecorder(client.KV, recorder)
 	client.Kubernetes = recorder
+	return client
+}
+
+func connect(t testing.TB, config clientv3.Config) *kubernetes.Client {
+	t.Helper()
+	client, err := kubernetes.New(config)
+	if err != nil {
+		t.Fatal(err)
+	}
 	return client
 }
 
@@ -88,6 +100,7 @@ func arguments(config *embed.Config) []string {
 		isSet       bool
 	}{
 		{"unsafe-no-fsync", "true", config.UnsafeNoFsync},
+		{"bcrypt-cost", "4", usesAuth},
 		{"quota-backend-bytes", strconv.FormatInt(config.QuotaBackendBytes, 10), config.QuotaBackendBytes != 0},
 		{
 			"watch-progress-notify-interval", config.WatchProgressNotifyInterval.String(),
