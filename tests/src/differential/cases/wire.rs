@@ -179,10 +179,18 @@ pub const CASES: &[Case] = &[
             let compressed = frame_message(&compress(&Call::from(put("wire", "zipped")).encode()), true);
             gzip(p, &write().with_body(compressed));
             gzip(p, &write());
+            gzip(p, &call(get("wire")));
+            gzip(p, &call(get("")));
             let long = frame_message(&compress(&Call::from(put("wire", vec![b'z'; 100_000])).encode()), true);
             gzip(p, &write().with_body(long));
-            gzip(p, &call(get("wire")).with_body(frame_message(&Call::from(get("wire")).encode(), false)));
-            gzip(p, &call(get("")));
+        },
+    },
+    // This known difference has its own case, so that it cannot hide other differences in compression.
+    Case {
+        rows: &["wire/gzip-large"],
+        run: |p| {
+            p.succeeds(put("wire", vec![b'z'; 100_000]));
+            gzip(p, &call(get("wire")));
         },
     },
     Case {
