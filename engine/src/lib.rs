@@ -100,6 +100,7 @@ pub mod request;
 pub mod response;
 pub mod seeded;
 pub mod snapshot;
+mod steps;
 pub mod types;
 pub mod validate;
 pub mod wal;

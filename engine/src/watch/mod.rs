@@ -38,11 +38,12 @@ mod lag;
 mod poll;
 mod progress;
 mod rebase;
+mod round_robin;
 mod search;
 mod stream;
 mod watcher;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::error::ApiError;
@@ -145,13 +146,13 @@ pub struct Watchers {
     /// The last revision whose records have all been matched, and its last record. Only events up to here may
     /// be sent.
     complete: HistoryPosition,
-    /// Streams that have something to send.
+    /// Streams that have something to send. [`Watchers::poll_ready`] skips those that have been closed.
     ready: Vec<u32>,
     /// Streams that are waiting for the current revision to be matched completely.
-    parked: Vec<u32>,
+    parked: BTreeSet<u32>,
     /// Streams with a deferred progress request, each with the store's revision at the time of the request,
     /// in ascending order.
-    progress_requests: VecDeque<(Revision, u32)>,
+    progress_requests: BTreeSet<(Revision, u32)>,
     /// The time of each stream's next periodic progress notification.
     timers: BTreeSet<(Instant, u32)>,
     lag: LagTracker,
@@ -182,8 +183,8 @@ impl Watchers {
             matched: Seq(0),
             complete: HistoryPosition { seq: Seq(0), revision: Revision(0) },
             ready: Vec::new(),
-            parked: Vec::new(),
-            progress_requests: VecDeque::new(),
+            parked: BTreeSet::new(),
+            progress_requests: BTreeSet::new(),
             timers: BTreeSet::new(),
             lag: LagTracker::new(config.lag),
             oldest: None,
@@ -212,8 +213,6 @@ impl Watchers {
     /// Closes a stream, removes its watchers and discards its queued responses.
     pub fn close(&mut self, id: StreamId) {
         let slots: Vec<u32> = self.stream(id.0).watchers.values().copied().collect();
-        // Clear the list first, so that `remove` does not have to search it for each watcher.
-        self.stream(id.0).unsynced.clear();
         for slot in slots {
             self.remove(slot);
         }
@@ -222,9 +221,10 @@ impl Watchers {
             self.on_dequeued(item);
         }
         self.timers.remove(&(stream.progress_at, id.0));
-        self.ready.retain(|&slot| slot != id.0);
-        self.parked.retain(|&slot| slot != id.0);
-        self.progress_requests.retain(|&(_, slot)| slot != id.0);
+        self.parked.remove(&id.0);
+        if let Some((oldest, _)) = stream.requested_progress {
+            self.progress_requests.remove(&(oldest, id.0));
+        }
         self.free_streams.push(id.0);
     }
 
@@ -286,6 +286,9 @@ impl Watchers {
         });
         self.stream(id.0).watchers.insert(watch_id, slot);
         self.stream(id.0).key_bytes += key_bytes;
+        if create.start != 0 {
+            self.stream(id.0).starts.insert((start, slot));
+        }
         self.lower_oldest(if is_past { start } else { current.next() });
         if is_past {
             self.unsynced += 1;
@@ -448,9 +451,12 @@ impl Watchers {
     /// The caller must then call [`Watchers::poll`] for it until that returns [`Poll::Idle`]. The stream is
     /// returned again when it has new output.
     pub fn poll_ready(&mut self) -> Option<StreamId> {
-        let slot = self.ready.pop()?;
-        self.stream(slot).ready = false;
-        Some(StreamId(slot))
+        loop {
+            let slot = self.ready.pop()?;
+            if self.streams[slot as usize].as_mut().is_some_and(|stream| std::mem::take(&mut stream.ready)) {
+                return Some(StreamId(slot));
+            }
+        }
     }
 
     /// Returns whether more than [`CONTROL_MESSAGES_MAX`] responses without events are queued. The caller
@@ -488,7 +494,7 @@ impl Watchers {
     fn find_oldest(&self) -> Option<Revision> {
         let streams = self.streams.iter().flatten();
         let needed = streams.filter_map(|stream| {
-            let unsynced = stream.unsynced.iter().filter_map(|&slot| match &self.table.get(slot).state {
+            let unsynced = stream.unsynced.iter().filter_map(|slot| match &self.table.get(slot).state {
                 WatcherState::Unsynced(unsynced) => Some(unsynced.from),
                 WatcherState::Synced | WatcherState::Removed => None,
             });
@@ -540,7 +546,7 @@ impl Watchers {
     fn remove(&mut self, slot: u32) {
         let watcher = self.table.get_mut(slot);
         let (stream, id, membership) = (watcher.stream, watcher.id, watcher.membership);
-        let key_bytes = watcher.key_bytes as usize;
+        let (key_bytes, start) = (watcher.key_bytes as usize, watcher.start);
         let (old_state, queued) =
             (std::mem::replace(&mut watcher.state, WatcherState::Removed), watcher.queued);
         if let Some((moved, membership)) = self.index.remove(membership) {
@@ -548,11 +554,12 @@ impl Watchers {
         }
         self.stream(stream).watchers.remove(&id);
         self.stream(stream).key_bytes -= key_bytes;
+        self.stream(stream).starts.remove(&(start, slot));
         match old_state {
             WatcherState::Synced => self.synced -= 1,
             WatcherState::Unsynced(_) => {
                 self.unsynced -= 1;
-                self.stream(stream).unsynced.retain(|&other| other != slot);
+                self.stream(stream).unsynced.remove(slot);
             }
             WatcherState::Removed => unreachable!("watcher {id} was removed twice"),
         }

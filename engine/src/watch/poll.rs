@@ -151,8 +151,8 @@ impl Watchers {
     /// completely.
     fn park(&mut self, slot: u32) {
         let waits = !self.stream(slot).unsynced.is_empty() || self.stream(slot).front().is_some();
-        if waits && !self.parked.contains(&slot) {
-            self.parked.push(slot);
+        if waits {
+            self.parked.insert(slot);
         }
     }
 
@@ -249,7 +249,7 @@ impl Watchers {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<CatchUpStep, CacheMiss> {
-        let Some(&slot) = self.stream(stream).unsynced.front() else { return Ok(CatchUpStep::Blocked) };
+        let Some(slot) = self.stream(stream).unsynced.front() else { return Ok(CatchUpStep::Blocked) };
         if self.table.get(slot).queued > 0 {
             return Ok(CatchUpStep::Blocked);
         }
@@ -265,7 +265,7 @@ impl Watchers {
         let step = self.advance(slot, start, view, budget)?;
         if matches!(step, CatchUpStep::More) {
             // Rotate the list, so that a watcher that is far behind does not starve the others.
-            self.stream(stream).unsynced.rotate_left(1);
+            self.stream(stream).unsynced.rotate();
         }
         Ok(step)
     }
@@ -376,10 +376,7 @@ impl Watchers {
     fn mark_synced(&mut self, slot: u32, stream: u32) {
         self.table.get_mut(slot).state = WatcherState::Synced;
         (self.synced, self.unsynced) = (self.synced + 1, self.unsynced - 1);
-        // The watcher is at the front of the list, or at the back if `emit_pending` has just rotated it.
-        let list = &mut self.stream(stream).unsynced;
-        let last = if list.front() == Some(&slot) { list.pop_front() } else { list.pop_back() };
-        assert_eq!(last, Some(slot), "a watcher that has caught up must be at one end of the unsynced list");
+        self.stream(stream).unsynced.remove(slot);
     }
 
     /// Builds the response for the events that an unsynced watcher has collected, and moves the watcher to
@@ -399,7 +396,7 @@ impl Watchers {
         let found = unsynced.found.take().expect("the caller checked that there are events");
         let batch_from = std::mem::replace(&mut unsynced.from, from);
         unsynced.at = Some(next);
-        self.stream(stream).unsynced.rotate_left(1);
+        self.stream(stream).unsynced.rotate();
         // As in etcd, the header carries the current revision even if more responses with older events
         // follow.
         self.batch(slot, self.complete.revision, batch_from, (found.first, found.last), view)

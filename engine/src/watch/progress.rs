@@ -25,32 +25,37 @@ impl Watchers {
     pub fn request_progress(&mut self, id: StreamId, current: Revision) {
         if self.complete.revision >= current || seeded::is(Bug::ProgressBeforeEvents) {
             self.queue_stream_progress(id.0, current);
-        } else if self.stream(id.0).requested_progress.replace(current).is_none() {
-            self.progress_requests.push_back((current, id.0));
+        } else {
+            self.defer_progress(id.0, current);
         }
+    }
+
+    fn defer_progress(&mut self, slot: u32, current: Revision) {
+        let oldest = self.stream(slot).requested_progress.map_or(current, |(oldest, _)| oldest);
+        self.stream(slot).requested_progress = Some((oldest, current));
+        self.progress_requests.insert((oldest, slot));
     }
 
     /// Responds to the deferred progress requests whose revision has now been matched completely.
     pub(super) fn serve_progress_requests(&mut self) {
-        let complete = self.complete.revision;
-        while let Some((current, slot)) =
-            self.progress_requests.pop_front_if(|(current, _)| *current <= complete)
+        while let Some(&(current, slot)) = self.progress_requests.first()
+            && current <= self.complete.revision
         {
-            let newest = self.stream(slot).requested_progress.take();
-            if let Some(newest) = newest.filter(|newest| *newest > current) {
+            self.progress_requests.pop_first();
+            if let Some((_, newest)) = self.stream(slot).requested_progress.take()
+                && newest > current
+            {
                 // The client has repeated the request at a newer revision, which needs its own response.
-                self.stream(slot).requested_progress = Some(newest);
-                let position = self.progress_requests.partition_point(|(requested, _)| *requested <= newest);
-                self.progress_requests.insert(position, (newest, slot));
+                self.defer_progress(slot, newest);
             }
             self.queue_stream_progress(slot, current);
         }
     }
 
     fn queue_stream_progress(&mut self, slot: u32, current: Revision) {
-        let slots: Vec<u32> = self.stream(slot).watchers.values().copied().collect();
-        let is_due = slots.iter().all(|&slot| self.table.get(slot).can_report_progress(current));
-        if !slots.is_empty() && (is_due || seeded::is(Bug::ProgressBeforeEvents)) {
+        let stream = self.stream(slot);
+        let is_due = stream.can_report_progress(current) || seeded::is(Bug::ProgressBeforeEvents);
+        if !stream.watchers.is_empty() && is_due {
             self.stream(slot).push_progress(ALL_WATCHERS_ID, current);
             self.mark_ready(slot);
         }

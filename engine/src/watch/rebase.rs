@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::Watchers;
 use super::lag::{HistoryPosition, LagTracker};
+use super::round_robin::RoundRobin;
 use super::stream::QueueItem;
 use super::watcher::{UnsyncedWatcher, WatcherState};
 use crate::mvcc::CacheMiss;
@@ -40,7 +41,7 @@ impl Watchers {
     fn rebase_stream(&mut self, stream: u32, current: Revision, compacted: Revision) {
         let first_unsent = self.discard_queued_events(stream);
         self.stream(stream).sending = None;
-        self.stream(stream).unsynced.clear();
+        self.stream(stream).unsynced = RoundRobin::default();
         for (id, slot) in self.stream(stream).watchers.clone() {
             let watcher = self.table.get_mut(slot);
             let next = match &watcher.state {

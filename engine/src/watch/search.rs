@@ -104,19 +104,22 @@ fn next_of_key<'a, R: ReadPages>(
     if newest.seq < at {
         return Ok(SearchResult::End);
     }
-    let Some(mut found) = view.history.record(newest.seq)? else { return Ok(missing) };
-    loop {
-        budget.spend();
-        let mut older = [found.jump(), found.prev()].into_iter().flatten().filter(|older| *older >= at);
-        found = loop {
-            let Some(older) = older.next() else { return Ok(SearchResult::Found(found)) };
-            match view.history.record(older)? {
-                Some(record) => break record,
-                None if gaps == GapPolicy::Fail => return Ok(SearchResult::Gap),
-                None => {}
-            }
-        };
-    }
+    let history = view.history;
+    history.search_first_from(key, newest.seq, at, |start| {
+        let Some(mut found) = history.record(start)? else { return Ok(missing) };
+        loop {
+            budget.spend();
+            let mut older = [found.jump(), found.prev()].into_iter().flatten().filter(|older| *older >= at);
+            found = loop {
+                let Some(older) = older.next() else { return Ok(SearchResult::Found(found)) };
+                match history.record(older)? {
+                    Some(record) => break record,
+                    None if gaps == GapPolicy::Fail => return Ok(SearchResult::Gap),
+                    None => {}
+                }
+            };
+        }
+    })
 }
 
 /// Finds the first record in `at..=limit` whose key is in the range `keys`, by examining every record.

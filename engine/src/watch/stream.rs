@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
+use super::round_robin::RoundRobin;
 use super::{ALL_WATCHERS_ID, CreateError};
 use crate::types::{Revision, Seq};
 
@@ -44,13 +45,15 @@ pub struct Stream {
     /// Number of `Progress` items in the queue.
     progress: usize,
     /// The slots of the unsynced watchers, which are served round robin from the front.
-    pub unsynced: VecDeque<u32>,
+    pub unsynced: RoundRobin,
+    /// The start revisions and slots of the watchers that were created with a start revision.
+    pub starts: BTreeSet<(Revision, u32)>,
     /// The first revision of the response that is being sent. It must not be reclaimed.
     pub sending: Option<Revision>,
     /// Whether the stream is in the list of ready streams.
     pub ready: bool,
-    /// The revision of the latest progress request, while the stream is in the list of deferred requests.
-    pub requested_progress: Option<Revision>,
+    /// The revisions of the oldest and of the latest deferred progress request.
+    pub requested_progress: Option<(Revision, Revision)>,
     /// The time at which the next periodic progress notifications are due.
     pub progress_at: Instant,
     /// Whether the last poll tried the unsynced watchers before the queue.
@@ -68,7 +71,8 @@ impl Stream {
             base: 0,
             events: 0,
             progress: 0,
-            unsynced: VecDeque::new(),
+            unsynced: RoundRobin::default(),
+            starts: BTreeSet::new(),
             sending: None,
             ready: false,
             requested_progress: None,
@@ -85,6 +89,11 @@ impl Stream {
     pub fn alternate(&mut self) -> bool {
         self.unsynced_first = !self.unsynced_first && !self.unsynced.is_empty() && self.progress == 0;
         self.unsynced_first
+    }
+
+    /// Returns whether every watcher is synced and starts at or before `current`.
+    pub fn can_report_progress(&self, current: Revision) -> bool {
+        self.unsynced.is_empty() && self.starts.last().is_none_or(|(start, _)| *start <= current)
     }
 
     /// Returns whether a watch ID is in use.

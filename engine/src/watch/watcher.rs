@@ -158,6 +158,7 @@ impl WatcherTable {
 
     /// Returns the watcher in an occupied slot.
     pub fn get(&self, slot: u32) -> &Watcher {
+        crate::steps::count();
         self.slots[slot as usize].as_ref().expect("a referenced slot is occupied")
     }
 

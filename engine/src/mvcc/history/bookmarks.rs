@@ -20,14 +20,23 @@ use crate::types::Seq;
 /// saved one, which is far more than can happen while a search waits for one record.
 const GENERATION_LEN: usize = 16 * 1024;
 
-/// Identifies a search by the digest of its key, which may be long, and by the last record that it may see.
+/// The version of a key that a search looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct SearchId([u8; 32], Seq);
+pub enum Target {
+    /// The version that was current when this record was written.
+    CurrentAt(Seq),
+    /// The oldest version whose sequence number is at least this one.
+    FirstFrom(Seq),
+}
+
+/// Identifies a search by the digest of its key, which may be long, and by its target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SearchId([u8; 32], Target);
 
 impl SearchId {
-    /// Identifies the search for the version that `key` had when record `last` was written.
-    pub fn new(key: &[u8], last: Seq) -> SearchId {
-        SearchId(Sha256::digest(key).into(), last)
+    /// Identifies the search for the `target` version of `key`.
+    pub fn new(key: &[u8], target: Target) -> SearchId {
+        SearchId(Sha256::digest(key).into(), target)
     }
 }
 
@@ -61,7 +70,7 @@ mod tests {
     #[test]
     fn table_is_bounded_and_keeps_the_most_recent_generation() {
         let (bookmarks, len) = (Bookmarks::default(), GENERATION_LEN as u64);
-        let search = |n| SearchId([0; 32], Seq(n));
+        let search = |n| SearchId([0; 32], Target::CurrentAt(Seq(n)));
         (0..=2 * len).for_each(|n| bookmarks.save(search(n), Seq(n + 1)));
         assert!((0..len).all(|n| bookmarks.get(search(n)).is_none()));
         assert!((len..=2 * len).all(|n| bookmarks.get(search(n)) == Some(Seq(n + 1))));

@@ -373,3 +373,64 @@ fn identical_unsynced_watchers_share_one_search() {
     assert_eq!(batches.collect::<Vec<_>>(), [(Seq(1), Seq(100)); 50]);
     assert_eq!(watchers.counts().unsynced, 0);
 }
+
+/// The cache holds a single load here.
+#[test]
+fn search_for_the_next_event_of_a_key_finishes_when_the_chain_is_larger_than_the_cache() {
+    let mut world = World::with_chunks(0, 100, 0, 0, 64 << 10);
+    for _ in 0..100 {
+        world.run(&Write::Put(Put { key: b"k", value: &[7; 8 << 10], ..Put::default() })).unwrap();
+    }
+    let keys = Keys::new(KeyRange::new(b"k", b""));
+    for (at, gaps) in [(Seq(1), search::GapPolicy::Skip), (Seq(20), search::GapPolicy::Fail)] {
+        let mut loads = 0;
+        let found = loop {
+            let (view, budget) = (world.store.view(), &mut Budget(100));
+            let miss = match search::next(&view, &keys, Filter::default(), (at, Seq(100)), gaps, budget) {
+                Ok(search::SearchResult::Found(record)) => break record.seq(),
+                Ok(other) => panic!("{other:?}"),
+                Err(miss) => miss,
+            };
+            loads += 1;
+            assert!(loads <= 100, "the search from {at} makes no progress");
+            world.store.history_mut().evict_cold_records();
+            world.load(miss);
+        };
+        assert_eq!(found, at);
+        assert!(loads > 2, "the search from {at} needed only {loads} loads");
+    }
+}
+
+#[test]
+fn progress_and_cancel_requests_do_not_visit_the_other_watchers_of_the_stream() {
+    let mut world = World::in_memory();
+    world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
+    let (keys, options, view) = (KeyRange::new(b"k", b""), Options::default(), world.store.view());
+    let (mut watchers, id) = watching(&world, keys, 0, options);
+    // The first half is synced, and the last watcher starts in the future.
+    for (watch_id, start) in (1..).zip([0; 50].into_iter().chain([1; 50]).chain([9])) {
+        watchers.create(id, &CreateRequest { keys, start, id: watch_id, options }, &view);
+    }
+    let steps = crate::steps::measure(|| {
+        for watch_id in 51..=101 {
+            watchers.request_progress(id, view.revision);
+            watchers.cancel(id, watch_id, view.revision);
+        }
+        watchers.request_progress(id, view.revision);
+    });
+    assert_eq!(steps, 50);
+    let messages = drain_messages(&mut watchers, id, &world);
+    let progress = messages.iter().position(|message| matches!(message, Message::Progress { .. }));
+    assert_eq!(progress, Some(messages.len() - 1));
+}
+
+#[test]
+fn closed_stream_is_not_reported_as_ready_even_if_its_id_is_reused() {
+    let world = World::in_memory();
+    let (mut watchers, id) = watching(&world, KeyRange::new(b"k", b""), 0, Options::default());
+    watchers.request_progress(id, Revision(5));
+    watchers.close(id);
+    assert!(watchers.progress_requests.is_empty());
+    assert_eq!(watchers.open(origin(), 0), id);
+    assert_eq!(watchers.poll_ready(), None);
+}
