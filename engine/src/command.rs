@@ -451,6 +451,7 @@ impl<'a> Reader<'a> {
     }
 
     fn op(&mut self, depth: usize) -> Result<Op<'a>, Undecodable> {
+        crate::steps::count();
         Ok(match self.u8()? {
             UNSET => Op::Unset,
             PUT => {

@@ -16,6 +16,7 @@ use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{AlarmAction, KeyRange, Op, Put, RangeEnd, Txn, Write};
+use crate::steps;
 use crate::types::LeaseId;
 
 /// The result of a permission check. The outer error is a cache miss, and the inner error is a denial.
@@ -24,10 +25,14 @@ type AuthzResult = Result<Result<(), ApiError>, CacheMiss>;
 /// The resumable state of authorizing one write.
 ///
 /// A write needs a fixed sequence of checks, each of a key range or of the keys attached to a lease. Every
-/// slice traverses the write from its beginning and skips the checks that have already passed.
+/// slice descends to the compare or operation at which the last one stopped, and skips those of its checks
+/// that have already passed.
 #[derive(Debug, Default)]
 pub struct AuthorizeTask {
-    /// The number of checks that have passed.
+    /// For each transaction that has been entered, outermost first, the number of its compares and operations
+    /// that have passed.
+    positions: Vec<usize>,
+    /// The number of checks of the current compare or operation that have passed.
     passed: usize,
     /// The leases whose keys have passed. Many puts of a transaction may name the same lease.
     passed_leases: BTreeSet<LeaseId>,
@@ -86,7 +91,7 @@ impl<'a, 'v, R: ReadPages> Authorizer<'a, 'v, R> {
     /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
     /// client.
     pub fn check_txn(&self, txn: &Txn<'_>) -> AuthzResult {
-        self.run(|traversal| traversal.check_txn(txn))
+        self.run(|traversal| traversal.check_txn(txn, 0))
     }
 
     /// Checks that the principal has `access` to every key attached to lease `id`. This visits at most one
@@ -122,13 +127,13 @@ enum Stop {
     OutOfBudget,
 }
 
-/// One traversal of a request from its beginning.
+/// One slice of the traversal of a request.
 struct Traversal<'a, 'v, R> {
     auth: &'a Auth,
     view: &'a View<'v, R>,
     principal: Principal<'a>,
     task: &'a mut AuthorizeTask,
-    /// The number of checks that this traversal has reached.
+    /// The number of checks of the current compare or operation that this slice has reached.
     visited: usize,
     budget: &'a mut Budget,
 }
@@ -138,7 +143,7 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
         match write {
             Write::Put(put) => self.check_put(put),
             Write::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
-            Write::Txn(txn) => self.check_txn(txn),
+            Write::Txn(txn) => self.check_txn(txn, 0),
             Write::Alarm(alarm) if alarm.action == AlarmAction::Get => self.check_authenticated(),
             Write::Compact(_) | Write::Alarm(_) | Write::LeaseCheckpoint(_) => {
                 self.auth.check_admin(self.principal).map_err(Stop::Denied)
@@ -154,17 +159,32 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
         self.auth.check_authenticated(self.principal).map_err(Stop::Denied)
     }
 
-    fn check_txn(&mut self, txn: &Txn<'_>) -> Result<(), Stop> {
-        for compare in &txn.compare {
-            self.check_keys(Access::Read, compare.keys)?;
+    fn check_txn(&mut self, txn: &Txn<'_>, depth: usize) -> Result<(), Stop> {
+        if self.task.positions.len() == depth {
+            self.task.positions.push(0);
         }
-        txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
+        for position in self.task.positions[depth]..txn.compare.len() + txn.success.len() + txn.failure.len()
+        {
+            steps::count();
+            match position.checked_sub(txn.compare.len()) {
+                None => self.check_keys(Access::Read, txn.compare[position].keys)?,
+                Some(op) if op < txn.success.len() => self.check_op(&txn.success[op], depth)?,
+                Some(op) => self.check_op(&txn.failure[op - txn.success.len()], depth)?,
+            }
+            (self.task.positions[depth], self.task.passed, self.visited) = (position + 1, 0, 0);
+        }
+        self.task.positions.pop();
+        Ok(())
+    }
+
+    fn check_op(&mut self, op: &Op<'_>, depth: usize) -> Result<(), Stop> {
+        match op {
             Op::Unset => Ok(()),
             Op::Range(range) => self.check_keys(Access::Read, range.keys),
             Op::Put(put) => self.check_put(put),
             Op::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
-            Op::Txn(nested) => self.check_txn(nested),
-        })
+            Op::Txn(nested) => self.check_txn(nested, depth + 1),
+        }
     }
 
     fn check_put(&mut self, put: &Put<'_>) -> Result<(), Stop> {

@@ -10,6 +10,7 @@ use crate::error::ApiError;
 use crate::lease::record::{Lease, TTL_MAX};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
+use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
 use crate::pager::page::WritePages;
@@ -38,17 +39,24 @@ pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<A
     Ok(Ok(Response::LeaseGrant { revision: store.revision(), id, ttl }))
 }
 
-/// Stores the remaining TTLs of leases. After a cache miss it is safe to repeat from the beginning.
+/// Continues storing the remaining TTLs of leases. `completed` counts those that have been stored.
 pub fn checkpoint<W: WritePages>(
     store: &mut Store<W>,
-    checkpoints: Vec<LeaseCheckpoint>,
-) -> Result<ApplyResult, CacheMiss> {
-    for &LeaseCheckpoint { id, remaining } in &checkpoints {
+    budget: &mut Budget,
+    checkpoints: &[LeaseCheckpoint],
+    completed: &mut usize,
+) -> Result<Progress<ApplyResult>, CacheMiss> {
+    while let Some(&LeaseCheckpoint { id, remaining }) = checkpoints.get(*completed) {
+        if !budget.spend() {
+            return Ok(Progress::More);
+        }
         if let Some(lease) = store.building().lease(id)? {
             store.put_lease(id, Lease { remaining, ..lease })?;
         }
+        *completed += 1;
     }
-    Ok(Ok(Response::LeaseCheckpoint { revision: store.revision(), checkpoints }))
+    let (revision, checkpoints) = (store.revision(), checkpoints.to_vec());
+    Ok(Progress::Done(Ok(Response::LeaseCheckpoint { revision, checkpoints })))
 }
 
 /// The resumable state of a lease revocation. It deletes the lease's keys in ascending order, in one

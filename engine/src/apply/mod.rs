@@ -20,6 +20,7 @@
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 pub mod authorize;
+mod decoded;
 mod lease;
 pub mod op;
 pub mod quota;
@@ -40,6 +41,7 @@ use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
 use crate::response::{OpResponse, Response};
 use crate::types::{LeaseId, Revision};
 use authorize::AuthorizeTask;
+use decoded::{Decoded, OwnedCommand};
 use lease::RevokeTask;
 use op::OpTask;
 use txn::{BranchChoice, CheckTask, CompareTask};
@@ -53,8 +55,12 @@ pub struct ApplyTask {
     /// The encoded command.
     entry: Bytes,
     id: RequestId,
-    /// Whether the alarm and permission checks have passed. They run only once, because alarms and
-    /// permissions cannot change before this command completes.
+    /// Whether the first slice has run.
+    has_started: bool,
+    /// The decoded command, from the second slice on.
+    decoded: Option<OwnedCommand>,
+    /// Whether the permission checks have passed. Like the check of the alarms, they run only once, because
+    /// neither can change before this command completes.
     is_allowed: bool,
     authorization: AuthorizeTask,
     /// The transaction's compares that have been evaluated so far.
@@ -63,7 +69,7 @@ pub struct ApplyTask {
     choice: Option<BranchChoice>,
     /// The checks of the transaction's chosen operations.
     checks: CheckTask,
-    /// The number of the transaction's operations that are complete.
+    /// The number of the transaction's operations, or of the lease checkpoints, that are complete.
     completed_ops: usize,
     /// The operation in progress, if one has started.
     op_task: Option<OpTask>,
@@ -91,6 +97,8 @@ impl ApplyTask {
         Ok(ApplyTask {
             entry,
             id,
+            has_started: false,
+            decoded: None,
             is_allowed: false,
             authorization: AuthorizeTask::default(),
             compares,
@@ -153,7 +161,8 @@ impl ApplyTask {
         budget: &mut Budget,
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
         let before = *budget;
-        let progress = self.advance_command(store, budget)?;
+        let is_first = !std::mem::replace(&mut self.has_started, true);
+        let progress = if is_first { self.start(store, budget) } else { self.resume(store, budget) }?;
         self.has_added_data |=
             matches!(progress, Progress::Done(Ok(Response::Put(_) | Response::LeaseGrant { .. })));
         // Every command costs at least one unit, even if it is rejected or changes no key.
@@ -163,44 +172,64 @@ impl ApplyTask {
         Ok(progress)
     }
 
-    fn advance_command<W: WritePages>(
+    /// Runs the first slice. Almost all commands need no other, so the decoded command stays on the stack.
+    fn start<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
-        // The decoded command borrows from `entry` and cannot be stored next to it, so each slice decodes it
-        // again. Almost all commands finish in one slice.
         let entry = self.entry.clone();
-        let Command { principal, write, .. } =
-            command::decode(&entry).map_err(|Undecodable| self.decode_error())?;
+        let mut decoded = Decoded::new(&entry).map_err(|Undecodable| self.decode_error())?;
+        if let Some(error) = check_alarms(store, &decoded.command.write) {
+            return Ok(Progress::Done(Err(error)));
+        }
+        self.advance_command(store, budget, &mut decoded)
+    }
+
+    /// Runs a later slice.
+    fn resume<W: WritePages>(
+        &mut self,
+        store: &mut Store<W>,
+        budget: &mut Budget,
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
+        let mut owned = match self.decoded.take() {
+            Some(owned) => owned,
+            None => OwnedCommand::decode(self.entry.clone()).map_err(|Undecodable| self.decode_error())?,
+        };
+        let progress = owned.with_dependent_mut(|_, decoded| self.advance_command(store, budget, decoded));
+        self.decoded = Some(owned);
+        progress
+    }
+
+    fn advance_command<W: WritePages>(
+        &mut self,
+        store: &mut Store<W>,
+        budget: &mut Budget,
+        decoded: &mut Decoded<'_>,
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
+        let Command { principal, ref write, .. } = decoded.command;
         if !self.is_allowed {
-            if let Some(error) = check_alarms(store, &write) {
-                return Ok(Progress::Done(Err(error)));
-            }
-            match self.authorization.advance(store.auth(), &store.building(), principal, &write, budget)? {
+            match self.authorization.advance(store.auth(), &store.building(), principal, write, budget)? {
                 Progress::Done(Ok(())) => self.is_allowed = true,
                 Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
                 Progress::More => return Ok(Progress::More),
             }
         }
-        match write {
+        match *write {
             Write::Compact(compact) => Ok(Progress::Done(apply_compact(store, compact))),
             Write::Alarm(alarm) => apply_alarm(store, alarm).map(Progress::Done),
             Write::LeaseGrant(grant) => lease::grant(store, grant).map(Progress::Done),
             Write::LeaseRevoke(id) => self.advance_revoke(store, budget, id),
-            Write::LeaseCheckpoint(checkpoints) => {
-                budget.pay(u32::try_from(checkpoints.len()).unwrap_or(u32::MAX));
-                lease::checkpoint(store, checkpoints).map(Progress::Done)
+            Write::LeaseCheckpoint(ref checkpoints) => {
+                lease::checkpoint(store, budget, checkpoints, &mut self.completed_ops)
             }
-            Write::Auth(request) => {
-                // A change copies and compares all users and roles.
-                let rows = store.auth().users.len() + store.auth().roles.len();
-                budget.pay(u32::try_from(rows).unwrap_or(u32::MAX));
-                apply_auth(store, principal, &request).map(Progress::Done)
+            Write::Auth(ref request) => {
+                budget.pay(u32::try_from(store.auth().rows_visited_by(request)).unwrap_or(u32::MAX));
+                apply_auth(store, principal, request).map(Progress::Done)
             }
             Write::Put(put) => self.advance_single(store, budget, Op::Put(put)),
             Write::DeleteRange(delete) => self.advance_single(store, budget, Op::DeleteRange(delete)),
-            Write::Txn(txn) => self.advance_txn(store, budget, &txn),
+            Write::Txn(ref txn) => self.advance_txn(store, budget, txn, &mut decoded.chosen_ops),
         }
     }
 
@@ -258,11 +287,12 @@ impl ApplyTask {
     }
 
     /// Applies a transaction: evaluates the compares, checks the chosen operations, and then executes them.
-    fn advance_txn<W: WritePages>(
+    fn advance_txn<'a, W: WritePages>(
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,
-        txn: &Txn<'_>,
+        txn: &Txn<'a>,
+        chosen_ops: &mut Option<Vec<Op<'a>>>,
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
         if self.choice.is_none() {
             let view = store.building();
@@ -270,9 +300,10 @@ impl ApplyTask {
             let Progress::Done(choice) = progress else { return Ok(Progress::More) };
             self.choice = Some(choice);
         }
-        let ops = txn::chosen_ops(txn, self.choice.as_ref().expect("the branch was chosen above"));
+        let choice = self.choice.as_ref().expect("the branch was chosen above");
+        let ops = chosen_ops.get_or_insert_with(|| txn::chosen_ops(txn, choice));
         // Once all checks have passed, this call returns without reading the store, which may have changed.
-        match self.checks.advance(&store.building(), &ops, budget)? {
+        match self.checks.advance(&store.building(), ops, budget)? {
             Progress::Done(Ok(())) => {}
             Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
             Progress::More => return Ok(Progress::More),
@@ -369,7 +400,7 @@ fn apply_auth<W: WritePages>(
         Err(error) => return Ok(Err(error)),
     };
     if let Some(new_auth) = new_auth {
-        store.change_auth(new_auth)?;
+        store.change_auth(new_auth, request)?;
     }
     Ok(Ok(Response::Auth { revision: store.revision(), response, invalidated }))
 }

@@ -6,6 +6,9 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
+use std::collections::VecDeque;
+
+use super::decoded::{Decoded, OwnedCommand};
 use super::txn::{self, CheckTask, CompareTask};
 use crate::auth::Principal;
 use crate::command::{self, RequestId};
@@ -44,16 +47,27 @@ pub struct ReadTxn {
 
 #[derive(Debug)]
 enum Stage {
-    /// The compares are being evaluated. The transaction is kept as an encoded command, because the buffer
-    /// that the request borrowed from does not outlive the first call.
-    Comparing(Vec<u8>, CompareTask, CheckTask),
+    /// The compares are being evaluated, or the ranges of the chosen branch are being started. The transaction
+    /// is copied, because the buffer that the request borrowed from does not outlive the first call.
+    Preparing(OwnedCommand, Preparation),
     /// The ranges of the chosen branch are being read.
     Reading {
         succeeded: bool,
-        /// The ranges that remain to be read, in reverse order.
-        tasks: Vec<RangeTask>,
+        /// The ranges that remain to be read.
+        tasks: VecDeque<RangeTask>,
         responses: Vec<OpResponse>,
     },
+}
+
+/// The progress of the steps that precede reading.
+#[derive(Debug, Default)]
+struct Preparation {
+    compares: CompareTask,
+    /// Whether all compares held, once they have been evaluated.
+    succeeded: Option<bool>,
+    checks: CheckTask,
+    /// The ranges that have been started.
+    tasks: VecDeque<RangeTask>,
 }
 
 impl ReadTxn {
@@ -73,7 +87,8 @@ impl ReadTxn {
         let pinned = revisions.fold(start_state.revision, Revision::min);
         let mut command = Vec::new();
         command::encode(&mut command, RequestId(0), Principal::Anonymous, &Write::Txn(txn.clone()));
-        let stage = Stage::Comparing(command, CompareTask::default(), CheckTask::default());
+        let command = OwnedCommand::decode(command.into()).expect("the command was just encoded");
+        let stage = Stage::Preparing(command, Preparation::default());
         ReadTxn { start_state, pinned, stage }
     }
 
@@ -86,7 +101,9 @@ impl ReadTxn {
     /// Returns an estimate of the heap memory that the transaction holds, in bytes.
     pub fn held_bytes(&self) -> usize {
         match &self.stage {
-            Stage::Comparing(command, ..) => command.capacity(),
+            Stage::Preparing(command, Preparation { tasks, .. }) => {
+                command.borrow_owner().len() + tasks.iter().map(RangeTask::held_bytes).sum::<usize>()
+            }
             Stage::Reading { tasks, responses, .. } => {
                 let pending: usize = tasks.iter().map(RangeTask::held_bytes).sum();
                 pending + responses.iter().map(OpResponse::held_bytes).sum::<usize>()
@@ -106,8 +123,9 @@ impl ReadTxn {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<Progress<Result<TxnResponse, ApiError>>, CacheMiss> {
-        if let Stage::Comparing(command, compares, checks) = &mut self.stage {
-            match choose_branch(view, self.start_state, command, compares, checks, budget)? {
+        if let Stage::Preparing(command, preparation) = &mut self.stage {
+            let start_state = self.start_state;
+            match command.with_dependent_mut(|_, txn| preparation.advance(view, start_state, txn, budget))? {
                 Progress::Done(Ok(reading)) => self.stage = reading,
                 Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
                 Progress::More => return Ok(Progress::More),
@@ -116,47 +134,56 @@ impl ReadTxn {
         let Stage::Reading { succeeded, tasks, responses } = &mut self.stage else {
             unreachable!("the compares have been evaluated");
         };
-        while let Some(task) = tasks.last_mut() {
+        while let Some(task) = tasks.front_mut() {
             match task.advance(view, budget)? {
                 Progress::Done(response) => responses.push(OpResponse::Range(response)),
                 Progress::More => return Ok(Progress::More),
             }
-            tasks.pop();
+            tasks.pop_front();
         }
         let (revision, succeeded, ops) = (self.start_state.revision, *succeeded, std::mem::take(responses));
         Ok(Progress::Done(Ok(TxnResponse { revision, succeeded, ops })))
     }
 }
 
-/// Continues evaluating the compares. Once the branch is known, returns the stage that reads its ranges.
-fn choose_branch<R: ReadPages>(
-    view: &View<'_, R>,
-    start_state: StoreState,
-    command: &[u8],
-    compares: &mut CompareTask,
-    checks: &mut CheckTask,
-    budget: &mut Budget,
-) -> Result<Progress<Result<Stage, ApiError>>, CacheMiss> {
-    let Ok(Write::Txn(txn)) = command::decode(command).map(|command| command.write) else {
-        unreachable!("the command was encoded from a transaction");
-    };
-    let progress = compares.advance(view, view.at(start_state.revision)?, &txn, budget)?;
-    let Progress::Done(choice) = progress else { return Ok(Progress::More) };
-    // Check the requested revisions against the state at the start of the transaction as well.
-    let start_view = View { revision: start_state.revision, compacted: start_state.compacted, ..*view };
-    let ops = txn::chosen_ops(&txn, &choice);
-    match checks.advance(&start_view, &ops, budget)? {
-        Progress::Done(Ok(())) => {}
-        Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
-        Progress::More => return Ok(Progress::More),
-    }
-    let mut tasks = Vec::new();
-    for op in ops.into_iter().rev() {
-        let Op::Range(range) = op else { unreachable!("{op:?} in a read-only transaction") };
-        match RangeTask::with_state(view, start_state, range)? {
-            Ok(task) => tasks.push(task),
-            Err(error) => return Ok(Progress::Done(Err(error))),
+impl Preparation {
+    /// Continues evaluating the compares and starting the chosen ranges, each of which costs one unit. Then
+    /// returns the stage that reads the ranges.
+    fn advance<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        start_state: StoreState,
+        decoded: &mut Decoded<'_>,
+        budget: &mut Budget,
+    ) -> Result<Progress<Result<Stage, ApiError>>, CacheMiss> {
+        let Write::Txn(txn) = &decoded.command.write else {
+            unreachable!("the command was encoded from a transaction");
+        };
+        if self.succeeded.is_none() {
+            let progress = self.compares.advance(view, view.at(start_state.revision)?, txn, budget)?;
+            let Progress::Done(choice) = progress else { return Ok(Progress::More) };
+            (self.succeeded, decoded.chosen_ops) =
+                (Some(choice.succeeded), Some(txn::chosen_ops(txn, &choice)));
         }
+        let (succeeded, ops) = self.succeeded.zip(decoded.chosen_ops.as_ref()).expect("the branch is chosen");
+        // Check the requested revisions against the state at the start of the transaction as well.
+        let start_view = View { revision: start_state.revision, compacted: start_state.compacted, ..*view };
+        match self.checks.advance(&start_view, ops, budget)? {
+            Progress::Done(Ok(())) => {}
+            Progress::Done(Err(error)) => return Ok(Progress::Done(Err(error))),
+            Progress::More => return Ok(Progress::More),
+        }
+        while let Some(op) = ops.get(self.tasks.len()) {
+            let Op::Range(range) = op else { unreachable!("{op:?} in a read-only transaction") };
+            if !budget.spend() {
+                return Ok(Progress::More);
+            }
+            match RangeTask::with_state(view, start_state, range)? {
+                Ok(task) => self.tasks.push_back(task),
+                Err(error) => return Ok(Progress::Done(Err(error))),
+            }
+        }
+        let tasks = std::mem::take(&mut self.tasks);
+        Ok(Progress::Done(Ok(Stage::Reading { succeeded, tasks, responses: Vec::new() })))
     }
-    Ok(Progress::Done(Ok(Stage::Reading { succeeded: choice.succeeded, tasks, responses: Vec::new() })))
 }

@@ -13,6 +13,7 @@ use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Compare, CompareResult, CompareTarget, Filter, Op, Put, RangeEnd, Txn};
 use crate::response::{OpResponse, TxnResponse};
+use crate::steps;
 use crate::types::{LeaseId, Revision};
 use crate::validate::overlap::DeleteSet;
 
@@ -36,10 +37,19 @@ impl BranchChoice {
 /// The state before the transaction does not change between calls, so earlier results remain valid.
 #[derive(Debug, Default)]
 pub struct CompareTask {
-    /// The results so far, in evaluation order.
-    results: Vec<bool>,
+    /// The transactions that have been entered but not finished, outermost first.
+    levels: Vec<Level>,
     /// The compare over a key range that is in progress, if any.
     range: Option<RangeCompare>,
+}
+
+/// The progress within one transaction on the path.
+#[derive(Debug)]
+struct Level {
+    /// The outcome of the compares and nested transactions that are finished.
+    choice: BranchChoice,
+    next_compare: usize,
+    next_op: usize,
 }
 
 /// The state of a compare over a key range.
@@ -67,58 +77,59 @@ impl CompareTask {
         txn: &Txn<'_>,
         budget: &mut Budget,
     ) -> Result<Progress<BranchChoice>, CacheMiss> {
-        PathTraversal { view, at, compares: self, compare_index: 0, budget }.choose(txn)
+        PathTraversal { view, at, compares: self, budget }.choose(txn, 0)
     }
 }
 
-/// One traversal of a transaction from its root, which reuses the results of earlier traversals.
+/// One slice of the traversal of a transaction. It descends to the position at which the last one stopped.
 struct PathTraversal<'d, 'v, R> {
     view: &'d View<'v, R>,
     at: ReadPoint,
     compares: &'d mut CompareTask,
-    /// The number of compares that this traversal has visited.
-    compare_index: usize,
     budget: &'d mut Budget,
 }
 
 impl<R: ReadPages> PathTraversal<'_, '_, R> {
-    fn choose(&mut self, txn: &Txn<'_>) -> Result<Progress<BranchChoice>, CacheMiss> {
-        let mut choice = BranchChoice { succeeded: true, nested: Vec::new() };
-        for compare in &txn.compare {
-            let Progress::Done(holds) = self.evaluate_next(compare)? else { return Ok(Progress::More) };
-            if !holds {
-                choice.succeeded = false;
-                break;
-            }
+    fn choose(&mut self, txn: &Txn<'_>, depth: usize) -> Result<Progress<BranchChoice>, CacheMiss> {
+        if self.compares.levels.len() == depth {
+            let choice = BranchChoice { succeeded: true, nested: Vec::new() };
+            self.compares.levels.push(Level { choice, next_compare: 0, next_op: 0 });
         }
-        for op in choice.branch(txn) {
+        while self.level(depth).choice.succeeded
+            && let Some(compare) = txn.compare.get(self.level(depth).next_compare)
+        {
+            steps::count();
+            let Progress::Done(holds) = self.evaluate(compare)? else { return Ok(Progress::More) };
+            self.level(depth).choice.succeeded = holds;
+            self.level(depth).next_compare += 1;
+        }
+        let branch = self.level(depth).choice.branch(txn);
+        while let Some(op) = branch.get(self.level(depth).next_op) {
+            steps::count();
             if let Op::Txn(nested) = op {
-                let Progress::Done(nested) = self.choose(nested)? else { return Ok(Progress::More) };
-                choice.nested.push(nested);
+                let Progress::Done(nested) = self.choose(nested, depth + 1)? else {
+                    return Ok(Progress::More);
+                };
+                self.level(depth).choice.nested.push(nested);
             }
+            self.level(depth).next_op += 1;
         }
-        Ok(Progress::Done(choice))
+        Ok(Progress::Done(self.compares.levels.pop().expect("the level was entered above").choice))
     }
 
-    /// Evaluates the next compare on the path, or returns its stored result.
-    fn evaluate_next(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, CacheMiss> {
-        let compare_index = self.compare_index;
-        self.compare_index += 1;
-        if let Some(&known) = self.compares.results.get(compare_index) {
-            return Ok(Progress::Done(known));
-        }
-        let progress = match compare.keys.end {
+    fn level(&mut self, depth: usize) -> &mut Level {
+        &mut self.compares.levels[depth]
+    }
+
+    fn evaluate(&mut self, compare: &Compare<'_>) -> Result<Progress<bool>, CacheMiss> {
+        Ok(match compare.keys.end {
             RangeEnd::Single if !self.budget.spend() => Progress::More,
             RangeEnd::Single => {
                 let found = self.view.get_at(compare.keys.key, self.at)?;
                 Progress::Done(evaluate_key(self.view, compare, found, self.budget)?)
             }
             _ => self.evaluate_range(compare)?,
-        };
-        if let Progress::Done(holds) = progress {
-            self.compares.results.push(holds);
-        }
-        Ok(progress)
+        })
     }
 
     /// Evaluates whether all keys in the compare's range satisfy it.
@@ -199,7 +210,7 @@ impl CheckTask {
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
-        ops: &[&Op<'_>],
+        ops: &[Op<'_>],
         budget: &mut Budget,
     ) -> Result<Progress<Result<(), ApiError>>, CacheMiss> {
         let put_of_deleted_key =
@@ -222,7 +233,7 @@ impl CheckTask {
 
 /// Returns the position of the first put that keeps part of a version which an earlier operation deletes.
 /// This takes O(n log n) time for n operations, and does not read the store.
-fn first_put_of_deleted_key(ops: &[&Op<'_>]) -> Option<usize> {
+fn first_put_of_deleted_key(ops: &[Op<'_>]) -> Option<usize> {
     let last = ops.iter().rposition(|op| matches!(op, Op::Put(put) if keeps_value_or_lease(put)))?;
     let mut deleted = DeleteSet::default();
     // The lowest first key of the deletes that have no end.
@@ -318,17 +329,23 @@ fn check_lease<R: ReadPages>(view: &View<'_, R>, put: &Put<'_>) -> Result<Result
 /// # Panics
 ///
 /// Panics if `choice` was not computed for `txn`.
-pub fn chosen_ops<'t, 'a>(txn: &'t Txn<'a>, choice: &BranchChoice) -> Vec<&'t Op<'a>> {
-    let (mut ops, mut nested) = (Vec::new(), choice.nested.iter());
+pub fn chosen_ops<'a>(txn: &Txn<'a>, choice: &BranchChoice) -> Vec<Op<'a>> {
+    let mut ops = Vec::with_capacity(choice.branch(txn).len());
+    push_chosen_ops(txn, choice, &mut ops);
+    ops
+}
+
+fn push_chosen_ops<'a>(txn: &Txn<'a>, choice: &BranchChoice, ops: &mut Vec<Op<'a>>) {
+    let mut nested = choice.nested.iter();
     for op in choice.branch(txn) {
+        steps::count();
         match op {
             Op::Txn(txn) => {
-                ops.extend(chosen_ops(txn, nested.next().expect("missing choice for a nested txn")))
+                push_chosen_ops(txn, nested.next().expect("missing choice for a nested txn"), ops)
             }
-            op => ops.push(op),
+            op => ops.push(op.clone()),
         }
     }
-    ops
 }
 
 /// Builds the nested response of `txn` from the flat list of responses to its [`chosen_ops`].

@@ -3,7 +3,7 @@
 //! The checks, their order and their errors follow etcd's `server/auth/store.go`.
 
 use super::permission::{Access, Permission};
-use super::{Auth, AuthRequest, Principal, ROOT, Role, User};
+use super::{Auth, AuthRequest, GrantCache, Principal, ROOT, Role, User};
 use crate::error::ApiError;
 
 /// The response to an [`AuthRequest`].
@@ -82,11 +82,24 @@ impl Auth {
         }
         let mut after = self.clone();
         let invalidated = after.apply_change(request)?;
-        if after.rows().iter().any(|(_, value)| value.len() > ROW_BYTES_MAX) {
+        if (after.enabled, after.revision) == (self.enabled, self.revision) {
+            return Ok((AuthResponse::Done, None, invalidated));
+        }
+        let rows = self.changed_rows(&after, request);
+        if rows.iter().filter_map(|(_, value)| value.as_ref()).any(|value| value.len() > ROW_BYTES_MAX) {
             return Err(ApiError::RequestTooLarge);
         }
-        let after = (after != *self).then_some(after);
-        Ok((AuthResponse::Done, after, invalidated))
+        Ok((AuthResponse::Done, Some(after), invalidated))
+    }
+
+    /// Returns the number of users or roles that `request` visits besides those that it names.
+    pub fn rows_visited_by(&self, request: &AuthRequest<'_>) -> usize {
+        use AuthRequest::*;
+        match request {
+            UserList | RoleDelete(_) | RoleGrant(..) | RoleRevoke(..) => self.users.size(),
+            RoleList => self.roles.size(),
+            _ => 0,
+        }
     }
 
     /// Returns the hash against which the password of user `name` must be verified.
@@ -115,7 +128,6 @@ impl Auth {
     /// Applies a modifying request to `self` and updates the auth revision.
     fn apply_change(&mut self, request: &AuthRequest<'_>) -> Result<InvalidatedTokens, ApiError> {
         use AuthRequest::*;
-        let before = (self.users.clone(), self.roles.clone());
         let mut invalidated = InvalidatedTokens::None;
         match *request {
             Enable => {
@@ -136,17 +148,16 @@ impl Auth {
             UserAdd(name, ..) if self.users.contains_key(name) => return Err(ApiError::UserExists),
             UserAdd(name, password, no_password) => {
                 let password = if no_password { Vec::new() } else { password.to_vec() };
-                self.users.insert(name.to_owned(), User { password, no_password, roles: Vec::new() });
+                self.users.insert_mut(name.to_owned(), User { password, no_password, ..User::default() });
             }
             UserDelete(name) => {
                 self.protect_root(name == ROOT)?;
-                self.users.remove(name).ok_or(ApiError::UserNotFound)?;
+                self.users.remove_mut(name).then_some(()).ok_or(ApiError::UserNotFound)?;
                 invalidated = InvalidatedTokens::User(name.to_owned());
             }
             UserChangePassword(name, password) => {
                 self.user_mut(name)?.password = password.to_vec();
-                self.revision += 1;
-                return Ok(InvalidatedTokens::User(name.to_owned()));
+                invalidated = InvalidatedTokens::User(name.to_owned());
             }
             UserGrantRole(name, role) => {
                 let role_exists = role == ROOT || self.roles.contains_key(role);
@@ -154,8 +165,9 @@ impl Auth {
                 if !role_exists {
                     return Err(ApiError::RoleNotFound);
                 }
-                if let Err(position) = user.roles.binary_search_by(|held| held.as_slice().cmp(role)) {
-                    user.roles.insert(position, role.to_owned());
+                match user.roles.binary_search_by(|held| held.as_slice().cmp(role)) {
+                    Ok(_) => return Ok(invalidated),
+                    Err(position) => user.roles.insert(position, role.to_owned()),
                 }
             }
             UserRevokeRole(name, role) => {
@@ -166,21 +178,19 @@ impl Auth {
             }
             RoleAdd([]) => return Err(ApiError::RoleEmpty),
             RoleAdd(name) if self.roles.contains_key(name) => return Err(ApiError::RoleExists),
-            RoleAdd(name) => drop(self.roles.insert(name.to_owned(), Role::default())),
+            RoleAdd(name) => self.roles.insert_mut(name.to_owned(), Role::default()),
             RoleDelete(name) => {
                 self.protect_root(name == ROOT)?;
-                self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
-                self.users.values_mut().for_each(|user| user.roles.retain(|held| held != name));
+                self.roles.remove_mut(name).then_some(()).ok_or(ApiError::RoleNotFound)?;
+                self.update_holders(name, |user| user.roles.retain(|held| held != name));
             }
             RoleGrant(_, None) => return Err(ApiError::PermissionNotGiven),
             RoleGrant(name, Some(ref granted)) => {
                 if !granted.is_valid() {
                     return Err(ApiError::InvalidAuthManagement);
                 }
-                self.role_mut(name)?.grant(granted);
                 // The auth revision increases even if the role already had this permission.
-                self.revision += 1;
-                return Ok(invalidated);
+                self.role_mut(name)?.grant(granted);
             }
             RoleRevoke(name, key, range_end) => {
                 let permissions = &mut self.role_mut(name)?.permissions;
@@ -194,7 +204,7 @@ impl Auth {
                 unreachable!("{request:?} is a read-only request")
             }
         }
-        self.revision += u64::from(before != (self.users.clone(), self.roles.clone()));
+        self.revision += 1;
         Ok(invalidated)
     }
 
@@ -204,11 +214,23 @@ impl Auth {
         if self.enabled && is_root { Err(ApiError::InvalidAuthManagement) } else { Ok(()) }
     }
 
+    /// Returns a user for modification, and discards its cached permissions.
     fn user_mut(&mut self, name: &[u8]) -> Result<&mut User, ApiError> {
-        self.users.get_mut(name).ok_or(ApiError::UserNotFound)
+        let user = self.users.get_mut(name).ok_or(ApiError::UserNotFound)?;
+        user.grants = GrantCache::default();
+        Ok(user)
     }
 
+    /// Calls `update` for each user that has `role`, and discards the cached permissions of those users.
+    fn update_holders(&mut self, role: &[u8], update: impl Fn(&mut User)) {
+        for name in self.clone().holders_of(role) {
+            update(self.user_mut(name).expect("the user was just listed"));
+        }
+    }
+
+    /// Returns a role for modification, and discards the cached permissions of its users.
     fn role_mut(&mut self, name: &[u8]) -> Result<&mut Role, ApiError> {
+        self.update_holders(name, |_| ());
         self.roles.get_mut(name).ok_or(ApiError::RoleNotFound)
     }
 }

@@ -19,11 +19,13 @@ pub mod record;
 pub mod request;
 pub mod tokens;
 
-use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use rpds::RedBlackTreeMapSync;
 
 use crate::error::ApiError;
 use crate::request::{KeyRange, RangeEnd};
-use permission::{Access, Permission};
+use permission::{Access, GrantedRanges, Permission};
 
 pub use change::{AuthResponse, InvalidatedTokens};
 pub use request::AuthRequest;
@@ -40,7 +42,32 @@ pub struct User {
     pub no_password: bool,
     /// The names of the user's roles, sorted.
     pub roles: Vec<Vec<u8>>,
+    pub(crate) grants: GrantCache,
 }
+
+/// The keys that the roles of a user allow it to read and to write. Each is computed by the first permission
+/// check that needs it.
+///
+/// The cache is not part of the state: a clone is empty, and all caches are equal.
+#[derive(Debug, Default)]
+pub(crate) struct GrantCache {
+    read: OnceLock<GrantedRanges>,
+    write: OnceLock<GrantedRanges>,
+}
+
+impl Clone for GrantCache {
+    fn clone(&self) -> GrantCache {
+        GrantCache::default()
+    }
+}
+
+impl PartialEq for GrantCache {
+    fn eq(&self, _: &GrantCache) -> bool {
+        true
+    }
+}
+
+impl Eq for GrantCache {}
 
 /// A set of permissions that can be granted to users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,6 +88,8 @@ pub enum Principal<'a> {
 }
 
 /// The complete authentication state: all users and roles.
+///
+/// The maps are persistent, so a clone takes constant time and shares all users and roles that do not change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Auth {
     /// Whether authentication is enabled.
@@ -69,15 +98,20 @@ pub struct Auth {
     /// authentication is disabled.
     pub revision: u64,
     /// The users, by name.
-    pub users: BTreeMap<Vec<u8>, User>,
+    pub users: RedBlackTreeMapSync<Vec<u8>, User>,
     /// The roles, by name.
-    pub roles: BTreeMap<Vec<u8>, Role>,
+    pub roles: RedBlackTreeMapSync<Vec<u8>, Role>,
 }
 
 impl Default for Auth {
     /// Returns the state of a store in which authentication has never been configured.
     fn default() -> Auth {
-        Auth { enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
+        Auth {
+            enabled: false,
+            revision: 1,
+            users: RedBlackTreeMapSync::new_sync(),
+            roles: RedBlackTreeMapSync::new_sync(),
+        }
     }
 }
 
@@ -129,6 +163,7 @@ impl Auth {
     }
 
     /// Checks that `principal` has `access` to all of `keys`. The permissions of a user's roles are combined.
+    /// `access` must be `Read` or `Write`. A check takes O(log n) time for n permissions.
     ///
     /// # Errors
     ///
@@ -152,31 +187,39 @@ impl Auth {
         if user.has_role(ROOT) {
             return Ok(());
         }
-        match permission::ranges_cover(self.granted_ranges(user, access), keys) {
+        match self.granted_ranges(user, access).covers(keys) {
             true => Ok(()),
             false => Err(ApiError::PermissionDenied),
         }
     }
 
-    /// Returns the end of the furthest-reaching range that contains `key` and on which a role of `principal`
-    /// grants `access`. Returns [`RangeEnd::Single`] if no permission extends past `key`.
+    /// Returns the end of the keys from `key` on to which the roles of `principal` grant `access` without a gap.
+    /// Returns [`RangeEnd::Single`] if `key` itself is not granted.
     pub fn granted_end(&self, principal: Principal<'_>, access: Access, key: &[u8]) -> RangeEnd<'_> {
         let Principal::User(name, _) = principal else { return RangeEnd::Single };
         let Some(user) = self.users.get(name.as_bytes()) else { return RangeEnd::Single };
-        let ends = self.granted_ranges(user, access).filter(|keys| keys.contains(key)).map(|keys| keys.end);
-        let furthest = ends.max_by_key(|end| match *end {
-            RangeEnd::Single => (false, None),
-            RangeEnd::Before(bound) => (false, Some(bound)),
-            RangeEnd::Unbounded => (true, None),
-        });
-        furthest.unwrap_or(RangeEnd::Single)
+        self.granted_ranges(user, access).end_from(key).unwrap_or(RangeEnd::Single)
     }
 
-    /// Iterates over the key ranges on which the roles of `user` grant `access`.
-    fn granted_ranges<'a>(&'a self, user: &'a User, access: Access) -> impl Iterator<Item = KeyRange<'a>> {
-        let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        let permissions = roles.flat_map(|role| &role.permissions);
-        permissions.filter(move |granted| granted.access.covers(access)).map(Permission::keys)
+    /// Returns the key ranges on which the roles of `user` grant `access`.
+    fn granted_ranges<'a>(&self, user: &'a User, access: Access) -> &'a GrantedRanges {
+        let cache = match access {
+            Access::Read => &user.grants.read,
+            Access::Write => &user.grants.write,
+            Access::ReadWrite => unreachable!("reading and writing are checked separately"),
+        };
+        cache.get_or_init(|| {
+            let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
+            let permissions = roles.flat_map(|role| &role.permissions);
+            GrantedRanges::new(
+                permissions.filter(|granted| granted.access.covers(access)).map(Permission::keys),
+            )
+        })
+    }
+
+    /// Iterates over the names of the users that have `role`. This visits every user.
+    fn holders_of(&self, role: &[u8]) -> impl Iterator<Item = &Vec<u8>> {
+        self.users.iter().filter(move |(_, user)| user.has_role(role)).map(|(name, _)| name)
     }
 
     /// Returns whether `principal` has all permissions, so that per-key checks can be skipped. This is true

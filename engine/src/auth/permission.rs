@@ -3,6 +3,7 @@
 //! Granted ranges that overlap or are adjacent count as one range, as in etcd's `range_perm_cache.go`.
 
 use crate::request::{KeyRange, RangeEnd};
+use crate::steps;
 
 /// A kind of access to keys. The discriminants are those of `authpb.Permission.Type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,28 +52,80 @@ impl Permission {
     }
 }
 
-/// Returns whether the union of the `granted` ranges contains every key in `requested`.
-pub fn ranges_cover<'a>(mut granted: impl Iterator<Item = KeyRange<'a>>, requested: KeyRange<'_>) -> bool {
-    if requested.end == RangeEnd::Single {
-        // Avoid allocating and sorting here: this runs for every put and get.
-        return granted.any(|keys| keys.contains(requested.key));
-    }
-    let mut granted: Vec<(&[u8], ExclusiveEnd)> =
-        granted.map(|keys| (keys.key, ExclusiveEnd::of(keys))).collect();
-    granted.sort();
-    let (mut next, end) = (ExclusiveEnd::Before(requested.key.to_vec()), ExclusiveEnd::of(requested));
-    if next >= end {
-        // The requested range is empty or inverted. As in etcd, it is denied unless a granted range spans it.
-        return granted.iter().any(|(from, to)| ExclusiveEnd::Before(from.to_vec()) < end && *to > next);
-    }
-    // Extend the covered prefix of the requested range until it is complete or there is a gap.
-    for (from, to) in granted {
-        if next >= end || ExclusiveEnd::Before(from.to_vec()) > next {
-            break;
+/// A union of granted key ranges that is searched in O(log n) time.
+#[derive(Debug)]
+pub struct GrantedRanges {
+    /// The ranges, sorted by their first keys.
+    ranges: Vec<GrantedRange>,
+}
+
+#[derive(Debug)]
+struct GrantedRange {
+    first: Vec<u8>,
+    end: ExclusiveEnd,
+    /// The position of the range with the greatest end among this one and those before it.
+    furthest: usize,
+    /// The position of the range with the greatest end among those that are joined to this one without a gap.
+    merged: usize,
+}
+
+impl GrantedRanges {
+    /// Builds the union of `granted` in O(n log n) time.
+    pub fn new<'a>(granted: impl Iterator<Item = KeyRange<'a>>) -> GrantedRanges {
+        let range = |keys: KeyRange<'_>| {
+            steps::count();
+            GrantedRange { first: keys.key.to_vec(), end: ExclusiveEnd::of(keys), furthest: 0, merged: 0 }
+        };
+        let mut ranges: Vec<_> = granted.map(range).collect();
+        ranges.sort_unstable_by(|a, b| a.first.cmp(&b.first));
+        for at in 1..ranges.len() {
+            let before = ranges[at - 1].furthest;
+            ranges[at].furthest = if ranges[at].end > ranges[before].end { at } else { before };
         }
-        next = next.max(to);
+        for at in (0..ranges.len()).rev() {
+            let furthest = ranges[at].furthest;
+            let joined = ranges.get(at + 1).filter(|next| ranges[furthest].end.reaches(&next.first));
+            ranges[at].merged = joined.map_or(furthest, |next| next.merged);
+        }
+        GrantedRanges { ranges }
     }
-    next >= end
+
+    /// Returns whether the union contains every key in `requested`.
+    pub fn covers(&self, requested: KeyRange<'_>) -> bool {
+        match requested.end {
+            RangeEnd::Single => self.merged_end(requested.key).is_some(),
+            RangeEnd::Unbounded => self.merged_end(requested.key) == Some(&ExclusiveEnd::Unbounded),
+            RangeEnd::Before(bound) if requested.key < bound => {
+                self.merged_end(requested.key).is_some_and(|end| end.reaches(bound))
+            }
+            // The range is empty or inverted. As in etcd, it is denied unless one granted range spans it.
+            RangeEnd::Before(bound) => self
+                .last_starting(|first| first < bound)
+                .is_some_and(|range| self.ranges[range.furthest].end.is_after(requested.key)),
+        }
+    }
+
+    /// Returns the end of the granted keys that follow `key` without a gap, or `None` if `key` is not granted.
+    pub fn end_from(&self, key: &[u8]) -> Option<RangeEnd<'_>> {
+        self.merged_end(key).map(|end| match end {
+            ExclusiveEnd::Before(bound) => RangeEnd::Before(bound),
+            ExclusiveEnd::Unbounded => RangeEnd::Unbounded,
+        })
+    }
+
+    fn merged_end(&self, key: &[u8]) -> Option<&ExclusiveEnd> {
+        let range = self.last_starting(|first| first <= key)?;
+        Some(&self.ranges[range.merged].end).filter(|end| end.is_after(key))
+    }
+
+    /// Returns the last range whose first key satisfies `is_early`, which must hold for a prefix of them.
+    fn last_starting(&self, is_early: impl Fn(&[u8]) -> bool) -> Option<&GrantedRange> {
+        let count = self.ranges.partition_point(|range| {
+            steps::count();
+            is_early(&range.first)
+        });
+        self.ranges[..count].last()
+    }
 }
 
 /// The exclusive end of a range, ordered so that an unbounded end is greater than any key.
@@ -83,6 +136,14 @@ enum ExclusiveEnd {
 }
 
 impl ExclusiveEnd {
+    fn is_after(&self, key: &[u8]) -> bool {
+        !matches!(self, ExclusiveEnd::Before(bound) if &bound[..] <= key)
+    }
+
+    fn reaches(&self, key: &[u8]) -> bool {
+        !matches!(self, ExclusiveEnd::Before(bound) if &bound[..] < key)
+    }
+
     fn of(keys: KeyRange<'_>) -> ExclusiveEnd {
         match keys.end {
             RangeEnd::Single => ExclusiveEnd::Before([keys.key, &[0]].concat()),

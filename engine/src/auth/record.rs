@@ -10,7 +10,7 @@
 //! ```
 
 use super::permission::{Access, Permission};
-use super::{Auth, Role, User};
+use super::{Auth, AuthRequest, Role, User};
 use crate::mvcc::wire::{put_bytes_field, put_int_field, put_varint, read_varint};
 
 /// The key of the row that holds the enabled flag and the auth revision.
@@ -43,8 +43,8 @@ impl Auth {
         for row in rows {
             match row {
                 AuthRow::State(enabled, revision) => (auth.enabled, auth.revision) = (enabled, revision),
-                AuthRow::User(name, user) => drop(auth.users.insert(name, user)),
-                AuthRow::Role(name, role) => drop(auth.roles.insert(name, role)),
+                AuthRow::User(name, user) => auth.users.insert_mut(name, user),
+                AuthRow::Role(name, role) => auth.roles.insert_mut(name, role),
             }
         }
         auth
@@ -54,14 +54,43 @@ impl Auth {
     pub fn rows(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         if *self != Auth::default() {
-            let state = [&[u8::from(self.enabled)][..], &self.revision.to_be_bytes()].concat();
-            rows.push((vec![STATE], state));
+            rows.push((vec![STATE], self.encode_state()));
         }
-        let key = |table, name: &[u8]| [&[table], name].concat();
-        rows.extend(self.users.iter().map(|(name, user)| (key(USER, name), encode_user(name, user))));
-        rows.extend(self.roles.iter().map(|(name, role)| (key(ROLE, name), encode_role(name, role))));
+        rows.extend(self.users.iter().map(|(name, user)| (row_key(USER, name), encode_user(name, user))));
+        rows.extend(self.roles.iter().map(|(name, role)| (row_key(ROLE, name), encode_role(name, role))));
         rows
     }
+
+    /// Returns the keys of the rows that `request` changed when it turned `self` into `after`, each with its
+    /// new value, or with `None` if the row was deleted.
+    pub fn changed_rows(&self, after: &Auth, request: &AuthRequest<'_>) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+        use AuthRequest::*;
+        let user =
+            |name: &[u8]| (row_key(USER, name), after.users.get(name).map(|user| encode_user(name, user)));
+        let role =
+            |name: &[u8]| (row_key(ROLE, name), after.roles.get(name).map(|role| encode_role(name, role)));
+        let mut rows = vec![(vec![STATE], Some(after.encode_state()))];
+        match *request {
+            UserAdd(name, ..)
+            | UserDelete(name)
+            | UserChangePassword(name, _)
+            | UserGrantRole(name, _)
+            | UserRevokeRole(name, _) => rows.push(user(name)),
+            RoleAdd(name) | RoleGrant(name, _) | RoleRevoke(name, ..) => rows.push(role(name)),
+            RoleDelete(name) => rows.extend(self.holders_of(name).map(|name| user(name)).chain([role(name)])),
+            Enable | Disable | Status | Authenticate(..) | UserGet(_) | UserList | RoleGet(_) | RoleList => {}
+        }
+        rows
+    }
+
+    fn encode_state(&self) -> Vec<u8> {
+        [&[u8::from(self.enabled)][..], &self.revision.to_be_bytes()].concat()
+    }
+}
+
+fn row_key(kind: u8, name: &[u8]) -> Vec<u8> {
+    crate::steps::count();
+    [&[kind], name].concat()
 }
 
 /// Decodes a row of the auth table. Returns `None` if it is malformed.

@@ -1,11 +1,13 @@
 //! Tests of users, roles, permissions and tokens. The expected errors are etcd's.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::permission::{Access, Permission, ranges_cover};
+use super::permission::{Access, GrantedRanges, Permission};
 use super::record::parse_row;
 use super::tokens::Tokens;
 use super::*;
+use crate::steps;
 
 fn permission(access: Access, key: &str, range_end: &str) -> Option<Permission> {
     Some(Permission { access, key: key.into(), range_end: range_end.into() })
@@ -73,7 +75,7 @@ fn permissions_of_all_roles_are_combined() {
 fn granted_ranges_cover_a_request_only_without_gaps() {
     let covers = |granted: &[(&'static str, &'static str)], key: &str, end: &str| {
         let granted = granted.iter().map(|(key, end)| KeyRange::new(key.as_bytes(), end.as_bytes()));
-        ranges_cover(granted, KeyRange::new(key.as_bytes(), end.as_bytes()))
+        GrantedRanges::new(granted).covers(KeyRange::new(key.as_bytes(), end.as_bytes()))
     };
     assert!(covers(&[("c", "f"), ("a", "d")], "b", "f"));
     assert!(!covers(&[("c", "f"), ("a", "b")], "a", "f"));
@@ -211,4 +213,84 @@ fn role_cannot_exceed_the_row_size_limit() {
     let first = format!("0{long}");
     let revoke = AuthRequest::RoleRevoke(b"all", first.as_bytes(), b"");
     assert!(auth.execute(Principal::Member, &revoke).is_ok(), "a full role must still allow revocation");
+}
+
+proptest::proptest! {
+    /// Keys are single bytes, so the possible bounds are a byte, and a byte followed by zero.
+    #[test]
+    fn merged_ranges_agree_with_checking_every_key(
+        granted in proptest::collection::vec((0..12usize, 0..14usize), 0..6),
+    ) {
+        let keys: Vec<Vec<u8>> = (1..=6).flat_map(|byte| [vec![byte], vec![byte, 0]]).collect();
+        let ends: Vec<Vec<u8>> = keys.iter().cloned().chain([vec![], vec![0]]).collect();
+        let granted: Vec<_> = granted.iter().map(|&(key, end)| KeyRange::new(&keys[key], &ends[end])).collect();
+        let merged = GrantedRanges::new(granted.iter().copied());
+        let probes: Vec<Vec<u8>> = (1..=6).flat_map(|byte| [vec![byte], vec![byte, 0], vec![byte, 1]]).collect();
+        for requested in keys.iter().flat_map(|key| ends.iter().map(|end| KeyRange::new(key, end))) {
+            let expected = match requested.end {
+                RangeEnd::Before(bound) if bound <= requested.key => {
+                    granted.iter().any(|keys| keys.key < bound && keys.contains(requested.key))
+                }
+                _ => (probes.iter().filter(|key| requested.contains(key)))
+                    .all(|key| granted.iter().any(|keys| keys.contains(key))),
+            };
+            proptest::prop_assert_eq!(merged.covers(requested), expected, "{:?}", requested);
+        }
+    }
+}
+
+#[test]
+fn every_change_updates_the_stored_rows_and_the_cached_permissions() {
+    use AuthRequest::*;
+    let mut auth = enabled();
+    let mut stored = BTreeMap::from_iter(auth.rows());
+    let grant = || RoleGrant(b"new", permission(Access::Write, "m", ""));
+    for (request, may_write) in [
+        (RoleAdd(b"new"), false),
+        (grant(), false),
+        (UserGrantRole(b"ann", b"new"), true),
+        (RoleRevoke(b"new", b"m", b""), false),
+        (grant(), true),
+        (UserChangePassword(b"ann", b"other"), true),
+        (UserRevokeRole(b"ann", b"new"), false),
+        (UserGrantRole(b"ann", b"new"), true),
+        (RoleDelete(b"new"), false),
+        (UserDelete(b"ann"), false),
+        (UserAdd(b"ann", b"", true), false),
+        (Disable, true),
+        (Enable, false),
+    ] {
+        let after = auth.execute(Principal::Member, &request).unwrap().1.unwrap();
+        for (key, value) in auth.changed_rows(&after, &request) {
+            match value {
+                Some(value) => stored.insert(key, value),
+                None => stored.remove(&key),
+            };
+        }
+        auth = after;
+        assert_eq!(stored, BTreeMap::from_iter(auth.rows()), "{request:?}");
+        let outcome =
+            auth.check(Principal::User("ann", auth.revision), Access::Write, KeyRange::new(b"m", b""));
+        assert_eq!(outcome.is_ok(), may_write, "{request:?}");
+    }
+}
+
+#[test]
+fn change_touches_only_its_own_rows_and_a_check_does_not_visit_every_permission() {
+    use AuthRequest::*;
+    let change = |auth: &Auth, request| auth.execute(Principal::Member, &request).unwrap().1.unwrap();
+    let names: Vec<String> = (0..128).map(|n| format!("k{n:03}")).collect();
+    let auth = names.iter().fold(enabled(), |auth, name| {
+        let auth = change(&auth, UserAdd(name.as_bytes(), b"", true));
+        change(&auth, RoleGrant(b"some", permission(Access::Read, name, "")))
+    });
+    let check = |auth: &Auth, end: &[u8]| {
+        let ann = Principal::User("ann", auth.revision);
+        steps::measure(|| auth.check(ann, Access::Read, KeyRange::new(b"k127", end)).unwrap())
+    };
+    assert!(check(&auth, b"") > 128);
+    let mut after = Auth::default();
+    assert_eq!(steps::measure(|| after = change(&auth, UserChangePassword(b"k000", b"hash"))), 1);
+    assert!(std::ptr::eq(&auth.users[&b"k001"[..]], &after.users[&b"k001"[..]]));
+    assert!(check(&after, b"") <= 10 && check(&after, b"k127\0") <= 10);
 }

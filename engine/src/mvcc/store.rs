@@ -10,10 +10,10 @@
 //! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
 //! normal builds (see `raft::seeded`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::auth::Auth;
+use crate::auth::{Auth, AuthRequest};
 use crate::lease::changes::{ChangedLeases, LeaseChanges};
 use crate::lease::record::{self, Lease};
 use crate::membership::{ClusterMembers, MemberChange};
@@ -382,19 +382,18 @@ impl<W: WritePages> Store<W> {
         self.published_auth = Arc::clone(&self.auth);
     }
 
-    /// Replaces the users and roles with `after`, and writes the rows that differ to the index.
+    /// Replaces the users and roles with `after`, which is the result of `request`, and writes the rows that
+    /// differ to the index.
     ///
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn change_auth(&mut self, after: Auth) -> Result<(), CacheMiss> {
-        let [before, rows] = [self.auth.rows(), after.rows()].map(BTreeMap::from_iter);
-        for key in before.keys().filter(|key| !rows.contains_key(*key)) {
-            self.index.remove_row(Table::Auth, key)?;
-        }
-        for (key, value) in rows {
-            if before.get(&key) != Some(&value) && !seeded::is(Bug::ForgetUser) {
-                self.index.put_row(Table::Auth, &key, &value)?;
+    pub fn change_auth(&mut self, after: Auth, request: &AuthRequest<'_>) -> Result<(), CacheMiss> {
+        for (key, value) in self.auth.changed_rows(&after, request) {
+            match value {
+                None => drop(self.index.remove_row(Table::Auth, &key)?),
+                Some(_) if seeded::is(Bug::ForgetUser) => {}
+                Some(value) => drop(self.index.put_row(Table::Auth, &key, &value)?),
             }
         }
         self.auth = Arc::new(after);

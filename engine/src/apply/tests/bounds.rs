@@ -11,8 +11,10 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
 use crate::request::{
-    DeleteRange, KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
+    Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put,
+    Range, SortOrder, SortTarget, Txn, Write,
 };
+use crate::steps;
 use crate::types::LeaseId;
 
 const ANN: Principal<'static> = Principal::User("ann", 12);
@@ -38,7 +40,7 @@ fn populate(mut world: World, keys: &[Vec<u8>]) -> World {
 /// Returns a state in which `ann` has exactly the given permissions.
 fn auth_with(permissions: Vec<Permission>) -> Auth {
     let mut auth = enabled();
-    auth.roles.values_mut().for_each(|role| role.permissions.clear());
+    auth.roles.get_mut(&b"rest"[..]).unwrap().permissions.clear();
     auth.roles.get_mut(&b"some"[..]).unwrap().permissions = permissions;
     auth
 }
@@ -122,7 +124,7 @@ fn transaction_check_costs_one_unit_per_operation_and_sees_earlier_deletes() {
         let mut ops: Vec<_> =
             keys.iter().map(|key| Op::Put(Put { key, ignore_value: true, ..Put::default() })).collect();
         ops.insert(position, Op::DeleteRange(DeleteRange { keys: KeyRange::new(key, end), prev_kv: false }));
-        let (ops, mut task) = (ops.iter().collect::<Vec<_>>(), CheckTask::default());
+        let mut task = CheckTask::default();
         count_slices(&mut world, |world, budget| task.advance(&world.store.view(), &ops, budget))
     };
     assert_eq!(check(0, b"a", b"k000"), (Ok(()), 21));
@@ -231,4 +233,50 @@ fn put_is_charged_for_the_bytes_that_it_stores() {
         assert!(matches!(progress, Ok(Progress::Done(Ok(_)))));
         assert_eq!(budget, Budget(100 - 1 - 8));
     }
+}
+
+/// Returns a compare that holds for every key.
+fn true_compare(key: &[u8]) -> Compare<'_> {
+    Compare {
+        keys: KeyRange::new(key, b""),
+        result: CompareResult::Greater,
+        target: CompareTarget::Version(-1),
+    }
+}
+
+#[test]
+fn slices_of_a_nested_transaction_do_not_repeat_the_work_of_earlier_slices() {
+    let keys = names(100);
+    let nested = keys.chunks(10).map(|keys| {
+        let success = keys.iter().map(|key| Op::Put(Put { key, ..Put::default() })).collect();
+        Op::Txn(Txn { compare: keys.iter().map(|key| true_compare(key)).collect(), success, failure: vec![] })
+    });
+    let write = Write::Txn(Txn { success: nested.collect(), ..Txn::default() });
+    let (mut world, items) = (World::new(0, 1, 0, 1 << 20), 210);
+    let applying = steps::measure(|| drop(world.run(&write).unwrap()));
+    assert!(world.interrupted_slices >= 299 && applying <= 4 * items, "{applying} steps");
+
+    let auth =
+        auth_with(vec![Permission { access: Access::ReadWrite, key: b"k".into(), range_end: b"l".into() }]);
+    let authorizing = steps::measure(|| assert_eq!(authorize(&mut world, &auth, &write), (Ok(()), 200)));
+    assert!(authorizing <= 5 * items, "{authorizing} steps");
+}
+
+#[test]
+fn read_only_transaction_is_decoded_once_and_starts_its_ranges_in_slices() {
+    let mut world = World::new(0, 1, 0, 1 << 20);
+    let range = Range { count_only: true, ..Range::of(KeyRange::new(b"x", b"y")) };
+    let txn =
+        Txn { compare: vec![true_compare(b"k"); 20], success: vec![Op::Range(range); 20], failure: vec![] };
+    let steps = steps::measure(|| drop(world.read_txn(&txn).unwrap()));
+    // Each compare costs one unit, and each range costs one to check it and one to start it.
+    assert!(world.interrupted_slices >= 59, "{} slices", world.interrupted_slices);
+    assert!(steps <= 100, "{steps} steps");
+}
+
+#[test]
+fn lease_checkpoints_are_stored_in_slices() {
+    let mut world = populate(World::new(0, 1, 0, 1 << 20), &[]);
+    world.run(&Write::LeaseCheckpoint(vec![LeaseCheckpoint { id: LEASE, remaining: 5 }; 7])).unwrap();
+    assert_eq!(world.interrupted_slices, 6);
 }

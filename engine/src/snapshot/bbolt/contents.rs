@@ -167,8 +167,13 @@ mod tests {
         let learner =
             Member { id: 5, peer_urls: vec!["http://c:1".into()], is_learner: true, ..Member::default() };
         let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
-        let ann = User { password: b"hash".to_vec(), no_password: false, roles: vec!["some".into()] };
-        auth.users.insert("ann".into(), ann);
+        let ann = User {
+            password: b"hash".to_vec(),
+            no_password: false,
+            roles: vec!["some".into()],
+            ..Default::default()
+        };
+        auth.users.insert_mut("ann".into(), ann);
         let metadata = SnapshotMetadata {
             applied: EntryId { index: 258, term: 3 },
             conf_state: ConfState::new([MemberId(7)], [MemberId(5)]),

@@ -209,9 +209,14 @@ fn sample_store() -> World {
 fn image(world: &World) -> (Vec<u8>, SnapshotMetadata) {
     let view = world.store.view();
     let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
-    let ann = User { password: b"hash".to_vec(), no_password: false, roles: vec![b"caf\xe9".into()] };
-    auth.users.insert(b"ren\xe9".into(), ann);
-    auth.roles.insert(b"caf\xe9".into(), Default::default());
+    let ann = User {
+        password: b"hash".to_vec(),
+        no_password: false,
+        roles: vec![b"caf\xe9".into()],
+        ..Default::default()
+    };
+    auth.users.insert_mut(b"ren\xe9".into(), ann);
+    auth.roles.insert_mut(b"caf\xe9".into(), Default::default());
     let metadata = SnapshotMetadata {
         compacted: view.compacted,
         alarms: vec![(300, AlarmKind::NoSpace)],
