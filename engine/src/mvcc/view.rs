@@ -162,6 +162,21 @@ impl<'a, R: ReadPages> View<'a, R> {
         Ok(parsed.transpose()?.map(|(_, lease)| lease))
     }
 
+    /// Returns the lease that follows `after` in the lease table, or the first one if `after` is `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if an index page must be loaded first, or if the row is malformed.
+    pub fn lease_after(&self, after: Option<LeaseId>) -> Result<Option<LeaseId>, CacheMiss> {
+        let mut rows = match after {
+            None => self.index.rows(Table::Lease, &[]),
+            Some(id) => self.index.rows_after(Table::Lease, &[], &record::row(id)),
+        };
+        let Some((key, value)) = rows.next()? else { return Ok(None) };
+        let malformed = || CacheMiss::Corrupt(format!("malformed lease table row {key:?}"));
+        Ok(Some(record::parse_row(key, &value).ok_or_else(malformed)?.0))
+    }
+
     /// Returns the revision to which a restore last bumped the store, or `None` if it was never bumped.
     ///
     /// # Errors

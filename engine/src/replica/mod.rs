@@ -222,6 +222,7 @@ impl Replica {
         }
         !self.events.is_empty()
             || (!self.stopping && self.leases.has_writes_due())
+            || self.leases.lessor().is_promoting()
             || self.lease_forwarder.has_work()
             || self.snapshot_sender.has_work()
             || self.can_apply()
@@ -319,7 +320,7 @@ impl Replica {
             (false, true) if !seeded::is(Bug::ExpireWithoutLeadership) => {
                 self.leases.demote(&mut self.proposals, &mut self.events);
             }
-            _ => {}
+            _ => self.leases.advance_promotion(now),
         }
         self.cluster.leader_transfers.poll(now, &self.raft, &mut self.events);
         for caller in self.lease_forwarder.take_ready() {

@@ -10,8 +10,7 @@ use prost::Message;
 use super::header::Header;
 use crate::pb;
 use crate::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus,
-    LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest,
 };
 use crate::pb::wire::{Fields, Malformed, put_len_prefix, put_varint_field};
 
@@ -112,10 +111,11 @@ pub fn decode_leases(message: &[u8]) -> Result<(), Malformed> {
     pb::decode(message).map(|_: LeaseLeasesRequest| ())
 }
 
-/// Encodes a `LeaseLeases` response.
-pub fn leases(header: Header, ids: Vec<LeaseId>) -> Vec<u8> {
-    let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
-    LeaseLeasesResponse { header: header.message(), leases }.encode_to_vec()
+/// Appends lease `id` to a `LeaseLeases` response, which must already contain its header.
+pub fn push_lease(response: &mut Vec<u8>, id: LeaseId) {
+    let status = LeaseStatus { id: id.0 };
+    put_len_prefix(response, 2, status.encoded_len() as u64);
+    status.encode_raw(response);
 }
 
 #[cfg(test)]
@@ -177,7 +177,8 @@ mod tests {
         assert_eq!(decode_time_to_live(b"\x08\x07\x10\x01"), Ok((LeaseId(7), true)));
         assert_eq!(decode_leases(b""), Ok(()));
         assert!(decode_keep_alive(b"\x08").is_err());
-        let listed = leases(Header::default(), vec![LeaseId(7), LeaseId(-1)]);
+        let mut listed = Header::default().field().as_slice().to_vec();
+        [7, -1].into_iter().for_each(|id| push_lease(&mut listed, LeaseId(id)));
         assert_eq!(listed, b"\x0a\0\x12\x02\x08\x07\x12\x0b\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01");
     }
 }

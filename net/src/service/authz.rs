@@ -72,14 +72,7 @@ impl Caller {
                 Ok((id, true)) => self.authorize_lease(Access::Read, id, replica),
                 _ => Ok(auth.check_authenticated(self.principal())),
             },
-            LeaseLeases if !auth.is_root(self.principal()) => {
-                for id in replica.lessor().ids_by_expiry() {
-                    if let Err(error) = self.authorize_lease(Access::Read, id, replica)? {
-                        return Ok(Err(error));
-                    }
-                }
-                Ok(auth.check_authenticated(self.principal()))
-            }
+            // The scan that serves `LeaseLeases` also checks the keys of each lease.
             MemberList | Status | LeaseLeases => Ok(auth.check_authenticated(self.principal())),
             // The internal calls that implement locks and elections carry only the user name, so an outdated
             // auth revision must be detected here.

@@ -234,7 +234,7 @@ impl Dispatcher {
                 }
             }
             Method::LeaseLeases => match lease::decode_leases(message) {
-                Ok(()) => HandlerResult::Message(lease::leases(header, replica.lessor().ids_by_expiry())),
+                Ok(()) => self.list_leases(context),
                 Err(malformed) => RpcError::from(malformed).into(),
             },
             Method::MemberList => HandlerResult::Message(cluster::member_list(

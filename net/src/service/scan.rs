@@ -24,7 +24,7 @@ use engine::snapshot::bbolt::leases::LeaseCopy;
 use engine::types::Revision;
 
 use super::dispatch::HandlerResult;
-use super::handlers::lease::LeaseKeyScan;
+use super::handlers::lease::{LeaseKeyScan, LeaseListScan};
 use super::pins::Pin;
 use super::transport::Transport;
 use super::{CallKey, CallState, Dispatcher, PendingCall};
@@ -61,6 +61,8 @@ pub enum ScanKind {
     SnapshotSize(Box<Snapshot>),
     /// Listing the keys attached to a lease.
     LeaseKeys(Box<LeaseKeyScan>),
+    /// Listing all leases.
+    Leases(Box<LeaseListScan>),
 }
 
 impl ScanKind {
@@ -73,6 +75,7 @@ impl ScanKind {
             ScanKind::SnapshotLeases(copy) => copy.held_bytes(),
             ScanKind::SnapshotSize(snapshot) => snapshot.held_bytes(),
             ScanKind::LeaseKeys(listing) => listing.held_bytes(),
+            ScanKind::Leases(listing) => listing.held_bytes(),
         }
     }
 }
@@ -183,6 +186,7 @@ impl Dispatcher {
                 })
             }),
             ScanKind::LeaseKeys(listing) => listing.advance(now, store.replica(), budget),
+            ScanKind::Leases(listing) => listing.advance(store.replica(), budget),
             ScanKind::Hash(task) => {
                 let header = Dispatcher::header_ids(store).at(task.current());
                 task.advance(&store.view(), budget).map(|progress| {

@@ -66,9 +66,6 @@ impl Lessor {
     pub(super) fn reset_checkpoints(&mut self) {
         self.checkpoints.scheduled.clear();
         self.checkpoints.to_clear.clear();
-        for timer in self.leases.values_mut() {
-            (timer.checkpoint_at, timer.checkpoint_proposed) = (None, false);
-        }
     }
 
     /// Returns the next batch of checkpoints to propose as one log entry, with clears first.
@@ -83,7 +80,8 @@ impl Lessor {
             .map_while(|_| self.checkpoints.to_clear.pop_front())
             .map(|id| LeaseCheckpoint { id, remaining: 0 })
             .collect();
-        while batch.len() < BATCH_MAX {
+        // Leases that need no checkpoint count as well, because all leases can be due at the same time.
+        for _ in batch.len()..BATCH_MAX {
             let Some((at, id)) = self.checkpoints.scheduled.pop_front_if(|(at, _)| *at <= now) else { break };
             batch.extend(self.make_checkpoint(now, at, id));
         }
@@ -120,7 +118,7 @@ impl Lessor {
     pub fn on_checkpoints_completed(&mut self, applied: bool) {
         self.checkpoints.last_batch_failed = !applied;
         for LeaseCheckpoint { id, remaining } in std::mem::take(&mut self.checkpoints.in_flight) {
-            if !applied && remaining == 0 && self.primary && self.waiting.contains_key(&id) {
+            if !applied && remaining == 0 && self.is_primary() && self.waiting.contains_key(&id) {
                 self.checkpoints.to_clear.push_back(id);
             }
         }

@@ -24,6 +24,7 @@
 //! normal builds (see `raft::seeded`).
 
 mod checkpoint;
+mod promotion;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -37,6 +38,7 @@ use crate::request::LeaseCheckpoint;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 use checkpoint::LeaseCheckpoints;
+use promotion::Promotion;
 
 /// The time between two checks for expired leases.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -52,11 +54,6 @@ const EXAMINED_MAX: usize = 2000;
 
 /// The delay before the next check if a check stopped at [`EXAMINED_MAX`].
 const CHECK_CONTINUE_DELAY: Duration = Duration::from_millis(10);
-
-/// The target number of expirations per second when a new leader spreads out expiry times.
-const SPREAD_PER_SECOND: u32 = 750;
-/// The minimum number of leases for which a new leader spreads out expiry times.
-const SPREAD_MIN: usize = 1000;
 
 /// The result of an attempt to renew a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,13 +100,15 @@ pub struct Stats {
 /// Maximum number of granted TTLs that are buffered for metrics.
 pub const TTLS_MAX: usize = 4096;
 
-/// The in-memory state of one lease.
+/// The in-memory state of one lease. The fields after `promotion` are valid only while the timer is running.
 #[derive(Clone, Copy, Debug)]
 struct LeaseTimer {
     /// The granted TTL in seconds.
     ttl: i64,
     /// The remaining TTL in seconds according to the last applied checkpoint, or 0 if there is none.
     remaining: i64,
+    /// The number of the promotion during which the timer was last started, or 0 if it never was.
+    promotion: u64,
     /// Whether this primary has proposed a checkpoint that has not been cleared since.
     checkpoint_proposed: bool,
     /// The time of the next checkpoint, if one is scheduled.
@@ -125,6 +124,7 @@ impl LeaseTimer {
         LeaseTimer {
             ttl,
             remaining,
+            promotion: 0,
             checkpoint_proposed: false,
             checkpoint_at: None,
             expires_at: None,
@@ -143,6 +143,8 @@ impl LeaseTimer {
 #[derive(Debug)]
 pub struct Lessor {
     leases: HashMap<LeaseId, LeaseTimer>,
+    /// The leases, ordered by [`LeaseTimer::initial_ttl`]. A promotion starts their timers in this order.
+    by_initial_ttl: BTreeSet<(i64, LeaseId)>,
     /// The leases, ordered by the time at which they are next examined. It is empty unless primary.
     check_queue: BTreeSet<(Instant, LeaseId)>,
     next_check: Instant,
@@ -152,7 +154,10 @@ pub struct Lessor {
     revokes_in_flight: usize,
     /// The delay before an expired lease that still exists is queued for revocation again.
     retry: Duration,
-    primary: bool,
+    /// The promotion that made the lessor primary, or `None` if it is not.
+    promotion: Option<Promotion>,
+    /// The number of promotions so far.
+    promotions: u64,
     checkpoints: LeaseCheckpoints,
     /// Renewals that wait until a lease is revoked or its checkpoint is cleared.
     waiting: BTreeMap<LeaseId, Vec<Caller>>,
@@ -172,14 +177,17 @@ impl Lessor {
         retry: Duration,
         interval: Option<Duration>,
     ) -> Lessor {
+        let leases: HashMap<_, _> = leases.map(|(id, lease)| (id, LeaseTimer::new(lease))).collect();
         Lessor {
-            leases: leases.map(|(id, lease)| (id, LeaseTimer::new(lease))).collect(),
+            by_initial_ttl: leases.iter().map(|(id, timer)| (timer.initial_ttl(), *id)).collect(),
+            leases,
             check_queue: BTreeSet::new(),
             next_check: now + CHECK_INTERVAL,
             expired: VecDeque::new(),
             revokes_in_flight: 0,
             retry,
-            primary: false,
+            promotion: None,
+            promotions: 0,
             checkpoints: LeaseCheckpoints::new(interval),
             waiting: BTreeMap::new(),
             waiting_for_primary: VecDeque::new(),
@@ -193,12 +201,11 @@ impl Lessor {
     ///
     /// Panics if the lease already exists.
     pub fn on_granted(&mut self, now: Instant, id: LeaseId, ttl: i64) {
-        let expires_at = self.primary.then(|| now + ttl_duration(ttl));
         let before = self.leases.insert(id, LeaseTimer::new(Lease { ttl, remaining: 0 }));
         assert!(before.is_none(), "lease {} was granted twice", id.0);
-        self.set_expiry(id, expires_at);
-        if self.primary {
-            self.schedule_checkpoint(now, id, ttl);
+        self.by_initial_ttl.insert((ttl, id));
+        if self.is_primary() {
+            self.start_timer(now, id, now + ttl_duration(ttl));
         }
         self.stats.granted += 1;
         if self.stats.ttls.len() == TTLS_MAX {
@@ -214,6 +221,7 @@ impl Lessor {
     /// Panics if the lease does not exist.
     pub fn on_revoked(&mut self, id: LeaseId) -> Vec<Caller> {
         let timer = self.leases.remove(&id).unwrap_or_else(|| panic!("lease {} was revoked twice", id.0));
+        self.by_initial_ttl.remove(&(timer.initial_ttl(), id));
         if let Some(check_at) = timer.check_at {
             self.check_queue.remove(&(check_at, id));
         }
@@ -230,9 +238,13 @@ impl Lessor {
         now: Instant,
         LeaseCheckpoint { id, remaining }: LeaseCheckpoint,
     ) -> Vec<Caller> {
+        // The lease may move to a position that the promotion has already passed.
+        self.start_timer_early(now, id);
         let Some(timer) = self.leases.get_mut(&id) else { return Vec::new() };
+        self.by_initial_ttl.remove(&(timer.initial_ttl(), id));
         timer.remaining = remaining;
-        if remaining > 0 || !self.primary {
+        self.by_initial_ttl.insert((timer.initial_ttl(), id));
+        if remaining > 0 || self.promotion.is_none() {
             return Vec::new();
         }
         timer.checkpoint_proposed = false;
@@ -241,56 +253,29 @@ impl Lessor {
         self.waiting.remove(&id).unwrap_or_default()
     }
 
-    /// Makes the lessor primary. Call it once this member is the leader and has applied all entries of
-    /// earlier terms.
-    ///
-    /// The time of each lease's last renewal is unknown, so every lease gets its stored TTL plus `extend`.
-    /// Returns the renewals that were waiting for the promotion.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the lessor is already primary.
-    pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<Caller> {
-        assert!(!self.primary, "the lessor is already primary");
-        self.primary = true;
-        let mut ttls: Vec<(Duration, LeaseId)> =
-            self.leases.iter().map(|(id, timer)| (ttl_duration(timer.initial_ttl()) + extend, *id)).collect();
-        ttls.sort_unstable();
-        if ttls.len() >= SPREAD_MIN {
-            spread_expiries(&mut ttls);
-        }
-        for (remaining, id) in ttls {
-            self.set_expiry(id, Some(now + remaining));
-            self.schedule_checkpoint(now, id, self.leases[&id].initial_ttl());
-        }
-        self.waiting_for_primary.drain(..).map(|(_, call)| call).collect()
-    }
-
     /// Ends the primary role and discards all expiry times.
     ///
     /// Returns the renewals that were waiting for a revocation or a cleared checkpoint. They must be retried,
     /// because the next leader may have extended their leases.
     pub fn demote(&mut self) -> Vec<Caller> {
-        self.primary = false;
+        self.promotion = None;
         self.reset_checkpoints();
         self.check_queue.clear();
         self.expired.clear();
-        for timer in self.leases.values_mut() {
-            (timer.expires_at, timer.check_at) = (None, None);
-        }
         std::mem::take(&mut self.waiting).into_values().flatten().collect()
     }
 
     /// Returns whether this member decides when leases expire.
     pub fn is_primary(&self) -> bool {
-        self.primary
+        self.promotion.is_some()
     }
 
     /// Resets a lease to its full TTL, or reports why that is not possible now.
     pub fn renew(&mut self, now: Instant, id: LeaseId) -> Renewal {
-        if !self.primary {
+        if !self.is_primary() {
             return Renewal::Blocked(RenewalBlocker::Promotion);
         }
+        self.start_timer_early(now, id);
         let Some(timer) = self.leases.get_mut(&id) else { return Renewal::NotFound };
         let expires_at = timer.expires_at.expect("a primary has an expiry time for every lease");
         if expires_at <= now {
@@ -405,7 +390,7 @@ impl Lessor {
     /// that is not primary does not know the expiry time and returns the full TTL.
     pub fn seconds_left(&self, now: Instant, id: LeaseId) -> Option<i64> {
         let timer = self.leases.get(&id)?;
-        Some(match timer.expires_at {
+        Some(match self.expiry_of(timer) {
             None => timer.ttl,
             Some(expires_at) => match expires_at.checked_duration_since(now) {
                 Some(remaining) => remaining.as_secs() as i64,
@@ -420,10 +405,16 @@ impl Lessor {
         Some(LeaseTimes { granted_ttl: granted, remaining_ttl: remaining })
     }
 
-    /// Returns the IDs of all leases, ordered by expiry time and then by ID.
+    /// Returns when a lease expires, or `None` if it does not exist or the lessor is not primary.
+    pub fn expires_at(&self, id: LeaseId) -> Option<Instant> {
+        self.expiry_of(self.leases.get(&id)?)
+    }
+
+    /// Returns the IDs of all leases, ordered by expiry time and then by ID. This is for tests, and takes one
+    /// step however many leases there are.
     pub fn ids_by_expiry(&self) -> Vec<LeaseId> {
         let mut all: Vec<(Option<Instant>, LeaseId)> =
-            self.leases.iter().map(|(id, timer)| (timer.expires_at, *id)).collect();
+            self.leases.iter().map(|(id, timer)| (self.expiry_of(timer), *id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
     }
@@ -438,9 +429,13 @@ impl Lessor {
         std::mem::take(&mut self.stats.ttls)
     }
 
-    fn set_expiry(&mut self, id: LeaseId, expires_at: Option<Instant>) {
-        self.leases.get_mut(&id).expect("the lease must exist").expires_at = expires_at;
-        self.set_check_time(id, expires_at);
+    /// Starts the timer of a lease, and discards what an earlier promotion has left in it.
+    fn start_timer(&mut self, now: Instant, id: LeaseId, expires_at: Instant) {
+        let timer = self.leases.get_mut(&id).expect("the lease must exist");
+        let stopped = LeaseTimer::new(Lease { ttl: timer.ttl, remaining: timer.remaining });
+        *timer = LeaseTimer { promotion: self.promotions, expires_at: Some(expires_at), ..stopped };
+        self.set_check_time(id, Some(expires_at));
+        self.schedule_checkpoint(now, id, stopped.initial_ttl());
     }
 
     fn set_check_time(&mut self, id: LeaseId, check_at: Option<Instant>) {
@@ -451,29 +446,6 @@ impl Lessor {
         if let Some(check_at) = check_at {
             self.check_queue.insert((check_at, id));
         }
-    }
-}
-
-/// Extends leases so that only about [`SPREAD_PER_SECOND`] expire in any second, as etcd's `Promote` does.
-///
-/// Promotion restarts all TTLs at the same instant, so leases that were renewed at different times would
-/// otherwise expire together. `ttls` must be sorted in ascending order.
-fn spread_expiries(ttls: &mut [(Duration, LeaseId)]) {
-    const WINDOW: Duration = Duration::from_secs(1);
-    let (mut base, mut next, mut count) = (ttls[0].0, ttls[0].0 + WINDOW, 0);
-    for (remaining, _) in ttls {
-        if *remaining > next {
-            (base, next, count) = (*remaining, *remaining + WINDOW, 1);
-            continue;
-        }
-        count += 1;
-        if count <= SPREAD_PER_SECOND {
-            continue;
-        }
-        // The window starts at `base`. Move the lease to the second that corresponds to its position in it.
-        let delay = (WINDOW * (count / SPREAD_PER_SECOND)).saturating_sub(*remaining - base);
-        *remaining += delay;
-        next = base + delay;
     }
 }
 

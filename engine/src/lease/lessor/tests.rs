@@ -1,6 +1,7 @@
 //! Tests of the lessor with a simulated clock.
 
 use super::*;
+use crate::mvcc::scan::Budget;
 use crate::replica::CallId;
 
 const RETRY: Duration = Duration::from_secs(7);
@@ -17,7 +18,7 @@ impl Fixture {
     /// Creates a lessor without leases that is primary from the start.
     fn primary() -> Fixture {
         let mut fixture = Fixture::with_leases(&[]);
-        fixture.lessor.promote(fixture.start, EXTEND);
+        fixture.promote(fixture.start);
         fixture
     }
 
@@ -26,6 +27,15 @@ impl Fixture {
         let start = Instant::now();
         let leases = leases.iter().map(|&(id, lease)| (LeaseId(id), lease));
         Fixture { lessor: Lessor::new(leases, start, RETRY, Some(CHECKPOINT_PERIOD)), start }
+    }
+
+    /// Promotes the lessor and starts all timers, in small slices.
+    fn promote(&mut self, now: Instant) -> Vec<Caller> {
+        let waiting = self.lessor.promote(now, EXTEND);
+        while self.lessor.is_promoting() {
+            self.lessor.advance_promotion(now, &mut Budget(7));
+        }
+        waiting
     }
 
     fn at(&self, ms: u64) -> Instant {
@@ -193,7 +203,7 @@ fn new_leader_restarts_and_extends_all_ttls() {
     assert_eq!(fixture.lessor.poll_overdue(fixture.at(1650)), Some(Caller::Client(CallId(8))));
     assert_eq!(fixture.lessor.poll_overdue(fixture.at(1650)), None);
     let now = fixture.at(2000);
-    assert_eq!(fixture.lessor.promote(now, EXTEND), [Caller::Client(CallId(9))]);
+    assert_eq!(fixture.promote(now), [Caller::Client(CallId(9))]);
     assert_eq!(fixture.lessor.ids_by_expiry(), [2, 3, 1].map(LeaseId));
     assert_eq!(fixture.renew(2000, 2), Renewal::Blocked(RenewalBlocker::CheckpointClear));
     fixture.lessor.wait_for_checkpoint_clear(LeaseId(2), Caller::Client(CallId(7)));
@@ -212,7 +222,7 @@ fn new_leader_spreads_out_leases_that_would_expire_together() {
     let stored: Vec<_> = (1..=3000).map(|id| (id, lease(10, 0))).collect();
     let mut fixture = Fixture::with_leases(&stored);
     let start = fixture.start;
-    fixture.lessor.promote(start, EXTEND);
+    fixture.promote(start);
     let expiring_in = |fixture: &Fixture, second: u64| {
         let (from, to) = (fixture.at(1000 * second), fixture.at(1000 * (second + 1)));
         fixture.lessor.check_queue.iter().filter(|(check_at, _)| (from..to).contains(check_at)).count()
@@ -276,11 +286,37 @@ fn renewal_waits_for_an_in_flight_checkpoint() {
 fn demotion_releases_waiting_renewals() {
     let mut fixture = Fixture::with_leases(&[(1, lease(600, 4))]);
     let start = fixture.start;
-    fixture.lessor.promote(start, EXTEND);
+    fixture.promote(start);
     fixture.grant(0, 2, 2);
     fixture.lessor.wait_for_checkpoint_clear(LeaseId(1), Caller::Client(CallId(5)));
     assert_eq!(fixture.renew(2000, 2), Renewal::Blocked(RenewalBlocker::Revocation));
     fixture.lessor.wait_for_revoke(LeaseId(2), Caller::Client(CallId(6)));
     assert_eq!(fixture.lessor.demote(), [Caller::Client(CallId(5)), Caller::Client(CallId(6))]);
     assert_eq!(fixture.lessor.poll_checkpoints(fixture.at(900_000)), []);
+}
+
+#[test]
+fn promotion_starts_timers_in_slices_and_serves_every_lease_meanwhile() {
+    let stored: Vec<_> = (1..=6).map(|id| (id, lease(10 * id, 0))).collect();
+    let mut fixture = Fixture::with_leases(&stored);
+    // The timers of an earlier promotion must have no effect.
+    fixture.promote(fixture.start);
+    fixture.lessor.demote();
+    let now = fixture.at(100_000);
+    fixture.lessor.promote(now, EXTEND);
+    fixture.lessor.advance_promotion(now, &mut Budget(2));
+    assert_eq!((fixture.lessor.check_queue.len(), fixture.lessor.is_promoting()), (2, true));
+
+    assert_eq!(fixture.lessor.seconds_left(now, LeaseId(3)), Some(31));
+    assert_eq!(fixture.renew(100_000, 4), Renewal::Renewed(40));
+    fixture.lessor.on_revoked(LeaseId(5));
+    fixture.lessor.on_checkpoint(now, LeaseCheckpoint { id: LeaseId(6), remaining: 5 });
+    fixture.grant(100_000, 7, 70);
+    fixture.lessor.advance_promotion(now, &mut Budget(4));
+    assert!(!fixture.lessor.is_promoting());
+    assert_eq!(
+        fixture.expire_until(200_000),
+        [(111_000, 1), (121_000, 2), (131_000, 3), (141_000, 4), (161_000, 6), (170_000, 7)]
+    );
+    assert!(fixture.lessor.by_initial_ttl.is_empty());
 }

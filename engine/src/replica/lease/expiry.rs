@@ -14,6 +14,7 @@ use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
+use crate::mvcc::scan::Budget;
 use crate::replica::event::EventQueue;
 use crate::replica::propose::Proposals;
 use crate::replica::{Caller, Config, Event, InternalCall};
@@ -103,6 +104,12 @@ impl LeaseExpiry {
     /// Makes the lessor primary, and extends every lease by an election timeout.
     pub fn promote(&mut self, now: Instant, events: &mut EventQueue) {
         resume(self.lessor.promote(now, self.election_timeout), events);
+        self.advance_promotion(now);
+    }
+
+    /// Starts the timers of some more leases, if the last promotion has not started all of them yet.
+    pub fn advance_promotion(&mut self, now: Instant) {
+        self.lessor.advance_promotion(now, &mut Budget::SLICE.clone());
     }
 
     /// Stops expiring leases, and withdraws the revocations and checkpoints that have not been proposed yet.

@@ -5,6 +5,8 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::time::Instant;
 
 use engine::auth::permission::Access;
@@ -91,7 +93,69 @@ impl LeaseKeyScan {
     }
 }
 
+/// The cost of finding and authorizing one lease, in units of [`Budget`]. It takes a few index lookups.
+const LEASE_COST: u32 = 8;
+
+/// A `LeaseLeases` response in preparation. It lists the leases by expiry time, as etcd does.
+///
+/// A lease that is granted or revoked during the scan may or may not be included.
+#[derive(Debug)]
+pub struct LeaseListScan {
+    /// The user who must be allowed to read the keys of every lease.
+    caller: Caller,
+    /// The last lease collected, after which the scan resumes.
+    last: Option<LeaseId>,
+    /// The collected leases that have not been encoded yet, with their expiry times.
+    by_expiry: BinaryHeap<Reverse<(Option<Instant>, LeaseId)>>,
+    /// The encoded response. It is empty until all leases have been collected.
+    response: Vec<u8>,
+}
+
+impl LeaseListScan {
+    /// Collects and then encodes leases until the budget is used up. Returns the result of the call after the
+    /// last one.
+    pub fn advance(
+        &mut self,
+        replica: &Replica,
+        budget: &mut Budget,
+    ) -> Result<Progress<HandlerResult>, CacheMiss> {
+        while self.response.is_empty() && budget.0 > 0 {
+            budget.pay(LEASE_COST);
+            let Some(id) = replica.view().lease_after(self.last)? else {
+                let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+                self.response.extend_from_slice(header.field().as_slice());
+                break;
+            };
+            if let Err(error) = self.caller.authorize_lease(Access::Read, id, replica)? {
+                return Ok(Progress::Done(error.into()));
+            }
+            self.by_expiry.push(Reverse((replica.lessor().expires_at(id), id)));
+            self.last = Some(id);
+        }
+        while budget.spend() {
+            let Some(Reverse((_, id))) = self.by_expiry.pop() else {
+                return Ok(Progress::Done(HandlerResult::Message(std::mem::take(&mut self.response))));
+            };
+            lease::push_lease(&mut self.response, id);
+        }
+        Ok(Progress::More)
+    }
+
+    /// Returns the heap memory that the scan holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.by_expiry.capacity() * size_of::<(Option<Instant>, LeaseId)>() + self.response.capacity()
+    }
+}
+
 impl Dispatcher {
+    /// Handles `LeaseLeases` by starting a scan.
+    pub(in crate::service) fn list_leases(&mut self, context: &CallContext) -> HandlerResult {
+        let caller = context.caller.clone();
+        let listing =
+            LeaseListScan { caller, last: None, by_expiry: BinaryHeap::new(), response: Vec::new() };
+        self.start_unpinned_scan(context.call_key, ScanKind::Leases(Box::new(listing)))
+    }
+
     /// Handles `LeaseGrant` and `LeaseRevoke` by proposing them.
     pub(in crate::service) fn propose_lease_request(
         &mut self,

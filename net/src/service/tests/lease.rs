@@ -231,3 +231,22 @@ fn nospace_alarm_rejects_grants_but_allows_revocations() {
     assert_eq!(node.grant_lease(client, 8, 60), Err(full));
     assert_eq!(node.revoke(client, 7), Ok(1));
 }
+
+#[test]
+fn leases_are_listed_in_slices_and_in_order_of_expiry() {
+    let mut node = Node::new();
+    let client = node.connect(WINDOW);
+    for id in -10..10 {
+        node.grant_lease(client, 2 * id + 1, 100 - id).unwrap();
+    }
+    let stream = node.send(client, LEASES, &pb::LeaseLeasesRequest {});
+    let mut slices = 0;
+    while node.dispatcher.has_bulk_reads() {
+        node.dispatcher.run_scans(node.now, Budget(1), &mut node.replica).unwrap();
+        slices += 1;
+    }
+    assert_eq!(slices, 2 * 21, "each lease is collected in one slice and encoded in another");
+    node.run_until_idle();
+    let response: pb::LeaseLeasesResponse = node.take_response(client, stream).unwrap();
+    assert!(response.leases.iter().map(|lease| lease.id).eq((-10..10).rev().map(|id| 2 * id + 1)));
+}
