@@ -14,7 +14,8 @@ use engine::replica::{CallId, Event, Fatal};
 use super::dispatch::HandlerResult;
 use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::RpcError;
-use crate::api::route::Method;
+use crate::api::kv::KvMethod;
+use crate::api::route::{self, Method};
 
 impl Dispatcher {
     /// Stops using the store. Every call that waits for the replica or refers to the store's records fails
@@ -39,10 +40,31 @@ impl Dispatcher {
             }
         }
         let status = RpcError::from(ApiError::Reopening).into();
-        failed.into_iter().for_each(|call_key| self.end_call(call_key, &status));
+        for call_key in failed {
+            self.refuse_partly_sent_read(call_key);
+            self.end_call(call_key, &status);
+        }
         self.scans.clear();
         self.throttled_scans.clear();
         self.watches.has_more = false;
+    }
+
+    /// Makes a read that is in the middle of a response message fail with `UNAVAILABLE`, although no status
+    /// can follow an incomplete message. Other calls may have changed the store and must not be repeated, so
+    /// they end with `INTERNAL` in that case.
+    fn refuse_partly_sent_read(&mut self, call_key: CallKey) {
+        self.with_open_call(call_key, |_, server| {
+            let is_read = matches!(
+                server.method(call_key.call).map(route::method_of),
+                Some(Method::Kv(KvMethod::Range | KvMethod::RangeStream) | Method::Watch | Method::Snapshot)
+            );
+            if is_read
+                && server.is_sending_message(call_key.call)
+                && let Some(server) = server.http2()
+            {
+                server.refuse(call_key.call);
+            }
+        });
     }
 
     /// Returns whether [`Dispatcher::suspend`] has been called and the dispatcher has not resumed since.

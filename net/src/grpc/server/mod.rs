@@ -274,6 +274,17 @@ impl Server {
         true
     }
 
+    /// Resets the stream of a call with `REFUSED_STREAM`, which clients report as `UNAVAILABLE`. This is the
+    /// only way to convey that code in the middle of a message.
+    ///
+    /// The client may repeat the call without telling its application, so the call must have had no effect.
+    pub fn refuse(&mut self, id: CallId) {
+        let Some(call) = live_call_mut(&mut self.calls, id) else { return };
+        call.end(Code::Unavailable, &self.stats);
+        self.http.reset(id.0, Reason::RefusedStream);
+        call.release(&mut self.http);
+    }
+
     /// Takes the next complete non-gRPC HTTP request. The caller must respond with
     /// [`Self::begin_http_response`] and [`Self::end_http_response`].
     ///

@@ -115,6 +115,8 @@ pub struct ReceivedStream {
     pub data: Vec<u8>,
     pub status: Option<u32>,
     pub message: String,
+    /// The error code with which the server reset the stream.
+    pub reset: Option<u32>,
 }
 
 /// The gRPC status code and message of a failed call.
@@ -639,6 +641,9 @@ impl Client {
                 }
             }
             kind::SETTINGS if !frame.has(flag::ACK) => frame::put(reply, kind::SETTINGS, flag::ACK, 0, &[]),
+            kind::RST_STREAM if let Some(stream) = stream => {
+                stream.reset = frame.payload.try_into().ok().map(u32::from_be_bytes);
+            }
             kind::GOAWAY => panic!("{frame:?}"),
             _ => {}
         }

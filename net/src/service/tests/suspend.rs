@@ -4,6 +4,7 @@ use engine::error::ApiError;
 
 use super::node::Node;
 use super::{PUT, RANGE, WINDOW, get, put};
+use crate::h2::Reason;
 use crate::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -61,4 +62,24 @@ fn no_watcher_is_created_until_the_dispatcher_resumes() {
     assert!(format!("{error:?}").contains(ApiError::Reopening.text()), "{error:?}");
     resume(&mut node);
     assert_eq!(responses(&mut node, newer), [(true, 0), (false, 1)]);
+}
+
+#[test]
+fn partly_sent_response_is_refused_only_if_its_call_had_no_effect() {
+    let mut node = Node::new();
+    let writer = node.connect(WINDOW);
+    for key in 0..40 {
+        node.call::<pb::PutResponse>(writer, PUT, &put(&format!("k{key}"), &"v".repeat(32 << 10))).unwrap();
+    }
+    let client = node.connect(1024);
+    node.set_window_updates(client, false);
+    let read = node.send(client, RANGE, &super::range("k", "l"));
+    node.run_until_idle();
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    let write = node.send(client, "/etcdserverpb.KV/DeleteRange", &delete);
+    node.run_until_idle();
+    node.dispatcher.suspend();
+    node.run_until_idle();
+    assert_eq!(node.stream(client, read).reset, Some(Reason::RefusedStream as u32));
+    assert_eq!(node.stream(client, write).reset, Some(Reason::InternalError as u32));
 }
