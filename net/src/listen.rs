@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use glommio::net::TcpListener;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{FdFlags, fcntl_setfd};
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
@@ -90,7 +91,26 @@ impl Listener {
         self.0.try_clone().map(Listener)
     }
 
-    /// Makes a TCP socket and all its duplicates refuse new connections. Pending and later calls of `accept`
+    /// Makes a TCP socket and all its duplicates refuse new connections, while those that the kernel has
+    /// already established can still be accepted.
+    ///
+    /// Linux has no call for this purpose. The socket is instead bound to a network interface that does not
+    /// exist, so that no new connection matches it.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the kernel does not allow that, as is the case before Linux 5.7.
+    pub fn refuse_new_connections(&self) -> io::Result<()> {
+        self.0.bind_device_by_index_v4(std::num::NonZeroU32::new(i32::MAX as u32))
+    }
+
+    /// Returns whether a connection is waiting to be accepted.
+    pub fn has_queued_connections(&self) -> bool {
+        let mut sockets = [PollFd::new(&self.0, PollFlags::IN)];
+        poll(&mut sockets, Some(&Timespec::default())).is_ok() && sockets[0].revents().contains(PollFlags::IN)
+    }
+
+    /// Makes a TCP socket and all its duplicates refuse new connections, and resets queued ones. Pending and later calls of `accept`
     /// fail with `InvalidInput`. Connections that have been accepted stay open.
     ///
     /// Closing the socket is not a substitute, because it keeps listening for as long as another thread or an
@@ -178,6 +198,27 @@ fn is_stale_socket(path: &Path, address: &SockAddr) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn queued_connection_survives_when_new_ones_are_refused() {
+        use std::io::{Read, Write};
+        let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
+        let connect = || std::net::TcpStream::connect(listener.local_address().unwrap());
+        assert!(!listener.has_queued_connections());
+        let mut queued = connect().unwrap();
+        listener.refuse_new_connections().unwrap();
+        assert_eq!(connect().unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        while !listener.has_queued_connections() {
+            std::thread::yield_now();
+        }
+        let (mut accepted, _) = listener.0.accept().unwrap();
+        assert!(!listener.has_queued_connections());
+        listener.stop_listening().unwrap();
+        queued.write_all(b"a").unwrap();
+        accepted.read_exact(&mut [0]).unwrap();
+        accepted.write_all(b"b").unwrap();
+        queued.read_exact(&mut [0]).unwrap();
+    }
 
     #[test]
     fn port_can_be_bound_twice_only_with_reuse_port() {

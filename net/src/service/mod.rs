@@ -708,6 +708,14 @@ impl Dispatcher {
         }
     }
 
+    /// Starts a graceful shutdown of a connection that was accepted after [`Dispatcher::shutdown`].
+    pub fn shutdown_connection(&mut self, now: Instant, conn: ConnId) {
+        if let Some(connection) = self.conns.get_mut(conn.0) {
+            connection.server.shutdown(now);
+            self.mark_dirty(conn);
+        }
+    }
+
     /// Returns whether the connection can be closed: it has been shut down and has no calls in progress. Also
     /// returns `true` for an unknown connection.
     pub fn is_drained(&mut self, conn: ConnId) -> bool {

@@ -9,6 +9,7 @@ use net::http::endpoints::{Port, Traffic};
 use net::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
 use net::service::ConnKind;
 
+use super::connections::Opening;
 use super::handler::{ConnectionHandler, SniffedConn};
 use super::http2;
 use crate::runtime::{Listener, Stream};
@@ -31,20 +32,19 @@ pub(crate) async fn accept<H: ConnectionHandler>(
     loop {
         handler.wait_to_accept().await;
         match listener.accept().await {
-            // This connection was established just before the listener stopped.
-            Ok(stream) if context.is_draining.get() => drop(stream),
             Ok(stream) => {
                 let remote = stream.peer_addr();
                 let Some(permit) = connections.limit.try_acquire(matches!(*port, Port::Client(..))) else {
                     context.rejections.record(TOO_MANY_CONNECTIONS, remote);
                     continue;
                 };
+                let opening = matches!(*port, Port::Client(..)).then(|| connections.begin_opening());
                 let (handler, acceptor, port) = (Rc::clone(&handler), acceptor.clone(), Rc::clone(&port));
                 context.runtime.spawn_local(async move {
                     // An error means that the client disconnected or violated the protocol. Anything worth
                     // reporting has been reported where it was detected.
                     if let Ok(stream) = acceptor.accept(stream).await {
-                        let _ = serve_stream(handler, stream, remote, port).await;
+                        let _ = serve_stream(handler, stream, remote, port, opening).await;
                     }
                     drop(permit);
                 });
@@ -70,6 +70,7 @@ async fn serve_stream<H: ConnectionHandler>(
     mut stream: Stream,
     remote: Option<SocketAddr>,
     port: Rc<Port>,
+    opening: Option<Opening>,
 ) -> io::Result<()> {
     stream.set_nodelay();
     let deadline = handler.connections().http1_timeouts.register(Instant::now(), remote);
@@ -79,6 +80,7 @@ async fn serve_stream<H: ConnectionHandler>(
         None | Some(Protocol::Undecided) => return Ok(()),
         Some(protocol) => protocol,
     };
+    drop(opening);
     let reject = || {
         handler.connections().context.rejections.record(UNKNOWN_PROTOCOL, remote);
         Ok(())

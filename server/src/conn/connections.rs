@@ -1,6 +1,6 @@
 //! All incoming connections of one thread, as the event loop sees them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -18,6 +18,13 @@ use super::table::ConnTable;
 use crate::context::{BulkShare, LoopState, ThreadContext};
 use crate::runtime::Stream;
 
+/// How long after the last accepted connection a shutdown waits for clients that have not sent anything yet.
+const OPENING_GRACE_PERIOD: Duration = Duration::from_millis(250);
+
+/// Held for a client connection from its acceptance until its protocol is known. All clones share the time at
+/// which the last connection was accepted.
+pub(super) type Opening = Rc<Cell<Instant>>;
+
 /// The incoming connections of one thread, with their limits, timers and pending output.
 pub(crate) struct Connections<S> {
     pub context: Rc<ThreadContext<S>>,
@@ -26,6 +33,7 @@ pub(crate) struct Connections<S> {
     pub(super) slow_start: RefCell<SlowStartList>,
     pub(super) flusher: Rc<Flusher<S>>,
     table: RefCell<ConnTable>,
+    opening: Opening,
 }
 
 impl<S: StoreHandle> Connections<S> {
@@ -38,7 +46,14 @@ impl<S: StoreHandle> Connections<S> {
             http1_timeouts: Http1Timeouts::default(),
             slow_start: RefCell::default(),
             table: RefCell::default(),
+            opening: Rc::new(Cell::new(Instant::now())),
         }
+    }
+
+    /// Records that a client connection has been accepted, so that a shutdown waits for its first request.
+    pub(super) fn begin_opening(&self) -> Opening {
+        self.opening.set(Instant::now());
+        Rc::clone(&self.opening)
     }
 
     /// Registers a new HTTP/2 connection with the dispatcher.
@@ -47,6 +62,9 @@ impl<S: StoreHandle> Connections<S> {
         let id = dispatcher.accept(Instant::now(), kind);
         if let Some(certificate) = stream.peer_certificate() {
             dispatcher.set_client_cert(id, certificate);
+        }
+        if self.context.is_draining.get() {
+            dispatcher.shutdown_connection(Instant::now(), id);
         }
         let socket = Rc::new(Http2Socket::new(id, stream, remote));
         self.table.borrow_mut().insert(Rc::clone(&socket));
@@ -131,7 +149,8 @@ impl<S: StoreHandle> Connections<S> {
     /// Returns whether all local calls and all calls on HTTP/2 connections have finished. Used during shutdown.
     pub fn is_drained(&self) -> bool {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
-        dispatcher.local_call_count() == 0
+        (Rc::strong_count(&self.opening) == 1 || self.opening.get().elapsed() >= OPENING_GRACE_PERIOD)
+            && dispatcher.local_call_count() == 0
             && self.table.borrow().ids().all(|conn| dispatcher.is_drained(conn))
     }
 }

@@ -10,6 +10,7 @@ use net::listen::Listener;
 
 use super::error::RunError;
 use crate::config::Config;
+use crate::runtime::Runtime;
 
 /// How long to retry an address that is in use. After a process is killed, the kernel keeps its sockets open
 /// until the last operation on its io_uring has finished.
@@ -17,6 +18,12 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay between two attempts to bind an address that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Delay before each check of whether the accept queues are empty at shutdown.
+const QUEUE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Maximum number of such checks. A member that is not ready does not accept clients at all.
+const QUEUE_CHECKS_MAX: u32 = 50;
 
 /// The description of a listener in log messages.
 pub(super) struct ListenAddress {
@@ -39,6 +46,29 @@ pub(super) enum ListenGuard {
     Tcp(Listener),
     /// The file of a Unix socket, which is deleted.
     Unix(PathBuf),
+}
+
+/// Makes `listeners` refuse new connections, and lets the accepting tasks take those that are queued.
+///
+/// A proxy can safely retry a refused connection elsewhere, but not one that was established and then reset,
+/// which is what happens to the queue of a socket that stops listening.
+pub(super) async fn close(listeners: Vec<ListenGuard>, runtime: Runtime) {
+    let mut draining = Vec::new();
+    for guard in listeners {
+        // Any other guard is dropped here. Deleting the file of a Unix socket does not affect its queue.
+        if matches!(&guard, ListenGuard::Tcp(listener) if listener.refuse_new_connections().is_ok()) {
+            draining.push(guard);
+        }
+    }
+    let is_busy =
+        |guard: &ListenGuard| matches!(guard, ListenGuard::Tcp(tcp) if tcp.has_queued_connections());
+    for _ in 0..QUEUE_CHECKS_MAX {
+        // The first delay also lets TCP handshakes finish that have already begun on a local network.
+        runtime.sleep(QUEUE_CHECK_INTERVAL).await;
+        if !draining.iter().any(is_busy) {
+            return;
+        }
+    }
 }
 
 impl Drop for ListenGuard {

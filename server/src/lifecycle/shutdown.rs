@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use engine::replica::handshake::StopReason;
 
-use super::listeners::ListenGuard;
+use super::listeners::{self, ListenGuard};
 use super::signals::{Signal, Signals};
 use super::systemd;
 use crate::config::Config;
@@ -91,15 +91,14 @@ pub(super) async fn shut_down(
             thread.context().runtime.sleep(REMOVAL_GRACE_PERIOD).await;
         }
     }
-    // A proxy can safely retry a refused connection elsewhere, but not one that was accepted and then reset.
-    drop(listeners);
+    let started_at = Instant::now();
+    thread.context().state.borrow_mut().store.decline_leadership();
+    listeners::close(listeners, thread.context().runtime).await;
     systemd::report(log, systemd::ServiceState::Stopping);
     log.info(
         "closing etcd server",
         &[("name", &config.name), ("data-dir", &config.data_dir.display().to_string())],
     );
-    let started_at = Instant::now();
-    thread.context().state.borrow_mut().store.decline_leadership();
     drain_calls(thread, started_at).await;
     if let (ExitReason::Signal(signal), true) = (reason, thread.context().is_store_closed.get()) {
         abandon_installation(log, signal);
