@@ -26,7 +26,7 @@ fn run_server(args: Vec<OsString>) -> ExitCode {
         program: args.first().map_or("kontiki", String::as_str),
         args: args.get(1..).unwrap_or_default(),
         env: &env,
-        read_file: &|path| std::fs::read(path),
+        read_file: &lifecycle::read_config_file,
     };
     let host = HostInfo { default_address: bootstrap::default_address() };
     match config::load(&invocation, &host) {

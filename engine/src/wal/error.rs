@@ -10,6 +10,13 @@ use crate::disk::{DiskError, FileName};
 pub(crate) const CUT_ADVICE: &str =
     "accept the loss with `kontiki utl wal cut --accept-data-loss DIR`, where DIR is the data directory";
 
+/// Puts `data_dir` in place of the placeholder in the advice that `message` may contain. The WAL itself does
+/// not know its path.
+pub fn with_data_dir(message: &str, data_dir: &std::path::Path) -> String {
+    let command = format!("kontiki utl wal cut --accept-data-loss {}", data_dir.display());
+    message.replace(CUT_ADVICE, &format!("accept the loss with `{command}`"))
+}
+
 /// The reason why a WAL cannot be recovered or opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {

@@ -110,6 +110,7 @@ pub struct HardState {
 pub use boundary::oldest_boundary;
 pub use config::{Config, Mode};
 pub(crate) use error::CUT_ADVICE;
+pub use error::with_data_dir;
 pub use manifest::{LostSegment, SegmentDamage};
 pub use open::open;
 pub use recover::{Recovered, recover};

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use engine::disk::DiskError;
 use engine::membership::version::TooOld;
@@ -81,11 +81,11 @@ impl RunError {
 
     /// Logs the error. An error that etcd reports with the same text also has etcd's message, which is
     /// `discovery failed`. Every other error has the message `failed to start`.
-    pub fn log(self, log: &Logger) {
+    pub fn log(self, log: &Logger, data_dir: &Path) {
         match self {
             RunError::Bootstrap(failure) => failure.log(log),
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()).log(log),
-            error => StartupError::own(error.to_string()).log(log),
+            error => StartupError::own(engine::wal::with_data_dir(&error.to_string(), data_dir)).log(log),
         }
     }
 }

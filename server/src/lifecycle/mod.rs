@@ -40,6 +40,7 @@ use crate::datadir::member_dir;
 pub use crate::runtime::random;
 use crate::telemetry::logging::Logger;
 use error::RunError;
+pub use reexec::read_config_file;
 use shutdown::ExitReason;
 use signals::Signals;
 pub use uring_trial::{TRIAL_ARGUMENT, run_trial};
@@ -73,7 +74,7 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => error,
     };
-    error.log(&log);
+    error.log(&log, &config.data_dir);
     log.flush();
     ExitCode::FAILURE
 }

@@ -2,18 +2,43 @@
 //!
 //! A member does this when it finds damage while it is running (see `crate::damage`), and to install a Raft
 //! snapshot if its address space is limited (see `reopen`).
+//!
+//! The restart must work even if the program or the configuration file has been moved or changed since the
+//! member started. The kernel keeps the program reachable as `/proc/self/exe`, and the contents of the
+//! configuration file are passed on in an anonymous file.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::sync::OnceLock;
 
 use net::listen::close_on_exec;
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::runtime::reset_affinity;
 
 /// The environment variable that marks a process started by [`reexec`], so that one-time actions such as
 /// `--force-new-cluster` are not repeated.
 const REEXEC_MARKER: &str = "KONTIKI_STARTED_OVER";
+
+/// The environment variable in which [`reexec`] names the copy of the configuration file.
+const CONFIG_COPY: &str = "KONTIKI_STARTED_OVER_CONFIG";
+
+/// The contents of the configuration file with which the member was started.
+static CONFIG: OnceLock<Vec<u8>> = OnceLock::new();
+
+/// Reads the configuration file at `path`. A process that has restarted itself gets the contents that the
+/// first process read.
+///
+/// # Errors
+///
+/// Returns an error if the file cannot be read.
+pub fn read_config_file(path: &str) -> io::Result<Vec<u8>> {
+    let contents = std::fs::read(std::env::var_os(CONFIG_COPY).unwrap_or_else(|| path.into()))?;
+    Ok(CONFIG.get_or_init(|| contents).clone())
+}
 
 /// Returns whether this process was started by [`reexec`].
 pub(super) fn was_reexeced() -> bool {
@@ -24,10 +49,20 @@ pub(super) fn was_reexeced() -> bool {
 /// closed, as if the process had been killed. Returns only on failure.
 pub(super) fn reexec() -> io::Error {
     reset_affinity();
-    match close_on_exec() {
-        Ok(()) => reexec_command().exec(),
+    let mut command = reexec_command();
+    let config = CONFIG.get();
+    match close_on_exec().and_then(|()| config.map(|config| pass_config(&mut command, config)).transpose()) {
+        Ok(_copy) => command.exec(),
         Err(error) => error,
     }
+}
+
+/// Gives `command` a copy of the configuration file. The returned file must stay open until the command runs.
+fn pass_config(command: &mut Command, contents: &[u8]) -> io::Result<File> {
+    let mut copy = File::from(memfd_create("kontiki-config", MemfdFlags::empty())?);
+    copy.write_all(contents)?;
+    command.env(CONFIG_COPY, format!("/proc/self/fd/{}", copy.as_raw_fd()));
+    Ok(copy)
 }
 
 fn reexec_command() -> Command {

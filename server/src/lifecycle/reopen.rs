@@ -129,7 +129,7 @@ impl Reopener {
                 log.fatal(
                 "cannot reopen the data directory to install the received Raft snapshot. Correct the cause, \
                  then start the member again",
-                &[("error", &error.to_string())],
+                &[("error", &engine::wal::with_data_dir(&error.to_string(), data_dir))],
             )
             });
         warnings.iter().for_each(|warning| log.warn(warning, &[]));
