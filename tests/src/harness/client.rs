@@ -18,6 +18,8 @@ pub type Reply<R> = io::Result<Result<R, Status>>;
 #[derive(Debug)]
 pub struct Client {
     conn: Conn,
+    /// The auth token that is sent with every call.
+    pub token: Option<String>,
 }
 
 impl Client {
@@ -27,12 +29,17 @@ impl Client {
     ///
     /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Client> {
-        Ok(Client { conn: Conn::open(address)? })
+        Ok(Client { conn: Conn::open(address)?, token: None })
     }
 
     /// Returns the underlying connection, for setting timeouts or sending malformed requests.
     pub fn conn(&mut self) -> &mut Conn {
         &mut self.conn
+    }
+
+    fn request(&self, path: &str, message: &impl Message) -> Request {
+        let request = Request::grpc(path, &message.encode_to_vec());
+        self.token.iter().fold(request, |request, token| request.with("token", token))
     }
 
     /// Calls the gRPC method at `path` and waits for the response.
@@ -41,7 +48,7 @@ impl Client {
     ///
     /// See [`Reply`].
     pub fn call<Q: Message, R: Message + Default>(&mut self, path: &str, request: &Q) -> Reply<R> {
-        let raw = self.conn.exchange(&Request::grpc(path, &request.encode_to_vec()))?;
+        let raw = self.conn.exchange(&self.request(path, request))?;
         parse(&raw)
     }
 
@@ -51,7 +58,7 @@ impl Client {
     ///
     /// Fails if the request cannot be sent.
     pub fn start<Q: Message>(&mut self, path: &str, request: &Q) -> io::Result<StreamId> {
-        self.conn.start(&Request::grpc(path, &request.encode_to_vec()))
+        self.conn.start(&self.request(path, request))
     }
 
     /// Waits for the response to a call begun with [`Client::start`].

@@ -188,19 +188,25 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a member like [`Cluster::launch`], but with all of its settings in a new configuration file at
-    /// `path`.
+    /// Starts a member like [`Cluster::launch_with_wrapper`], but with all of its settings in a new
+    /// configuration file at `path`.
     ///
     /// # Errors
     ///
     /// Fails if the file cannot be written or the process cannot be spawned.
-    pub fn launch_with_config_file(&mut self, index: usize, path: &Path) -> io::Result<()> {
+    pub fn launch_with_config_file(
+        &mut self,
+        index: usize,
+        path: &Path,
+        wrapper: &[String],
+    ) -> io::Result<()> {
         let member = &mut self.members[index];
         member.earlier_log.extend(member.process.take().iter().flat_map(Process::lines));
         let flags = member.flags().into_iter().chain(self.binary.flags.iter().cloned());
         let lines = flags.map(|flag| flag.trim_start_matches('-').replacen('=', ": ", 1) + "\n");
         std::fs::write(path, lines.collect::<String>())?;
-        let binary = Binary { launcher: self.network.launcher(&member.addrs), ..self.binary.clone() };
+        let launcher = [&self.network.launcher(&member.addrs), wrapper].concat();
+        let binary = Binary { launcher, ..self.binary.clone() };
         member.process = Some(binary.spawn([format!("--config-file={}", path.display())])?);
         Ok(())
     }

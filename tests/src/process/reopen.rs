@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crate::harness::client::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;
+use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::v3lockpb::{LockRequest, LockResponse};
 use crate::harness::requests::{del, get, range};
 use crate::harness::scratch::Scratch;
@@ -37,9 +38,10 @@ const FILLER_BYTES: usize = 64 << 10;
 pub fn run(binary: &Binary) -> CheckResult {
     for executors in [1, 3] {
         run_with(binary, executors)?;
+        keeps_auth_and_tokens(binary, executors)?;
     }
     restarts_if_address_space_is_limited(binary)?;
-    Ok("a follower kept its connections, watchers and lock waiters through two snapshots".into())
+    Ok("a follower kept its connections, watchers, lock waiters and tokens through two snapshots".into())
 }
 
 fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
@@ -52,7 +54,7 @@ fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
     let follower = (leader + 1) % 3;
     cluster.stop(follower)?;
     let config_file = scratch.path().join("follower.yaml");
-    cluster.launch_with_config_file(follower, &config_file)?;
+    cluster.launch_with_config_file(follower, &config_file, &[])?;
     cluster.wait_ready(follower)?;
     std::fs::remove_file(config_file)?;
 
@@ -109,7 +111,77 @@ fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
     Ok(cluster.stop(follower)?)
 }
 
-/// Two stores do not fit under a limit on the address space, so the member must restart instead.
+/// A token stays valid across a snapshot, but not if the snapshot contains the deletion of its user.
+fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<(), Failure> {
+    let scratch = Scratch::new("reopen")?;
+    let mut binary = binary.clone();
+    binary.flags.extend(SHORT_LOG.map(String::from));
+    binary.flags.extend([format!("--kontiki-executors={executors}"), "--bcrypt-cost=4".into()]);
+    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
+    let leader = cluster.wait_leader()?;
+    let follower = (leader + 1) % 3;
+    let address = cluster.clients()[follower];
+    let mut root = Client::open(cluster.clients()[leader])?;
+    add_admin(&mut root, "root")?;
+    add_admin(&mut root, "ann")?;
+    call_auth(&mut root, "AuthEnable", &pb::AuthEnableRequest {})?;
+    root = log_in(cluster.clients()[leader], "root")?;
+    let (mut ann, mut anonymous) = (log_in(address, "ann")?, Client::open(address)?);
+    let mut expect_denied = |client: Option<&mut Client>, text: &str| {
+        let outcome = client.unwrap_or(&mut anonymous).range(&get("watched"))?;
+        ensure(outcome.as_ref().is_err_and(|status| status.message.contains(text)), || {
+            format!("expected the error {text:?}, but got {outcome:?}")
+        })
+    };
+
+    cluster.pause(follower, true)?;
+    write_past_the_log(&mut root)?;
+    resume_and_install(&mut cluster, follower, 1)?;
+    put_watched(&mut ann)?;
+    expect_ok(ann.range(&get("watched")))?;
+    expect_denied(None, "user name is empty")?;
+
+    let installed = count_installed(process(&mut cluster, follower));
+    cluster.pause(follower, true)?;
+    write_past_the_log(&mut root)?;
+    call_auth(&mut root, "UserDelete", &pb::AuthUserDeleteRequest { name: "ann".into() })?;
+    add_admin(&mut root, "bob")?;
+    write_past_the_log(&mut root)?;
+    resume_and_install(&mut cluster, follower, installed + 1)?;
+    // The follower may still need another snapshot, which fails the calls in progress.
+    wait_until("the new user cannot read", || {
+        Ok(log_in(address, "bob").and_then(|mut bob| expect_ok(bob.range(&get("watched")))).is_ok())
+    })?;
+    expect_denied(Some(&mut ann), "invalid auth token")?;
+    expect_denied(None, "user name is empty")
+}
+
+fn call_auth(client: &mut Client, method: &str, request: &impl prost::Message) -> Result<(), Failure> {
+    expect_ok(client.call(&format!("/etcdserverpb.Auth/{method}"), request))
+}
+
+/// Adds a user that has the role `root`, and its own name as its password.
+fn add_admin(client: &mut Client, name: &str) -> Result<(), Failure> {
+    let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
+    call_auth(client, "UserAdd", &user)?;
+    call_auth(
+        client,
+        "UserGrantRole",
+        &pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() },
+    )
+}
+
+fn log_in(address: SocketAddr, name: &str) -> Result<Client, Failure> {
+    let mut client = Client::open(address)?;
+    let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
+    let response: pb::AuthenticateResponse =
+        expect_ok(client.call("/etcdserverpb.Auth/Authenticate", &request))?;
+    client.token = Some(response.token);
+    Ok(client)
+}
+
+/// Two stores do not fit under a limit on the address space, so the member must restart instead. It must do
+/// so without its configuration file, as it does when it finds damage.
 fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<(), Failure> {
     let scratch = Scratch::new("reopen")?;
     let mut binary = binary.clone();
@@ -118,12 +190,20 @@ fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<(), Failure> 
     let leader = cluster.wait_leader()?;
     let follower = (leader + 1) % 3;
     cluster.stop(follower)?;
-    write_past_the_log(&mut Client::open(cluster.clients()[leader])?)?;
     let limited = ["sh", "-c", "ulimit -v 16000000 && exec \"$0\" \"$@\""].map(String::from);
-    cluster.launch_with_wrapper(follower, &limited)?;
+    let config_file = scratch.path().join("follower.yaml");
+    cluster.launch_with_config_file(follower, &config_file, &limited)?;
     cluster.wait_ready(follower)?;
-    let log = process(&mut cluster, follower).lines();
-    ensure(log.iter().any(|line| line.contains("installed a Raft snapshot")), || format!("log: {log:#?}"))
+    std::fs::remove_file(config_file)?;
+    cluster.pause(follower, true)?;
+    write_past_the_log(&mut Client::open(cluster.clients()[leader])?)?;
+    cluster.pause(follower, false)?;
+    let process = process(&mut cluster, follower);
+    let outcome = wait_until("no snapshot was installed", || {
+        ensure(process.is_running(), || "the follower exited".into())?;
+        Ok(process.lines().iter().any(|line| line.contains("installed a Raft snapshot")))
+    });
+    ensure(outcome.is_ok(), || format!("{outcome:?}; log: {:#?}", process.lines()))
 }
 
 fn open_watch(address: SocketAddr) -> Result<Watch, Failure> {
@@ -153,9 +233,13 @@ fn resume_and_install(cluster: &mut Cluster, follower: usize, count: usize) -> R
     let process = process(cluster, follower);
     let outcome = wait_until("no snapshot was installed", || {
         ensure(process.is_running(), || "the follower exited".into())?;
-        Ok(process.lines().iter().filter(|line| line.contains(REOPENED)).count() >= count)
+        Ok(count_installed(process) >= count)
     });
     ensure(outcome.is_ok(), || format!("{outcome:?}; log: {:#?}", process.lines()))
+}
+
+fn count_installed(process: &Process) -> usize {
+    process.lines().iter().filter(|line| line.contains(REOPENED)).count()
 }
 
 fn expect_events(watch: &mut Watch, revisions: &[i64]) -> Result<(), Failure> {

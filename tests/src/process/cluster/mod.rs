@@ -44,7 +44,7 @@ use super::{CheckResult, Failure, ensure, monotonic_ns};
 
 const MEMBERS: usize = 3;
 /// Keeps the Raft log short, so that a follower that was down needs a Raft snapshot to catch up.
-const FLAGS: [&str; 2] = ["--snapshot-count=500", "--snapshot-catchup-entries=100"];
+const FLAGS: [&str; 2] = ["--kontiki-checkpoint-entries=500", "--snapshot-catchup-entries=100"];
 /// The duration of the load before each fault.
 const LOAD_BEFORE_FAULT: Duration = Duration::from_millis(500);
 /// The duration of the load after each fault has been repaired.
