@@ -37,8 +37,8 @@ const FILLER_BYTES: usize = 64 << 10;
 /// Returns the first failure.
 pub fn run(binary: &Binary) -> CheckResult {
     for executors in [1, 3] {
-        run_with(binary, executors)?;
         keeps_auth_and_tokens(binary, executors)?;
+        run_with(binary, executors)?;
     }
     restarts_if_address_space_is_limited(binary)?;
     Ok("a follower kept its connections, watchers, lock waiters and tokens through two snapshots".into())
@@ -63,11 +63,11 @@ fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
     let mut writer = Client::open(cluster.clients()[leader])?;
     let mut client = Client::open(address)?;
     let mut watch = open_watch(address)?;
-    let lock = LockRequest { name: "lock".into(), lease: 0 };
+    let contenders = [contender(&mut writer)?, contender(&mut writer)?, contender(&mut writer)?];
 
     // Without a compaction, the watcher gets every event, and the waiter gets the lock.
-    let held: LockResponse = expect_ok(writer.call(LOCK, &lock))?;
-    let waiter = client.start(LOCK, &lock)?;
+    let held: LockResponse = expect_ok(writer.call(LOCK, &contenders[0]))?;
+    let waiter = client.start(LOCK, &contenders[1])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
     cluster.pause(follower, true)?;
@@ -80,7 +80,7 @@ fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
     wait_for_watchers(address, 1)?;
 
     // After a compaction, the watcher is canceled, and the waiter fails and removes its key.
-    let waiter = client.start(LOCK, &lock)?;
+    let waiter = client.start(LOCK, &contenders[2])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
     cluster.pause(follower, true)?;
@@ -204,6 +204,13 @@ fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<(), Failure> 
         Ok(process.lines().iter().any(|line| line.contains("installed a Raft snapshot")))
     });
     ensure(outcome.is_ok(), || format!("{outcome:?}; log: {:#?}", process.lines()))
+}
+
+/// Returns a request for the lock with a new lease, which outlasts the check even on a slow machine.
+fn contender(client: &mut Client) -> Result<LockRequest, Failure> {
+    let grant = pb::LeaseGrantRequest { id: 0, ttl: 3600 };
+    let lease: pb::LeaseGrantResponse = expect_ok(client.call("/etcdserverpb.Lease/LeaseGrant", &grant))?;
+    Ok(LockRequest { name: "lock".into(), lease: lease.id })
 }
 
 fn open_watch(address: SocketAddr) -> Result<Watch, Failure> {
