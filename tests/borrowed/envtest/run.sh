@@ -27,6 +27,8 @@ ln -s "$subject" "$scratch/etcd"
 ln -s "$apiserver" "$scratch/kube-apiserver"
 log="$root/target/tmp/envtest-$configuration.log"
 export TMPDIR="$scratch" KUBEBUILDER_ASSETS="$scratch"
+# envtest's own limits of 20 s are too short for kube-apiserver on a busy machine.
+export KUBEBUILDER_CONTROLPLANE_START_TIMEOUT=2m KUBEBUILDER_CONTROLPLANE_STOP_TIMEOUT=1m
 if ! "$program" -test.v -test.timeout 5m -test.run "${ONLY:-.}" >"$log" 2>&1; then
   grep -E '^ *(---|[a-z_]+\.go:)' "$log" || tail -n 20 "$log"
   echo "log: $log" >&2
