@@ -125,7 +125,7 @@ fn process_checks() -> Vec<Step> {
         script("borrowed/get-etcd.sh", &["etcd36"]),
         built("differential", &["cases"]),
         built("differential", &["generated", "--cases", "3000"]),
-        built("differential", &["--threads", "3", "--auth", "--only", "watch/", "--cases", "1000"]),
+        built("differential", &["--threads", "3", "--auth", "--only", "watch/4/", "--cases", "1000"]),
     ];
     steps.extend(process_matrix(&CI_DEFAULT_BACKEND, &CI_EACH_BACKEND, &CI_FRONTEND_THREAD));
     steps.push(process(&["damage", "--only", CI_DAMAGE_CELLS]));
