@@ -257,20 +257,9 @@ pub fn encode_response(header: Header, response: &AuthResponse) -> Vec<u8> {
     }
 }
 
-/// Replaces the bytes that are not UTF-8 in a response that lists user names or role names with U+FFFD, so
-/// that it can be converted to JSON. Returns `None` if `response` is not such a list.
-pub fn with_utf8_names(response: &[u8]) -> Option<Vec<u8>> {
-    let mut response = NamesResponse::decode(response).ok()?;
-    for name in &mut response.names {
-        *name = String::from_utf8_lossy(name).into_owned().into_bytes();
-    }
-    Some(response.encode_to_vec())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pb::etcdserverpb::AuthRoleListResponse;
 
     const LATIN_1: &[u8] = b"caf\xe9";
 
@@ -280,12 +269,5 @@ mod tests {
         let decoded = decode(Method::AuthUserGrantRole, &message.encode_to_vec()).unwrap();
         assert_eq!(decoded.request(), AuthRequest::UserGrantRole(LATIN_1, LATIN_1));
         assert!(decode(Method::Authenticate, &message.encode_to_vec()).is_err());
-    }
-
-    #[test]
-    fn names_are_made_valid_for_json() {
-        let response = NamesResponse { header: None, names: vec![LATIN_1.into()] }.encode_to_vec();
-        let converted = AuthRoleListResponse::decode(&with_utf8_names(&response).unwrap()[..]).unwrap();
-        assert_eq!(converted.roles, ["caf\u{fffd}"]);
     }
 }

@@ -8,13 +8,16 @@
 //! The request body and large responses are charged to the call, so they count against the memory limit for
 //! clients. A request that is evicted gets HTTP 429, unless its response has already started.
 //!
-//! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf.
+//! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
+//! `transcode.rs` for responses.
 
 mod json;
 mod paths;
+mod transcode;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -53,13 +56,13 @@ pub trait Host: Clone + 'static {
     ) -> impl Future<Output = T>;
 }
 
-/// Size in bytes above which a request or response is converted on a background thread. Conversion takes
+/// Size in bytes above which a response is converted on a background thread. Conversion takes
 /// milliseconds per megabyte.
-const INLINE_LEN_MAX: usize = 64 << 10;
+const INLINE_LEN_MAX: usize = 16 << 10;
 
-/// The memory charged while a response is converted, as a multiple of its encoded length. It covers the
-/// message, its decoded form and the JSON text.
-const CONVERSION_MEMORY_FACTOR: usize = 4;
+/// A request whose conversion may need more than this many bytes is charged for them, and is converted on a
+/// background thread.
+const INLINE_MEMORY_BYTES_MAX: usize = 192 << 10;
 
 /// The response to a gateway request.
 pub enum GatewayResponse<H: Host> {
@@ -103,7 +106,7 @@ pub async fn respond<'a, H: Host>(
             first => first.and_then(Result::ok),
         };
         let lines = JsonStream {
-            call,
+            call: Rc::new(call),
             method: grpc_method,
             first,
             host: host.clone(),
@@ -112,18 +115,37 @@ pub async fn respond<'a, H: Host>(
         };
         return GatewayResponse::Streamed(success_response(String::new()), Box::new(lines));
     }
-    GatewayResponse::Complete(match poll_fn(|context| call.poll_unary(context)).await {
-        Ok(message) if message.len() > INLINE_LEN_MAX => {
-            call.charge(CONVERSION_MEMORY_FACTOR * message.len());
-            let convert = host.in_background(move || grpc_method.response_to_json(&message));
-            match unless_evicted(&call, convert).await {
-                Ok(text) => return GatewayResponse::Large(success_response(text), call),
-                Err(status) => call_error_response(&status),
-            }
-        }
-        Ok(message) => success_response(grpc_method.response_to_json(&message)),
-        Err(status) => call_error_response(&status),
-    })
+    let text = match poll_fn(|context| call.poll_unary(context)).await {
+        Ok(message) => to_json(&call, &grpc_method, message, host).await,
+        Err(status) => Err(status),
+    };
+    match text {
+        Ok(text) if text.len() > INLINE_LEN_MAX => GatewayResponse::Large(success_response(text), call),
+        Ok(text) => GatewayResponse::Complete(success_response(text)),
+        Err(status) => GatewayResponse::Complete(call_error_response(&status)),
+    }
+}
+
+/// Converts a response to JSON. The text of a large one is measured first, so that it can be charged to `call`
+/// before it is allocated. The text stays charged.
+async fn to_json(
+    call: &LocalCall,
+    method: &Method,
+    message: Vec<u8>,
+    host: &impl Host,
+) -> Result<String, Status> {
+    if message.len() <= INLINE_LEN_MAX {
+        return Ok(method.response_to_json(&message, 2 * message.len()));
+    }
+    let (method, message_bytes) = (method.clone(), message.capacity());
+    call.charge(message_bytes);
+    let measure = host.in_background(move || (method.json_len(&message), method, message));
+    let (len, method, message) = unless_evicted(call, measure).await?;
+    call.charge(message_bytes + len);
+    let text =
+        unless_evicted(call, host.in_background(move || method.response_to_json(&message, len))).await?;
+    call.charge(len);
+    Ok(text)
 }
 
 async fn start_call<'a, H: Host>(
@@ -140,10 +162,11 @@ async fn start_call<'a, H: Host>(
     })?;
     let call = host.call_local(method.path, LocalCaller::Client(metadata))?;
     let text = body(&call).await?;
-    let messages = match text.len() > INLINE_LEN_MAX {
+    let memory_bytes = json::parse_memory_bytes(&text);
+    let messages = match memory_bytes > INLINE_MEMORY_BYTES_MAX {
         true => {
             let method = method.clone();
-            call.charge(text.capacity());
+            call.charge(memory_bytes + text.capacity() - text.len());
             unless_evicted(&call, host.in_background(move || method.parse_request(&text))).await?
         }
         false => method.parse_request(&text),
@@ -195,15 +218,18 @@ pub(super) fn check_body_len(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, S
     }
 }
 
+type Conversion = Pin<Box<dyn Future<Output = Result<String, Status>>>>;
+
 /// The body of a streamed response, with one line of JSON for each message of a server-streaming call.
 pub struct JsonStream<H: Host> {
-    call: LocalCall,
+    /// The call, which is shared with `converting`.
+    call: Rc<LocalCall>,
     method: Method,
     /// The first message, which was received before the headers were sent and has not been returned yet.
     first: Option<Vec<u8>>,
     host: H,
-    /// The background conversion of the next line, if one is in progress.
-    converting: Option<Pin<Box<dyn Future<Output = String>>>>,
+    /// The conversion of the next line, if one is in progress.
+    converting: Option<Conversion>,
     /// Whether the stream has ended because a line could not be converted within the memory limit.
     has_failed: bool,
 }
@@ -222,31 +248,24 @@ impl<H: Host> JsonStream<H> {
         }
         loop {
             if let Some(converting) = &mut self.converting {
-                if let Err(status) = ready!(self.call.poll_charged(context)) {
-                    (self.converting, self.has_failed) = (None, true);
-                    return Poll::Ready(Some(error_line(&status)));
-                }
                 let line = ready!(converting.as_mut().poll(context));
-                self.converting = None;
-                return Poll::Ready(Some(line));
+                (self.converting, self.has_failed) = (None, line.is_err());
+                return Poll::Ready(Some(line.unwrap_or_else(|status| error_line(&status))));
             }
             self.call.charge(0);
             let next = match self.first.take() {
                 Some(first) => Some(Ok(first)),
-                None => ready!(self.call.poll_message(context)),
+                None => {
+                    let call = Rc::get_mut(&mut self.call).expect("no conversion is in progress");
+                    ready!(call.poll_message(context))
+                }
             };
             let message = match next {
                 Some(Ok(message)) => message,
                 end => return Poll::Ready(end.and_then(Result::err).map(|status| error_line(&status))),
             };
-            let (method, len) = (self.method.clone(), message.len());
-            let convert = move || format!("{{\"result\":{}}}\n", method.response_to_json(&message));
-            if len <= INLINE_LEN_MAX {
-                return Poll::Ready(Some(convert()));
-            }
-            self.call.charge(CONVERSION_MEMORY_FACTOR * len);
-            let host = self.host.clone();
-            self.converting = Some(Box::pin(async move { host.in_background(convert).await }));
+            let (call, method, host) = (Rc::clone(&self.call), self.method.clone(), self.host.clone());
+            self.converting = Some(Box::pin(async move { to_json(&call, &method, message, &host).await }));
         }
     }
 }

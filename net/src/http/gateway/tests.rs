@@ -2,8 +2,9 @@
 //! server with etcd's.
 
 use prost::Message;
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions, Value};
 
-use super::json::Method;
+use super::json::{Method, pool};
 use super::path_of;
 use super::paths::PATHS;
 use crate::pb::etcdserverpb as pb;
@@ -51,6 +52,57 @@ fn requests_accept_all_proto3_json_spellings() {
 fn responses_omit_default_values() {
     let kv = KeyValue { key: b"foo"[..].into(), create_revision: 2, version: 1, ..Default::default() };
     let response = pb::RangeResponse { kvs: vec![kv], count: 1, ..Default::default() };
-    let text = Method::find("kv/range").unwrap().response_to_json(&response.encode_to_vec());
+    let text = Method::find("kv/range").unwrap().response_to_json(&response.encode_to_vec(), 0);
     assert_eq!(text, r#"{"kvs":[{"key":"Zm9v","create_revision":"2","version":"1"}],"count":"1"}"#);
+}
+
+/// Returns a message in which every field is set to a value derived from `number`, and every list has two
+/// elements.
+fn filled(descriptor: &MessageDescriptor, number: i32, depth: usize) -> DynamicMessage {
+    let mut message = DynamicMessage::new(descriptor.clone());
+    for field in descriptor.fields() {
+        let text = "\"é\n\u{1}\\x".repeat(number.unsigned_abs() as usize);
+        let value = match field.kind() {
+            Kind::Message(_) if depth == 0 => continue,
+            Kind::Message(nested) => Value::Message(filled(&nested, number, depth - 1)),
+            Kind::String => Value::String(text),
+            Kind::Bytes => Value::Bytes(text.into()),
+            Kind::Int64 => Value::I64(number.into()),
+            Kind::Uint64 => Value::U64(number as u64),
+            Kind::Uint32 => Value::U32(number as u32),
+            Kind::Bool => Value::Bool(number != 0),
+            Kind::Enum(_) => Value::EnumNumber(number),
+            kind => panic!("the gateway cannot write {}, whose type is {kind:?}", field.full_name()),
+        };
+        message.set_field(&field, if field.is_list() { Value::List(vec![value; 2]) } else { value });
+    }
+    message
+}
+
+#[test]
+fn every_response_is_written_as_prost_reflect_writes_it() {
+    for (path, grpc_path) in PATHS {
+        let (service, name) = grpc_path[1..].split_once('/').unwrap();
+        let service = pool().get_service_by_name(service).unwrap();
+        let output = service.methods().find(|method| method.name() == name).unwrap().output();
+        let method = Method::find(path).unwrap();
+        for number in [0, 1, -2, 300] {
+            let (message, mut text) = (filled(&output, number, 4), Vec::new());
+            let options = SerializeOptions::new().use_proto_field_name(true);
+            message.serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options).unwrap();
+            let mut expected = String::from_utf8(text).unwrap();
+            if method.is_server_streaming() {
+                expected = format!("{{\"result\":{expected}}}\n");
+            }
+            let encoded = message.encode_to_vec();
+            assert_eq!(method.response_to_json(&encoded, 0), expected, "{path}");
+            assert_eq!(method.json_len(&encoded), expected.len(), "{path}");
+        }
+    }
+}
+
+#[test]
+fn names_are_made_valid_for_json() {
+    let text = Method::find("auth/role/list").unwrap().response_to_json(b"\x12\x04caf\xe9", 0);
+    assert_eq!(text, "{\"roles\":[\"caf\u{fffd}\"]}");
 }
