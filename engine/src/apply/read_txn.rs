@@ -62,6 +62,8 @@ enum Stage {
 /// The progress of the steps that precede reading.
 #[derive(Debug, Default)]
 struct Preparation {
+    /// The memory of the decoded compares and operations, in bytes.
+    decoded_bytes: usize,
     compares: CompareTask,
     /// Whether all compares held, once they have been evaluated.
     succeeded: Option<bool>,
@@ -88,7 +90,9 @@ impl ReadTxn {
         let mut command = Vec::new();
         command::encode(&mut command, RequestId(0), Principal::Anonymous, &Write::Txn(txn.clone()));
         let command = OwnedCommand::decode(command.into()).expect("the command was just encoded");
-        let stage = Stage::Preparing(command, Preparation::default());
+        let decoded_bytes =
+            size_of_val(&txn.compare[..]) + size_of_val(&txn.success[..]) + size_of_val(&txn.failure[..]);
+        let stage = Stage::Preparing(command, Preparation { decoded_bytes, ..Preparation::default() });
         ReadTxn { start_state, pinned, stage }
     }
 
@@ -101,8 +105,11 @@ impl ReadTxn {
     /// Returns an estimate of the heap memory that the transaction holds, in bytes.
     pub fn held_bytes(&self) -> usize {
         match &self.stage {
-            Stage::Preparing(command, Preparation { tasks, .. }) => {
-                command.borrow_owner().len() + tasks.iter().map(RangeTask::held_bytes).sum::<usize>()
+            Stage::Preparing(command, Preparation { compares, tasks, decoded_bytes, .. }) => {
+                command.borrow_owner().len()
+                    + decoded_bytes
+                    + compares.held_bytes()
+                    + tasks.iter().map(RangeTask::held_bytes).sum::<usize>()
             }
             Stage::Reading { tasks, responses, .. } => {
                 let pending: usize = tasks.iter().map(RangeTask::held_bytes).sum();

@@ -63,6 +63,11 @@ struct RangeCompare {
 }
 
 impl CompareTask {
+    /// Returns an estimate of the heap memory that the task holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        size_of_val(&self.levels[..]) + self.range.as_ref().map_or(0, |range| range.scan.held_bytes())
+    }
+
     /// Continues until the path is known or `budget` is exhausted.
     ///
     /// `at` is the point in the history just before the transaction. Every call must pass the same `txn`.

@@ -84,6 +84,11 @@ impl HashTask {
         self.current
     }
 
+    /// Returns an estimate of the heap memory that the task holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.rows.held_bytes()
+    }
+
     /// Hashes more rows, until the hash is complete or the budget is used up.
     ///
     /// # Errors

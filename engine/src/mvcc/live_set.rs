@@ -100,6 +100,11 @@ impl LiveSet {
         self.blocks.get(&(seq.0 / BLOCK_RECORDS)).is_some_and(|block| block[word_of(seq)] & bit_of(seq) != 0)
     }
 
+    /// Returns an estimate of the heap memory that the set holds, in bytes. The nodes of the map are half full.
+    pub fn held_bytes(&self) -> usize {
+        2 * self.blocks.len() * size_of::<(u64, Block)>() + self.after.as_ref().map_or(0, Vec::capacity)
+    }
+
     /// Returns the point in the history that the set describes.
     pub fn at(&self) -> ReadPoint {
         self.at

@@ -220,14 +220,14 @@ impl RangeTask {
         self.scan.revision()
     }
 
-    /// Returns an estimate of the heap memory that the task holds, in bytes.
+    /// Returns an estimate of the memory that the task holds, in bytes.
     ///
     /// An unsorted range lists at most about [`LIST_MAX`] records. A sorted range holds as many as its limit
     /// allows, and a copy of their values if it sorts by value. The caller must bound this memory.
     pub fn held_bytes(&self) -> usize {
         let Matches { seqs, sorted, .. } = &self.matches;
         let sorted = sorted.as_ref().map_or(0, Sorter::held_bytes);
-        self.scan.held_bytes() + seqs.capacity() * size_of::<Seq>() + sorted
+        size_of::<RangeTask>() + self.scan.held_bytes() + seqs.capacity() * size_of::<Seq>() + sorted
     }
 
     /// Continues the request until the response is complete or the budget is used up.

@@ -109,6 +109,11 @@ impl RangeStream {
         self.scan.revision()
     }
 
+    /// Returns an estimate of the heap memory that the stream holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.counting.held_bytes() + self.scan.held_bytes() + self.next.held_bytes()
+    }
+
     /// Works on the next chunk until it is complete or the budget is used up. After the last chunk, returns
     /// `Done(None)`.
     ///

@@ -154,6 +154,11 @@ impl BucketScan {
         self.next.0 - 1
     }
 
+    /// Returns an estimate of the heap memory that the scan holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.bounds.as_ref().map_or(0, |bounds| bounds.live_set.held_bytes())
+    }
+
     /// Restarts the scan at the first row. The set of old versions is kept, so the index is not scanned
     /// again.
     pub fn rewind(&mut self) {

@@ -17,7 +17,7 @@ use super::cache_miss::CacheLoader;
 use super::cluster::conf_change::ActiveConf;
 use super::propose::Proposals;
 use super::view::ReadView;
-use super::{Config, Fatal, Replica, WritableStore, tokens};
+use super::{CallId, Config, Fatal, Replica, WritableStore, tokens};
 use crate::apply::{ApplyResult, ApplyTask};
 use crate::auth::AuthResponse;
 use crate::command::RequestId;
@@ -208,6 +208,21 @@ impl ApplyQueue {
 }
 
 impl Replica {
+    /// Returns the call whose write is partly applied, and the memory that its response holds so far, in bytes.
+    pub fn partial_response(&self) -> Option<(CallId, usize)> {
+        let task = self.applies.current.as_ref()?;
+        Some((self.proposals.call_of(task.id())?, task.held_bytes()))
+    }
+
+    /// Stops building the response that [`Replica::partial_response`] reports. The write still takes full
+    /// effect. Its memory is freed in the next slice, and a transaction or delete then has the result
+    /// [`ApiError::ResponseDropped`](crate::error::ApiError::ResponseDropped).
+    pub fn drop_partial_response(&mut self) {
+        if let Some(task) = &mut self.applies.current {
+            task.limit_response(0);
+        }
+    }
+
     /// Applies committed entries until the iteration's budget is used up, and publishes the result.
     pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut budget = self.config.apply_budget;

@@ -95,6 +95,14 @@ impl Proposals {
         self.pending.contains_key(&id)
     }
 
+    /// Returns the call of the driver that waits for request `id`, if there is one.
+    pub fn call_of(&self, id: RequestId) -> Option<CallId> {
+        match self.pending.get(&id)? {
+            Caller::Client(call) => Some(*call),
+            _ => None,
+        }
+    }
+
     /// Returns how many admitted writes have timed out or been rejected before they were applied.
     pub fn failed_count(&self) -> u64 {
         self.failed_count

@@ -506,12 +506,17 @@ impl Watchers {
         Some(Revision(oldest.0 - 1).max(self.lag.cutoff().revision))
     }
 
-    /// Returns an estimate of the memory that a stream's watchers hold, including their keys, in bytes.
+    /// Returns an estimate of the memory that a stream's watchers, their keys and its queue hold, in bytes.
     pub fn memory_bytes(&self, id: StreamId) -> usize {
-        // Besides its record, a watcher has entries in the key index and in its stream's map.
-        const WATCHER_BYTES: usize = size_of::<Watcher>() + 128;
+        // Besides its record, a watcher has entries in the key index and in its stream's map. The table of
+        // records doubles when it grows, so it has unused room.
+        const WATCHER_BYTES: usize = size_of::<Watcher>() * 3 / 2 + 160;
         let stream = self.streams[id.0 as usize].as_ref();
-        stream.map_or(0, |stream| stream.key_bytes + stream.watchers.len() * WATCHER_BYTES)
+        stream.map_or(0, |stream| {
+            // A canceled watcher keeps its record until its queued responses have been sent.
+            let records = stream.watchers.len().max(stream.control_messages());
+            stream.key_bytes + records * WATCHER_BYTES + stream.queue_bytes()
+        })
     }
 
     /// Returns the current numbers of streams, watchers and queued responses.

@@ -176,6 +176,11 @@ impl Stream {
         Some(item)
     }
 
+    /// Returns the heap memory of the queue, in bytes, beyond the capacity that an idle stream may keep.
+    pub fn queue_bytes(&self) -> usize {
+        self.queue.capacity().saturating_sub(IDLE_QUEUE_CAPACITY_MAX) * size_of::<QueueItem>()
+    }
+
     /// Returns the number of queued items that are not events.
     pub fn control_messages(&self) -> usize {
         self.queue.len() - self.events

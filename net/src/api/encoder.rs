@@ -104,7 +104,8 @@ impl Encoder {
     /// size does not matter.
     pub fn memory_bytes(&self) -> usize {
         let list_bytes = self.lists.iter().map(|record_list| {
-            let batch = if record_list.scan.is_some() { SCAN_MEMORY_BYTES } else { 0 };
+            let batch =
+                record_list.scan.as_ref().map_or(0, |list| SCAN_MEMORY_BYTES + list.scan.held_bytes());
             size_of::<RecordList>() + batch + record_list.seqs.capacity() * size_of::<Seq>()
         });
         size_of::<Encoder>() + self.skeleton.capacity() + list_bytes.sum::<usize>()
@@ -287,7 +288,7 @@ impl Prefix {
     }
 }
 
-/// Upper bound on the memory of an index scan and one batch of its results.
+/// Upper bound on the memory of one batch of the results of an index scan.
 const SCAN_MEMORY_BYTES: usize = 9 << 10;
 
 #[cfg(test)]

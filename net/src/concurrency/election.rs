@@ -35,8 +35,11 @@ impl<H: Host> Session<'_, H> {
         let response = self.txn(&if_create_revision(&key, 0, vec![create_key], vec![read_key])).await?;
         let leader = LeaderKey { name, key: key.into(), rev: create_revision_of(&response), lease };
         let before = range_response_at(&response, 0).and_then(|range| range.kvs.first());
+        let has_other_value = before.is_some_and(|before| before.value != value);
+        // The stored value may be large, so it is not kept while the call waits.
+        drop(response.responses);
         let waited = async {
-            if before.is_some_and(|before| before.value != value) {
+            if has_other_value {
                 self.put_leader_value(&leader, &value).await?;
             }
             self.wait_for_older(&prefix, leader.rev - 1).await

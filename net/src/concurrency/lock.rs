@@ -9,7 +9,7 @@ use super::session::{
 use crate::pb;
 use crate::pb::etcdserverpb::range_request::SortOrder;
 use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{RangeResponse, TxnResponse, response_op};
+use crate::pb::etcdserverpb::{RangeRequest, RangeResponse, TxnResponse, response_op};
 use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 impl<H: Host> Session<'_, H> {
@@ -19,11 +19,12 @@ impl<H: Host> Session<'_, H> {
         let lease = self.lease(request.lease).await?;
         let prefix = key_prefix(&request.name);
         let key = contender_key(&prefix, lease);
-        let holder = Request::RequestRange(first_by_create_revision(&prefix, SortOrder::Ascend));
+        // The response is kept while the call waits, so it must not contain values, which may be large.
+        let key_only = |range| Request::RequestRange(RangeRequest { keys_only: true, ..range });
+        let holder = key_only(first_by_create_revision(&prefix, SortOrder::Ascend));
         let queue = vec![Request::RequestPut(put(&key, b"", lease)), holder.clone()];
-        let response = self
-            .txn(&if_create_revision(&key, 0, queue, vec![Request::RequestRange(get(&key)), holder]))
-            .await?;
+        let response =
+            self.txn(&if_create_revision(&key, 0, queue, vec![key_only(get(&key)), holder])).await?;
         let own_revision = create_revision_of(&response);
         let holder = range_response_at(&response, 1).and_then(|range| range.kvs.first());
         if holder.is_none_or(|holder| holder.create_revision == own_revision) {

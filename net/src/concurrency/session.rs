@@ -133,6 +133,7 @@ impl<H: Host> Session<'_, H> {
     pub async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), ConcurrencyError> {
         let older = RangeRequest {
             max_create_revision: revision,
+            keys_only: true,
             ..first_by_create_revision(prefix, range_request::SortOrder::Descend)
         };
         loop {
@@ -140,6 +141,7 @@ impl<H: Host> Session<'_, H> {
             let Some(last) = found.kvs.first() else { return Ok(()) };
             let since = found.header.as_ref().map_or(0, |header| header.revision);
             let mut stream = self.watch(&last.key, &[], since)?;
+            drop(found);
             while !stream.next().await?.events.iter().any(is_delete) {}
         }
     }

@@ -12,7 +12,8 @@ use super::frame::PREFIX_LEN;
 use super::metadata::{Metadata, MethodId, MethodKind};
 use super::stats::{CallStats, CallTimings, CompletedCall};
 use super::status::Code;
-use crate::h2::{Connection, StreamKey, abuse::STREAM_COST_BYTES};
+use crate::h2::abuse::{FREE_SLOT_COST_BYTES, STREAM_COST_BYTES, WARM_SLOT_COUNT_MAX};
+use crate::h2::{Connection, StreamKey};
 use std::time::Instant;
 
 /// Identifies a call on one connection. An ID is never reused for another call on that connection.
@@ -57,8 +58,12 @@ pub(super) struct Call {
     pub(super) inbox_read: usize,
     /// The memory currently accounted to the connection for `inbox`, `metadata` and `charged_bytes`.
     pub(super) accounted_bytes: usize,
-    /// The memory that the service layer holds for this call.
+    /// The memory currently accounted as exempt, for `working_bytes` and the unused capacity of `inbox`.
+    pub(super) exempt_bytes: usize,
+    /// The memory that the service layer holds for this call's requests and responses.
     pub(super) charged_bytes: usize,
+    /// The memory that the service layer uses to compute this call's response.
+    pub(super) working_bytes: usize,
     /// The time at which the call was reported, or `None` if [`CallStats`] has not been given the time.
     pub(super) received_at: Option<Instant>,
     /// The timestamps of the call's later processing stages.
@@ -89,7 +94,9 @@ impl Call {
             inbox: Vec::new(),
             inbox_read: 0,
             accounted_bytes: 0,
+            exempt_bytes: 0,
             charged_bytes: 0,
+            working_bytes: 0,
             received_at: None,
             timings: CallTimings::default(),
             request_bytes: 0,
@@ -163,6 +170,9 @@ impl Call {
     pub(super) fn account_memory(&mut self, http: &mut Connection) {
         let held = self.inbox.len() + self.metadata.text.len() + self.charged_bytes;
         http.account_memory(held, std::mem::replace(&mut self.accounted_bytes, held));
+        let spare = (self.inbox.capacity() - self.inbox.len()).saturating_sub(RETAINED_BYTES_MAX);
+        let exempt = self.working_bytes + spare;
+        http.account_exempt_memory(exempt, std::mem::replace(&mut self.exempt_bytes, exempt));
     }
 
     /// Discards delivered messages from the inbox. If undelivered bytes follow, they are moved only after
@@ -180,12 +190,14 @@ impl Call {
 
     /// Frees the buffers of a finished call and removes them from the connection's memory accounting.
     pub(super) fn release(&mut self, http: &mut Connection) {
+        let retained = if self.id.0.slot() < WARM_SLOT_COUNT_MAX { RETAINED_BYTES_MAX } else { 0 };
         self.inbox.clear();
-        self.inbox.shrink_to(RETAINED_BYTES_MAX);
+        self.inbox.shrink_to(retained);
         self.inbox_read = 0;
         self.metadata.text.clear();
-        self.metadata.text.shrink_to(RETAINED_BYTES_MAX);
-        self.charged_bytes = 0;
+        self.metadata.text.shrink_to(retained);
+        (self.charged_bytes, self.working_bytes) = (0, 0);
+        http.account_exempt_memory(0, std::mem::take(&mut self.exempt_bytes));
         http.account_memory(0, std::mem::take(&mut self.accounted_bytes));
     }
 }
@@ -206,3 +218,4 @@ pub(super) const RETAINED_BYTES_MAX: usize = 512;
 const INBOX_READ_BYTES_MAX: usize = 16 << 10;
 
 const _: () = assert!(3 * RETAINED_BYTES_MAX + size_of::<Call>() <= STREAM_COST_BYTES);
+const _: () = assert!(size_of::<Call>() <= FREE_SLOT_COST_BYTES);

@@ -66,6 +66,13 @@ impl HttpRequest {
         }
         Some(request)
     }
+
+    /// Returns the heap memory that the request holds apart from its body, in bytes.
+    fn header_bytes(&self) -> usize {
+        let texts = [&self.method, &self.target, &self.host, &self.origin].map(String::capacity);
+        let forwarded = self.forwarded_headers.iter().map(|header| size_of_val(header) + header.1.len());
+        forwarded.chain(texts).sum()
+    }
 }
 
 /// The non-gRPC HTTP requests of one connection whose responses have not ended yet.
@@ -82,7 +89,7 @@ struct PendingRequest {
     request: Option<HttpRequest>,
     /// Whether the body has ended or has exceeded the size limit.
     is_complete: bool,
-    /// The memory accounted to the connection for the body.
+    /// The memory accounted to the connection for the headers and the body.
     accounted_bytes: usize,
 }
 
@@ -92,11 +99,13 @@ impl HttpRequests {
         if self.0.len() == HTTP_REQUESTS_MAX {
             return http.reset(request.call.0, Reason::RefusedStream);
         }
+        let accounted_bytes = request.header_bytes();
+        http.account_memory(accounted_bytes, 0);
         self.0.push(PendingRequest {
             call: request.call,
             request: Some(request),
             is_complete,
-            accounted_bytes: 0,
+            accounted_bytes,
         });
     }
 
@@ -117,9 +126,11 @@ impl HttpRequests {
             http.reset(call.0, Reason::EnhanceYourCalm);
             return self.end(call, http);
         }
+        let capacity = request.body.capacity();
         request.body.extend_from_slice(payload);
-        http.account_memory(payload.len(), 0);
-        pending.accounted_bytes += payload.len();
+        let added = request.body.capacity() - capacity;
+        http.account_memory(added, 0);
+        pending.accounted_bytes += added;
         pending.is_complete = is_end || request.body.len() > len_max;
     }
 

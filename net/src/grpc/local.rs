@@ -444,6 +444,7 @@ impl LocalServer {
             return false;
         }
         let (start, left) = (self.partial.len(), self.call.message_left);
+        self.partial.reserve_exact(left as usize);
         encode(&mut self.partial);
         let pushed = self.partial.len() - start;
         assert!(pushed as u64 <= left, "pushed {pushed} bytes, but the message needs only {left} more");
@@ -551,6 +552,7 @@ impl LocalServer {
             + shared.responses.bytes
             + assembled
             + self.call.charged_bytes
+            + self.call.metadata.text.len()
             + shared.caller_bytes
     }
 

@@ -19,6 +19,12 @@ pub const MEMORY_BYTES_MAX: usize = 64 << 20;
 /// Memory charged for each open stream, covering its state and the buffers that its slot may retain. Together
 /// with [`MEMORY_BYTES_MAX`], this limits a connection to 32,768 streams.
 pub const STREAM_COST_BYTES: usize = 2 << 10;
+/// Number of stream slots whose buffers a connection keeps for later streams. Their memory counts as part of
+/// the connection itself, and is not charged.
+pub const WARM_SLOT_COUNT_MAX: usize = 256;
+/// Memory charged for each further slot whose stream has closed. A connection frees its slots only when it
+/// closes.
+pub const FREE_SLOT_COST_BYTES: usize = 768;
 /// Maximum decoded size of a header block, measured as in RFC 7541 §4.1. A larger block resets the stream.
 pub const HEADER_LIST_BYTES_MAX: usize = 64 << 10;
 /// Maximum encoded size of a header block. A larger block closes the connection.

@@ -63,6 +63,8 @@ pub(super) struct Sender {
     writable: VecDeque<StreamKey>,
     /// Total bytes queued on all streams.
     pub(super) queued_bytes: usize,
+    /// Total capacity of the queues that is not in use, in bytes.
+    pub(super) spare_bytes: usize,
     /// Whether HEADERS or DATA were sent since the PING handler last cleared this flag.
     pub(super) sent_response: bool,
     /// Responses completed but not yet added to the abuse counters.
@@ -81,6 +83,7 @@ impl Sender {
             ready: VecDeque::new(),
             writable: VecDeque::new(),
             queued_bytes: 0,
+            spare_bytes: 0,
             sent_response: false,
             finished: 0,
             frames: 0,
@@ -128,9 +131,12 @@ impl Sender {
         if send_len < len {
             let stream = streams.expect_mut(key);
             let tail = start + HEAD_LEN + send_len;
+            self.spare_bytes -= stream.spare_queue_bytes();
             stream.queue.extend_from_slice(&self.out.buf[tail..]);
+            self.spare_bytes += stream.spare_queue_bytes();
             self.queued_bytes += len - send_len;
             self.out.buf.truncate(tail);
+            self.out.buf.shrink_to(OUTPUT_RETAINED_BYTES_MAX);
             self.schedule(streams, key);
         }
         if send_len == 0 {
@@ -173,7 +179,9 @@ impl Sender {
 
     /// Removes a stream's queued bytes from the total. Call this before closing a stream early.
     pub(super) fn discard(&mut self, streams: &mut Streams, key: StreamKey) {
-        self.queued_bytes -= streams.expect_mut(key).queued();
+        let stream = streams.expect_mut(key);
+        self.queued_bytes -= stream.queued();
+        self.spare_bytes -= stream.spare_queue_bytes();
     }
 
     /// Moves queued data to the output until the windows close or the output reaches [`OUTPUT_HIGH_BYTES`].
@@ -182,6 +190,7 @@ impl Sender {
             let Some(key) = self.ready.pop_front() else { return };
             let Some(stream) = streams.get_mut(key) else { continue };
             stream.scheduled = false;
+            self.spare_bytes -= stream.spare_queue_bytes();
             let capacity = self.window.available().min(stream.send_window.available());
             let len = stream.queued().min(capacity).min(PAYLOAD_LEN_MAX);
             if len > 0 {
@@ -202,6 +211,7 @@ impl Sender {
                 stream.queue_sent = 0;
             }
             if stream.queued() > 0 {
+                self.spare_bytes += stream.spare_queue_bytes();
                 self.schedule(streams, key);
             } else {
                 self.on_queue_drained(streams, key);
@@ -212,8 +222,7 @@ impl Sender {
     /// Handles a stream whose queue has become empty: sends its deferred trailers, or marks it as writable.
     fn on_queue_drained(&mut self, streams: &mut Streams, key: StreamKey) {
         let stream = streams.expect_mut(key);
-        stream.queue.clear();
-        stream.queue_sent = 0;
+        stream.clear_queue();
         match stream.trailers.take() {
             Some(trailers) => {
                 let fields: Vec<Field<'_>> =

@@ -20,6 +20,7 @@
 //! END_STREAM in a separate frame, and an unnecessary reset costs both sides more than a short wait. If the
 //! request has still not ended by then, the stream is reset with NO_ERROR, which grpc-go does immediately.
 
+use super::abuse::{FREE_SLOT_COST_BYTES, WARM_SLOT_COUNT_MAX};
 use super::error::Reason;
 use super::flow::{RecvWindow, STREAM_WINDOW_MAX, SendWindow};
 use super::frame;
@@ -108,6 +109,18 @@ impl Stream {
         self.queue.len() - self.queue_sent
     }
 
+    /// Returns the capacity of the queue that is not in use, in bytes, beyond what an idle stream may keep.
+    pub(super) fn spare_queue_bytes(&self) -> usize {
+        (self.queue.capacity() - self.queued()).saturating_sub(QUEUE_RETAINED_BYTES_MAX)
+    }
+
+    /// Empties the queue and frees most of its memory.
+    pub(super) fn clear_queue(&mut self) {
+        self.queue.clear();
+        self.queue.shrink_to(QUEUE_RETAINED_BYTES_MAX);
+        self.queue_sent = 0;
+    }
+
     fn key(&self, slot: u32) -> StreamKey {
         StreamKey { slot, id: self.id }
     }
@@ -151,6 +164,11 @@ impl Streams {
     /// Returns the number of open and half-closed streams.
     pub(super) fn count(&self) -> usize {
         self.by_id.len()
+    }
+
+    /// Returns the memory charged for the slots of closed streams, in bytes.
+    pub(super) fn free_slot_bytes(&self) -> usize {
+        self.free.len().saturating_sub(WARM_SLOT_COUNT_MAX) * FREE_SLOT_COST_BYTES
     }
 
     /// Opens stream `id`, which must be higher than all earlier IDs. `body` is the `content-length`, if any.
@@ -233,9 +251,10 @@ impl Streams {
     pub(super) fn close(&mut self, key: StreamKey) {
         let stream = self.expect_mut(key);
         stream.id = 0;
-        stream.queue.clear();
-        stream.queue.shrink_to(QUEUE_RETAINED_BYTES_MAX);
-        stream.queue_sent = 0;
+        stream.clear_queue();
+        if key.slot() >= WARM_SLOT_COUNT_MAX {
+            stream.queue = Vec::new();
+        }
         stream.trailers = None;
         stream.reset_at_end = false;
         (stream.scheduled, stream.wants_writable, stream.in_writable_queue) = (false, false, false);

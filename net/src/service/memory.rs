@@ -1,7 +1,10 @@
 //! One limit on the memory that all threads hold for their clients.
 //!
-//! Each connection is charged for its streams, its incomplete and waiting requests, its watchers and its
-//! unsent responses. When the total exceeds the limit, the connection that holds the most loses its largest
+//! Each connection is charged for its streams, its incomplete and waiting requests, its watchers, the memory
+//! in which its responses are computed, and its unsent responses. `net/tests/client_memory` compares these
+//! charges with the real heap.
+//!
+//! When the total exceeds the limit, the connection that holds the most loses its largest
 //! calls, which fail with `RESOURCE_EXHAUSTED`. If that frees too little, the client is not reading what has
 //! already been sent, and its connection is closed. A well-behaved client holds almost nothing, so it is not
 //! the one chosen. A local call counts as a connection of its own.
@@ -15,8 +18,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use super::{ConnId, Connection, Dispatcher};
+use engine::replica::Replica;
+
+use super::{ConnId, Connection, Dispatcher, PendingCall};
 use crate::grpc::{Code, Status};
+use crate::slot_key::Key;
 
 /// Number of size classes. Class 0 means that nothing is held.
 const CLASS_COUNT: usize = usize::BITS as usize + 1;
@@ -147,6 +153,25 @@ impl Dispatcher {
     /// Returns the limit on the memory held for clients, which all threads share.
     pub fn client_memory(&self) -> &ClientMemory {
         &self.memory.shared
+    }
+
+    /// Returns the exact number of bytes that are charged to the clients of this thread.
+    pub fn accounted_bytes(&self) -> usize {
+        self.memory.bytes
+    }
+
+    /// Charges the response of a partly applied write to its call. If the call has ended, for example because
+    /// of the limit, the replica stops building the response. The write takes full effect in either case.
+    ///
+    /// The replica thread calls this in every iteration, after it has advanced the replica.
+    pub fn charge_partial_response(&mut self, replica: &mut Replica) {
+        let Some((call, bytes)) = replica.partial_response() else { return };
+        let Some(&PendingCall::Write(call_key)) = self.pending.get(Key::from_u64(call.0)) else { return };
+        self.with_open_call(call_key, |_, server| server.charge_working_memory(call_key.call, bytes));
+        self.enforce_memory_limit();
+        if self.with_open_call(call_key, |_, _| ()).is_none() {
+            replica.drop_partial_response();
+        }
     }
 
     /// Frees memory until the total is within the limit, or another thread has a larger connection. Neither a

@@ -396,7 +396,10 @@ impl Dispatcher {
                             let bytes = self.forward(call_key, head, None);
                             connection.server.charge(call, bytes);
                         }
-                        Ok(()) => self.open_call(now, call_key, route::method_of(method), credentials, store),
+                        Ok(()) => {
+                            self.open_call(now, call_key, route::method_of(method), credentials, store);
+                            self.charge_call(call_key, &mut connection.server);
+                        }
                         Err(error) => drop(connection.server.finish(call, &RpcError::from(error).into())),
                     }
                 }
@@ -409,7 +412,7 @@ impl Dispatcher {
                     }
                     let method = route::method_of(method);
                     let action = self.handle_stream_message(now, call_key, method, message, store)?;
-                    connection.server.charge(call, self.retained_bytes(call_key));
+                    self.charge_call(call_key, &mut connection.server);
                     self.apply_action(call_key, action, &mut connection.server);
                 }
                 grpc::Event::HalfClosed { call } => {
@@ -496,7 +499,8 @@ impl Dispatcher {
     }
 
     /// Returns the next connection that was evicted because all connections together used too much memory.
-    /// The caller must send its remaining output and then close it.
+    /// The caller must send its remaining output and then close it. The connection may also be a local call,
+    /// whose holder learns of the eviction by itself.
     pub fn poll_evicted(&mut self) -> Option<ConnId> {
         self.memory.poll_evicted()
     }

@@ -77,6 +77,19 @@ pub(super) enum ResponseBody {
     RangeStream(Box<RangeStream>, Option<Encoder>),
 }
 
+impl ResponseBody {
+    /// Charges the memory that the unsent part of the response holds to `call`.
+    pub fn charge(&self, call: grpc::CallId, server: &mut Transport) {
+        match self {
+            ResponseBody::Message(encoder) => server.charge(call, encoder.memory_bytes()),
+            ResponseBody::Snapshot(snapshot) => server.charge_working_memory(call, snapshot.held_bytes()),
+            ResponseBody::RangeStream(chunks, message) => {
+                server.charge(call, chunks.held_bytes() + message.as_ref().map_or(0, Encoder::memory_bytes));
+            }
+        }
+    }
+}
+
 impl StreamedResponse {
     /// Returns the call state for a response of which nothing has been sent yet.
     fn start(body: ResponseBody, pin: Pin) -> CallState {
@@ -145,7 +158,7 @@ impl Dispatcher {
         }
         match result {
             HandlerResult::Proposed => server.charge(call_key.call, 0),
-            HandlerResult::Pending => server.charge(call_key.call, self.retained_bytes(call_key)),
+            HandlerResult::Pending => self.charge_call(call_key, server),
             HandlerResult::Error(error) => {
                 server.reply_error(call_key.call, &error.into());
             }
@@ -156,12 +169,14 @@ impl Dispatcher {
             HandlerResult::Snapshot(snapshot) => {
                 let pin = self.pins.pin(snapshot.pinned_revision());
                 self.calls.insert(call_key, StreamedResponse::start(ResponseBody::Snapshot(snapshot), pin));
+                self.charge_call(call_key, server);
                 server.want_writable(call_key.call);
             }
             HandlerResult::RangeStream(chunks) => {
                 let pin = self.pins.pin(chunks.pinned());
                 self.calls
                     .insert(call_key, StreamedResponse::start(ResponseBody::RangeStream(chunks, None), pin));
+                self.charge_call(call_key, server);
                 server.want_writable(call_key.call);
             }
             HandlerResult::Response(response) => {
@@ -267,6 +282,10 @@ impl Dispatcher {
             server.finish(call_key.call, &Status::OK);
         } else {
             streamed.made_progress |= server.output_position() > before;
+            // The memory of a single message does not grow, and finding its size takes time.
+            if !matches!(streamed.body, ResponseBody::Message(_)) {
+                streamed.body.charge(call_key.call, server);
+            }
             self.calls.insert(call_key, CallState::Responding(streamed));
         }
         Ok(())
@@ -296,7 +315,6 @@ impl Dispatcher {
                 if !server.begin_message(call_key.call, encoder.encoded_len()) {
                     return Ok(true);
                 }
-                server.charge(call_key.call, encoder.memory_bytes());
                 *message = Some(encoder);
             }
             Ok(Progress::More) => self.scans.push_back(call_key),

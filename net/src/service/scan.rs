@@ -65,13 +65,20 @@ pub enum ScanKind {
     Leases(Box<LeaseListScan>),
 }
 
+impl Scan {
+    /// Returns an estimate of the memory that the scan holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.kind.held_bytes()
+    }
+}
+
 impl ScanKind {
     /// Returns an estimate of the memory that the scan has collected for its response, in bytes.
     fn held_bytes(&self) -> usize {
         match self {
             ScanKind::Range(range) => range.held_bytes(),
             ScanKind::Txn(txn) => txn.held_bytes(),
-            ScanKind::Hash(_) => 0,
+            ScanKind::Hash(task) => task.held_bytes(),
             ScanKind::SnapshotLeases(copy) => copy.held_bytes(),
             ScanKind::SnapshotSize(snapshot) => snapshot.held_bytes(),
             ScanKind::LeaseKeys(listing) => listing.held_bytes(),
@@ -170,6 +177,7 @@ impl Dispatcher {
                 Ok(Progress::Done(leases)) => {
                     self.release_call(call_key);
                     self.start_snapshot(call_key, leases, store.replica());
+                    self.charge_call(call_key, server);
                     return Ok(());
                 }
                 Ok(Progress::More) => Ok(Progress::More),
@@ -197,7 +205,6 @@ impl Dispatcher {
                 // The rate limit applies only to sending, because the client sees no progress before that.
                 match snapshot.compute_size(&store.view(), budget) {
                     Ok(Progress::Done(())) => {
-                        server.charge(call_key.call, snapshot.held_bytes());
                         let Some(CallState::Scanning(scan)) = self.calls.take(call_key) else {
                             unreachable!("the call was just matched as a scan")
                         };
@@ -212,7 +219,7 @@ impl Dispatcher {
             }
         };
         let is_done = matches!(progress, Ok(Progress::Done(_)));
-        server.charge(call_key.call, if is_done { 0 } else { scan.kind.held_bytes() });
+        server.charge_working_memory(call_key.call, if is_done { 0 } else { scan.kind.held_bytes() });
         match progress {
             Ok(Progress::Done(result)) => {
                 if let HandlerResult::Response(response) = &result {

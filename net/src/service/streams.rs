@@ -48,8 +48,15 @@ pub struct StreamAwaitingAuth {
     credentials: Credentials,
     messages: Vec<Vec<u8>>,
     /// Memory used by `messages`, in bytes.
-    pub bytes: usize,
+    bytes: usize,
     half_closed: bool,
+}
+
+impl StreamAwaitingAuth {
+    /// Returns the bytes used by the credentials and the buffered messages.
+    pub fn retained_bytes(&self) -> usize {
+        self.credentials.memory_bytes() + self.bytes
+    }
 }
 
 impl Dispatcher {
@@ -157,7 +164,7 @@ impl Dispatcher {
             let action = self.half_close(call_key);
             self.apply_action(call_key, action, server);
         }
-        server.charge(call_key.call, self.retained_bytes(call_key));
+        self.charge_call(call_key, server);
         Ok(())
     }
 

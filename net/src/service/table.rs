@@ -19,6 +19,7 @@ use super::handlers::watch::WatchCall;
 use super::response::StreamedResponse;
 use super::scan::Scan;
 use super::streams::StreamAwaitingAuth;
+use super::transport::Transport;
 use super::{CallKey, ConnId, Dispatcher};
 use crate::api::auth::OwnedAuthRequest;
 use crate::api::route::Method;
@@ -49,7 +50,7 @@ pub(super) enum CallState {
     /// An open `Health/Watch` call.
     HealthWatch,
     /// A task of the event loop serves a Lock or Election call. Dropping the guard cancels the task.
-    Concurrency { request_bytes: usize, _guard: CancelGuard },
+    Concurrency { task_bytes: usize, _guard: CancelGuard },
     /// The replica thread serves the call.
     Forwarded(ForwardedCall),
 }
@@ -127,6 +128,19 @@ impl CallTable {
 }
 
 impl Dispatcher {
+    /// Returns the number of open calls for which the dispatcher holds any state.
+    pub fn call_count(&self) -> usize {
+        self.calls.states.len()
+    }
+
+    /// Returns the number of open calls that the frontend thread `conn` has forwarded to this dispatcher.
+    pub fn forwarded_call_count(&self, conn: ConnId) -> usize {
+        match self.conns.get(conn.0).map(|connection| &connection.server) {
+            Some(Transport::Frontend(server)) => server.call_count(),
+            _ => 0,
+        }
+    }
+
     /// Releases everything that is held for a call that has ended or is about to end.
     pub(super) fn release_call(&mut self, call_key: CallKey) {
         match self.calls.take(call_key) {
@@ -154,16 +168,22 @@ impl Dispatcher {
         self.with_open_call(call_key, |_, server| server.finish(call_key.call, status));
     }
 
-    /// Returns the bytes that the state of a call retains from the client's requests.
-    pub(super) fn retained_bytes(&self, call_key: CallKey) -> usize {
-        match self.calls.get(call_key) {
+    /// Charges the memory that the state of a call holds to its connection.
+    pub(super) fn charge_call(&self, call_key: CallKey, server: &mut Transport) {
+        let call = call_key.call;
+        let retained_bytes = match self.calls.get(call_key) {
+            Some(CallState::Scanning(scan)) => return server.charge_working_memory(call, scan.held_bytes()),
+            Some(CallState::Concurrency { task_bytes, .. }) => {
+                return server.charge_working_memory(call, *task_bytes);
+            }
+            Some(CallState::Responding(streamed)) => return streamed.body.charge(call, server),
             Some(CallState::Held(message) | CallState::Suspended(_, message)) => message.len(),
-            Some(CallState::Concurrency { request_bytes, .. }) => *request_bytes,
             Some(CallState::Password(request)) => request.memory_bytes(),
             Some(CallState::KeepAlive(call)) => call.retained_bytes(),
-            Some(CallState::AwaitingAuth(stream)) => stream.bytes,
+            Some(CallState::AwaitingAuth(stream)) => stream.retained_bytes(),
             Some(CallState::Watch(call)) => self.watches.retained_bytes(call),
             _ => 0,
-        }
+        };
+        server.charge(call, retained_bytes);
     }
 }

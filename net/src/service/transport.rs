@@ -171,7 +171,15 @@ impl Transport {
         match self {
             Http2(server) => server.charge(id, bytes),
             Local(local) => local.charge(bytes),
-            Frontend(frontend) => frontend.charge(id, bytes),
+            Frontend(frontend) => frontend.charge(id, bytes, false),
+        }
+    }
+
+    pub fn charge_working_memory(&mut self, id: CallId, bytes: usize) {
+        match self {
+            Http2(server) => server.charge_working_memory(id, bytes),
+            Local(local) => local.charge(bytes),
+            Frontend(frontend) => frontend.charge(id, bytes, true),
         }
     }
 

@@ -503,7 +503,10 @@ fn partial_requests_are_bounded_by_the_memory_limit() {
         for _ in 0..5 {
             client.feed(&data(stream, &part, 0));
         }
-        assert!(client.server.memory_bytes() <= 65 << 20);
+        // The unused capacity of the buffers is charged too, but it is exempt from the connection's limit.
+        let stream_bytes = client.server.stream_count() * abuse::STREAM_COST_BYTES;
+        assert!(client.server.buffered_bytes() + stream_bytes <= 65 << 20);
+        assert!(client.server.memory_bytes() <= 2 * (65 << 20));
         if client.error.is_some() {
             break;
         }

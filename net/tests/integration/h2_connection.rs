@@ -206,7 +206,8 @@ fn cancelling_many_established_calls_is_allowed() {
         client.feed(&reset(2 * n + 1));
     }
     assert!(client.error.is_none());
-    assert_eq!(client.server.memory_bytes(), 0);
+    let free_slot_bytes = (1000 - abuse::WARM_SLOT_COUNT_MAX) * abuse::FREE_SLOT_COST_BYTES;
+    assert_eq!(client.server.memory_bytes(), free_slot_bytes);
 }
 
 /// While there is no leader, a client with short deadlines cancels many calls. It must not lose its

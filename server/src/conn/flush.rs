@@ -90,8 +90,12 @@ impl<S: StoreHandle> Flusher<S> {
         share: BulkShare,
     ) -> Result<(), Fatal> {
         while let Some(conn) = state.dispatcher.poll_evicted() {
-            if let Some(socket) = table.get(conn) {
-                self.context.rejections.record(abuse::MEMORY_FULL_ALL, socket.remote);
+            // A request of the JSON gateway is a local call, which has no socket of its own.
+            let socket = table.get(conn);
+            self.context
+                .rejections
+                .record(abuse::MEMORY_FULL_ALL, socket.as_ref().and_then(|socket| socket.remote));
+            if let Some(socket) = socket {
                 socket.close_after_flush();
             }
         }

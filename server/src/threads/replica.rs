@@ -255,6 +255,7 @@ impl ReplicaThread {
         let (published_before, pending_before) = (replica.published().index, replica.pending_proposals());
         replica.advance(now)?;
         self.peers.send_messages(now, replica);
+        dispatcher.charge_partial_response(replica);
         if let applied @ 1.. = replica.published().index - published_before {
             let completed = pending_before.saturating_sub(replica.pending_proposals());
             self.peers.on_applied(now, completed as u64 == applied);

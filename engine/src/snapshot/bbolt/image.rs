@@ -86,9 +86,14 @@ impl Image {
         self.rows.records_visited()
     }
 
-    /// Returns an estimate of the heap memory that the copy of the leases and the buffer hold, in bytes.
+    /// Returns an estimate of the heap memory that the image holds, in bytes. The users and roles are
+    /// shared with the store, and do not count.
     pub fn held_bytes(&self) -> usize {
-        leases::held_bytes(&self.metadata.leases) + self.pages.out.capacity()
+        let tree = match &self.stage {
+            Stage::Keys(tree) | Stage::Leases { tree, .. } => tree.held_bytes(),
+            Stage::Finished => 0,
+        };
+        leases::held_bytes(&self.metadata.leases) + self.rows.held_bytes() + tree + self.pages.out.capacity()
     }
 
     /// Continues the first pass, which counts the pages, until it is done or `budget` is exhausted.

@@ -57,6 +57,12 @@ impl TreeWriter {
         TreeWriter { leaf: Node::new(PageKind::Leaf), branches: Vec::new() }
     }
 
+    /// Returns the heap memory that the unfinished pages hold, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        let nodes = self.branches.iter().chain([&self.leaf]);
+        nodes.map(|node| node.data.capacity() + node.elements.capacity() * size_of::<Element>()).sum()
+    }
+
     /// Adds a row. Keys must be added in ascending order.
     pub fn push(&mut self, pages: &mut PageOutput, key: &[u8], value: &[u8]) {
         self.add(pages, key, value, 0);

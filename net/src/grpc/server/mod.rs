@@ -391,8 +391,9 @@ impl Server {
     /// call is left. Unsent output stays in memory, so the target may not be reached.
     pub fn abort_largest_calls(&mut self, target_bytes: usize, status: &Status) {
         let live = self.calls.iter().filter(|call| call.phase != CallPhase::Done);
-        let mut calls: Vec<_> =
-            live.map(|call| (call.accounted_bytes + self.http.queued(call.id.0), call.id)).collect();
+        let mut calls: Vec<_> = live
+            .map(|call| (call.accounted_bytes + call.exempt_bytes + self.http.queued(call.id.0), call.id))
+            .collect();
         calls.sort_by_key(|&(bytes, _)| bytes);
         self.http.record_limit(h2::abuse::MEMORY_FULL_ALL);
         while self.memory_bytes() > target_bytes
@@ -449,7 +450,7 @@ impl Server {
         self.http.memory_bytes()
     }
 
-    /// Returns [`Self::memory_bytes`] without the fixed cost per stream.
+    /// Returns the part of [`Self::memory_bytes`] that is in requests and unsent responses.
     pub fn buffered_bytes(&self) -> usize {
         self.http.buffered_bytes()
     }
@@ -469,8 +470,21 @@ impl Server {
     /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It counts
     /// towards the connection's limit until it is set again or the call ends.
     pub fn charge(&mut self, id: CallId, bytes: usize) {
-        if let Some(call) = live_call_mut(&mut self.calls, id).filter(|call| call.charged_bytes != bytes) {
-            call.charged_bytes = bytes;
+        self.set_charge(id, (bytes, 0));
+    }
+
+    /// Like [`Self::charge`], which it replaces, for the memory in which the call's response is computed. That
+    /// memory is exempt from the connection's limit, so that one large read does not make the connection refuse
+    /// other calls.
+    pub fn charge_working_memory(&mut self, id: CallId, bytes: usize) {
+        self.set_charge(id, (0, bytes));
+    }
+
+    fn set_charge(&mut self, id: CallId, charge: (usize, usize)) {
+        if let Some(call) = live_call_mut(&mut self.calls, id)
+            && (call.charged_bytes, call.working_bytes) != charge
+        {
+            (call.charged_bytes, call.working_bytes) = charge;
             call.account_memory(&mut self.http);
         }
     }

@@ -102,6 +102,8 @@ pub struct Connection {
     ping_sent_at: Option<Instant>,
     /// Memory that the caller holds for open streams. It counts towards the connection's limit.
     held_bytes: usize,
+    /// The memory that the caller has accounted with [`Connection::account_exempt_memory`], in bytes.
+    exempt_bytes: usize,
     /// The name of the limit that most recently caused a rejection, kept for logging.
     limit: Option<&'static str>,
 }
@@ -164,6 +166,7 @@ impl Connection {
             stalled_since: None,
             ping_sent_at: None,
             held_bytes: 0,
+            exempt_bytes: 0,
             limit: None,
         }
     }
@@ -293,25 +296,33 @@ impl Connection {
         self.held_bytes -= released;
     }
 
+    /// Like [`Self::account_memory`], for memory that is exempt from the connection's own limit. It counts only
+    /// in [`Self::memory_bytes`], and so towards the limit for all clients.
+    pub fn account_exempt_memory(&mut self, added: usize, released: usize) {
+        self.exempt_bytes = self.exempt_bytes + added - released;
+    }
+
     /// Returns whether the connection has reached its memory limit. If so, nothing more should be buffered
     /// for it.
     pub fn is_full(&self) -> bool {
-        self.memory_bytes() >= abuse::MEMORY_BYTES_MAX
+        self.limited_bytes() >= abuse::MEMORY_BYTES_MAX
     }
 
     /// Returns the memory accounted to the connection, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.streams.count() * abuse::STREAM_COST_BYTES
-            + self.sender.queued_bytes
-            + self.sender.out.len()
-            + self.header_block.len()
-            + self.held_bytes
+        self.limited_bytes() + self.exempt_bytes + self.sender.spare_bytes + self.streams.free_slot_bytes()
     }
 
-    /// Returns [`Self::memory_bytes`] without the fixed cost per stream. This is the part that grows when the
-    /// peer sends partial requests or does not read responses.
+    /// Returns the part of [`Self::memory_bytes`] that counts towards the connection's own limit. It leaves out
+    /// what the client cannot control, such as the unused capacity of buffers.
+    fn limited_bytes(&self) -> usize {
+        self.streams.count() * abuse::STREAM_COST_BYTES + self.buffered_bytes()
+    }
+
+    /// Returns the part of [`Self::memory_bytes`] that grows when the peer sends partial requests or does not
+    /// read responses.
     pub fn buffered_bytes(&self) -> usize {
-        self.memory_bytes() - self.streams.count() * abuse::STREAM_COST_BYTES
+        self.sender.queued_bytes + self.sender.out.len() + self.header_block.len() + self.held_bytes
     }
 
     /// Returns how many bytes the stream can send without queueing.

@@ -80,8 +80,13 @@ pub enum Response {
     Begin(u64),
     /// The data continues the message that has been started.
     Chunk,
-    /// The memory that is held for the call has changed by this many bytes.
-    Charge(isize),
+    /// The memory that is held for the call has changed.
+    Charge {
+        /// The size of the change, in bytes.
+        change: isize,
+        /// Whether the call's whole charge is now exempt from the limit of its connection.
+        is_working_memory: bool,
+    },
     /// The call has ended.
     End(Status, CallTimings),
 }

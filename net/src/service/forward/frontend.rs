@@ -165,9 +165,12 @@ impl Dispatcher {
         let copy = |out: &mut Vec<u8>| out.extend_from_slice(data);
         let started = CallTimings { responded: Some(now), ..CallTimings::default() };
         let (status, timings) = match response {
-            Response::Charge(change) => {
+            Response::Charge { change, is_working_memory } => {
                 entry.charged_bytes = entry.charged_bytes.saturating_add_signed(change);
-                return server.charge(id, entry.charged_bytes);
+                return match is_working_memory {
+                    true => server.charge_working_memory(id, entry.charged_bytes),
+                    false => server.charge(id, entry.charged_bytes),
+                };
             }
             Response::Begin(len) => {
                 server.begin_message(id, len);

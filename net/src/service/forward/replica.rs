@@ -210,12 +210,13 @@ impl FrontendServer {
     }
 
     /// Has the frontend thread charge `bytes` to the call's client, or the initial charge if that is more.
-    pub fn charge(&mut self, id: CallId, bytes: usize) {
+    /// Working memory is exempt from the limit of the client's connection.
+    pub fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
         let Some(call) = self.call_mut(id) else { return };
         let bytes = bytes.max(call.initial_charge);
         let change = bytes as isize - std::mem::replace(&mut call.charged_bytes, bytes) as isize;
         if change != 0 {
-            self.backlog.push(id, Response::Charge(change), &[]);
+            self.backlog.push(id, Response::Charge { change, is_working_memory }, &[]);
         }
     }
 
@@ -246,7 +247,6 @@ impl FrontendServer {
         self.backlog.full_batches() == 0
     }
 
-    #[cfg(test)]
     pub fn call_count(&self) -> usize {
         self.calls.iter().flatten().count()
     }
@@ -347,13 +347,14 @@ impl Dispatcher {
                 let method = route::method_of(head.method);
                 frontend.open(id, head, data);
                 self.open_call(now, call_key, method, frontend.credentials(id), replica);
+                self.charge_call(call_key, server);
             }
             Request::Message => {
                 let Some(call) = frontend.call_mut(id) else { return Ok(()) };
                 call.charged_bytes += data.len() + ITEM_BYTES;
                 let method = route::method_of(call.head.method);
                 let action = self.handle_stream_message(now, call_key, method, data, replica)?;
-                server.charge(id, self.retained_bytes(call_key));
+                self.charge_call(call_key, server);
                 self.apply_action(call_key, action, server);
             }
             Request::HalfClose => {

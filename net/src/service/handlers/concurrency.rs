@@ -13,6 +13,13 @@ use crate::service::dispatch::HandlerResult;
 use crate::service::streams::StreamAction;
 use crate::service::{CallContext, CallKey, CallState, Dispatcher};
 
+/// The memory charged for the task that serves a call and for its own local calls, in bytes.
+const TASK_BYTES: usize = 4 << 10;
+
+/// Number of copies of the request that are charged. The name of a lock or an election is repeated in several
+/// keys and ranges of the task's own requests.
+const REQUEST_COPIES: usize = 16;
+
 /// A Lock or Election call that the event loop must run with [`serve`](crate::concurrency::serve).
 #[derive(Debug)]
 pub struct ConcurrencyCall {
@@ -38,7 +45,7 @@ impl Dispatcher {
         let CallContext { call_key, .. } = *context;
         let guard = CancelGuard::default();
         let message = Bytes::copy_from_slice(message);
-        let request_bytes = message.len();
+        let task_bytes = TASK_BYTES + REQUEST_COPIES * message.len();
         let user = match &context.caller {
             Caller::Anonymous | Caller::Member => None,
             Caller::User(name, _) => Some(name.clone()),
@@ -50,7 +57,7 @@ impl Dispatcher {
             user,
             cancel: guard.token(),
         });
-        self.calls.insert(call_key, CallState::Concurrency { request_bytes, _guard: guard });
+        self.calls.insert(call_key, CallState::Concurrency { task_bytes, _guard: guard });
         HandlerResult::Pending
     }
 

@@ -38,9 +38,9 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Returns the bytes used by the queue of unanswered requests.
+    /// Returns the bytes used by the credentials and the queue of unanswered requests.
     pub fn retained_bytes(&self) -> usize {
-        self.queue.capacity() * size_of::<LeaseId>()
+        self.credentials.memory_bytes() + self.queue.capacity() * size_of::<LeaseId>()
     }
 }
 

@@ -128,9 +128,9 @@ impl WatchCalls {
         self.watchers.close(call.stream);
     }
 
-    /// Returns the bytes used by a call's watchers.
+    /// Returns the bytes used by a call's credentials, watchers and queued responses.
     pub(in crate::service) fn retained_bytes(&self, call: &WatchCall) -> usize {
-        self.watchers.memory_bytes(call.stream)
+        call.credentials.memory_bytes() + self.watchers.memory_bytes(call.stream)
     }
 }
 
@@ -235,6 +235,10 @@ impl Dispatcher {
             let call_key = self.watches.call_keys[&stream];
             if let Some(connection) = self.conns.get_mut(call_key.conn.0) {
                 connection.server.want_writable(call_key.call);
+                // A stream that cannot send is never filled, but its queue grows.
+                if let Some(CallState::Watch(call)) = self.calls.get(call_key) {
+                    connection.server.charge(call_key.call, self.watches.retained_bytes(call));
+                }
             }
             self.mark_dirty(call_key.conn);
         }
@@ -271,6 +275,7 @@ impl Dispatcher {
             server,
         };
         let stop = writer.fill(&mut call, &mut self.watches, store);
+        server.charge(call_key.call, self.watches.retained_bytes(&call));
         self.calls.insert(call_key, CallState::Watch(call));
         match stop {
             StopReason::Full => server.want_writable(call_key.call),

@@ -252,7 +252,7 @@ fn http1_response_stays_charged_until_its_client_has_read_it() {
             let is_complete = socket.received.borrow().contains(r#"dnZ2"}"#);
             assert_eq!(is_complete, !is_memory_full, "{path}");
             // A watch that is still open remains charged for the record of its watcher.
-            let watcher_bytes = 256 * member.0.borrow().dispatcher.watch_counts().0.watchers;
+            let watcher_bytes = 512 * member.0.borrow().dispatcher.watch_counts().0.watchers;
             assert!(
                 charged() < others.len() * SHARE_BYTES + watcher_bytes + 100,
                 "{path}: {} bytes are charged",

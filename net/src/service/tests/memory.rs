@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::node::{CLIENT_MEMORY, Node, ON_FRONTEND};
-use super::{PUT, RANGE, WINDOW, get, put};
-use crate::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use super::{PUT, RANGE, TXN, WINDOW, fill, get, put, put_op, range};
+use crate::pb::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use crate::service::ClientMemory;
 
 const LIMIT_BYTES: usize = 64 << 10;
@@ -138,4 +138,42 @@ fn connection_that_reads_no_responses_is_evicted_once() {
     assert_eq!((node.dispatcher.poll_evicted(), memory.used_bytes()), (None, 0));
     node.close(offender);
     node.call::<pb::RangeResponse>(other, RANGE, &get("a")).unwrap();
+}
+
+#[test]
+fn response_that_is_built_during_apply_is_dropped_but_its_write_takes_effect() {
+    let memory = share_small_limit();
+    let mut node = Node::with(|config| config.apply_budget.0 = 100);
+    let (offender, other) = (node.connect(WINDOW), node.connect(WINDOW));
+    for n in 0..256 {
+        node.call::<pb::PutResponse>(other, PUT, &put(&format!("k{n}"), "")).unwrap();
+    }
+    let mut success = vec![pb::RequestOp { request: Some(Request::RequestRange(range("k", "l"))) }; 100];
+    success.push(put_op("last", "1"));
+    let stream = node.send(offender, TXN, &pb::TxnRequest { success, ..Default::default() });
+    while node.run_once() {
+        let held = node.replica.partial_response().map_or(0, |(_, bytes)| bytes);
+        assert!(
+            held < LIMIT_BYTES + (8 << 10) && memory.used_bytes() <= LIMIT_BYTES,
+            "{held} bytes are held"
+        );
+    }
+    assert_eq!(node.stream(offender, stream).status, RESOURCE_EXHAUSTED);
+    assert_eq!(node.call::<pb::RangeResponse>(other, RANGE, &get("last")).unwrap().count, 1);
+}
+
+#[test]
+fn sorted_range_counts_towards_the_total_but_not_towards_its_connection() {
+    let mut node = Node::new();
+    let client = node.connect(WINDOW);
+    fill(&mut node, client, 1000, 100);
+    let sorted = pb::RangeRequest { sort_order: 1, sort_target: 4, ..range("k", "l") };
+    let stream = node.send(client, RANGE, &sorted);
+    let (mut accounted_max, mut buffered_max) = (0, 0);
+    while node.run_once() {
+        accounted_max = accounted_max.max(node.dispatcher.accounted_bytes());
+        buffered_max = buffered_max.max(node.buffered_bytes(client));
+    }
+    assert!(accounted_max > 150_000 && buffered_max < 10_000, "{accounted_max} and {buffered_max} bytes");
+    assert_eq!(node.take_response::<pb::RangeResponse>(client, stream).unwrap().kvs.len(), 1000);
 }

@@ -2,6 +2,8 @@
 //!
 //! The clients are served either by the replica thread's dispatcher or by that of a frontend thread. In both
 //! cases everything runs on the test's own thread.
+//!
+//! The test binary `net/tests/client_memory` includes this file too, so it may use only public items of the crate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,7 +22,6 @@ use crate::h2::frame::{self, Frame, flag, kind};
 use crate::h2::{self};
 use crate::hpack::{Decoder, Encoder, FieldList};
 use crate::jwt::Jwt;
-use crate::service::transport::Transport;
 use crate::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher, RequestBatch, ResponseBatch, lookup};
 
 /// Upper bound on a connection's output buffer, whatever the size of the response.
@@ -201,10 +202,9 @@ impl Node {
         node
     }
 
-    /// Opens a connection and completes the handshake. `window` is the initial window of its streams, in
-    /// bytes.
-    pub fn connect(&mut self, window: u32) -> usize {
-        let conn = self.dispatcher.accept(self.now, ConnKind::Grpc);
+    /// Opens a connection on which nothing has been sent yet.
+    pub fn accept(&mut self, kind: ConnKind) -> usize {
+        let conn = self.dispatcher.accept(self.now, kind);
         self.clients.push(Client {
             conn,
             encoder: Encoder::new(),
@@ -215,7 +215,13 @@ impl Node {
             sends_window_updates: true,
             closed: false,
         });
-        let client = self.clients.len() - 1;
+        self.clients.len() - 1
+    }
+
+    /// Opens a connection and completes the handshake. `window` is the initial window of its streams, in
+    /// bytes.
+    pub fn connect(&mut self, window: u32) -> usize {
+        let client = self.accept(ConnKind::Grpc);
         let mut hello = frame::PREFACE.to_vec();
         let setting = [&4u16.to_be_bytes()[..], &window.to_be_bytes()].concat();
         frame::put(&mut hello, kind::SETTINGS, 0, 0, &setting);
@@ -225,7 +231,7 @@ impl Node {
     }
 
     /// Delivers bytes from a client to the dispatcher.
-    fn feed(&mut self, client: usize, bytes: &[u8]) {
+    pub fn feed(&mut self, client: usize, bytes: &[u8]) {
         let mut input = bytes;
         let conn = self.clients[client].conn;
         let now = self.now;
@@ -388,16 +394,13 @@ impl Node {
 
     /// Returns the number of entries in the call tables of all threads.
     pub fn open_calls(&mut self) -> usize {
-        self.dispatchers().map(|dispatcher| dispatcher.calls.select(|_| true).len()).sum()
+        self.dispatchers().map(|dispatcher| dispatcher.call_count()).sum()
     }
 
     /// Returns the number of forwarded calls that are open on the replica thread.
     pub fn forwarded_calls(&mut self) -> usize {
         let frontend = self.frontend.as_mut().expect("the clients are on a frontend thread");
-        match &frontend.replica_dispatcher.conns[frontend.conn.0].server {
-            Transport::Frontend(server) => server.call_count(),
-            _ => unreachable!("the connection is that of the frontend thread"),
-        }
+        frontend.replica_dispatcher.forwarded_call_count(frontend.conn)
     }
 
     /// Sets whether the queue to the replica thread, and the queue from it, act as if they were full.
@@ -433,11 +436,20 @@ impl Node {
         while self.run_once() {}
     }
 
+    /// Serves the requests of local calls, and closes the local calls that have been dropped.
+    pub fn handle_local_input(&mut self) {
+        let now = self.now;
+        with_dispatcher!(self, |dispatcher, store| dispatcher.handle_local_input(now, store)).unwrap();
+        if let Some(frontend) = &mut self.frontend {
+            frontend.replica_dispatcher.handle_local_input(now, &mut self.replica).unwrap();
+        }
+    }
+
     /// Runs one iteration in the same order as the server's event loop. Returns `false` if there was no
     /// progress.
     pub fn run_once(&mut self) -> bool {
-        let (now, mut progressed) = (self.now, self.dispatcher.has_pending_work());
-        with_dispatcher!(self, |dispatcher, store| dispatcher.handle_local_input(now, store)).unwrap();
+        let mut progressed = self.dispatcher.has_pending_work();
+        self.handle_local_input();
         with_dispatcher!(self, |dispatcher, store| dispatcher.flush_local_calls(store, 256 << 10)).unwrap();
         let Node { replica, dispatcher, frontend, .. } = self;
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
@@ -447,6 +459,7 @@ impl Node {
         }
         replica.set_oldest_pin(dispatcher.oldest_pin(self.now));
         replica.advance(self.now).unwrap();
+        dispatcher.charge_partial_response(replica);
         dispatcher.run_scans(self.now, Budget::SLICE, replica).unwrap();
         dispatcher.run_watches(self.now, replica).unwrap();
         while let Some(event) = replica.poll_event() {
@@ -483,7 +496,7 @@ impl Node {
 
     /// Runs one iteration of the frontend thread, if there is one, and exchanges its batches in both
     /// directions. Returns `false` if there was no progress.
-    fn run_frontend_once(&mut self) -> bool {
+    pub fn run_frontend_once(&mut self) -> bool {
         let Node { replica, dispatcher, frontend: Some(frontend), now, .. } = self else { return false };
         let mut progressed = false;
         frontend.replica_dispatcher.flush_local_calls(replica, 256 << 10).unwrap();
@@ -568,6 +581,12 @@ impl Node {
     /// Returns the data and status that a call has received so far.
     pub fn stream(&mut self, client: usize, stream: u32) -> &mut ReceivedStream {
         self.clients[client].streams.get_mut(&stream).expect("the stream was opened")
+    }
+
+    /// Makes a client discard everything that it receives for a call.
+    #[allow(dead_code, reason = "only `net/tests/client_memory` uses it")]
+    pub fn forget_stream(&mut self, client: usize, stream: u32) {
+        self.clients[client].streams.remove(&stream);
     }
 
     /// Removes a completed unary call and returns its result.
