@@ -79,6 +79,7 @@
 //!   *metadata tables* of the index.
 //! - [`snapshot`] exports and imports the whole store, both as an etcd snapshot file and as a Raft snapshot.
 //! - [`offline`] verifies and exports the data directory of a stopped member.
+//! - [`sched`] divides the time of an event loop among requests and background work.
 //! - [`types`] defines revisions, sequence numbers and other identifiers.
 //! - [`seeded`] lists deliberate bugs that test the simulator.
 //!
@@ -98,6 +99,7 @@ pub mod quarantine;
 pub mod replica;
 pub mod request;
 pub mod response;
+pub mod sched;
 pub mod seeded;
 pub mod snapshot;
 mod steps;

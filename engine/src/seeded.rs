@@ -107,4 +107,8 @@ raft::seeded_bugs! {
     SnapshotWithoutLeases,
     /// A Raft snapshot omits the users and roles.
     SnapshotWithoutUsers,
+    /// The scheduler grants work without regard to the budget of the iteration.
+    IgnoreIterationBudget,
+    /// The scheduler grants nothing to bulk work while writes are active.
+    StarveBulk,
 }

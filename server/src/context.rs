@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use engine::mvcc::scan::Budget;
 use engine::pager::PagerError;
 use engine::replica::Fatal;
 use net::grpc::{LocalCall, Status};
@@ -129,12 +128,14 @@ impl<S> ThreadContext<S> {
         self.ticks.notify_waiters();
     }
 
-    /// Offers the CPU to other threads if a WAL write is in flight.
+    /// Polls for I/O, which submits new WAL writes, and offers the CPU to other threads if one is in flight.
+    /// The event loop calls this between slices of long-running work.
     ///
     /// The kernel completes a durable write on worker threads that are bound to one CPU, which may be this
     /// thread's. While this thread is busy, they would wait for the next scheduler tick, up to 4 ms, and so
     /// would the client that is waiting for the write.
-    pub fn yield_to_disk(&self) {
+    pub async fn yield_to_disk(&self) {
+        self.runtime.yield_to_io().await;
         if self.wal_writes_in_flight.get() > 0 {
             thread::yield_now();
         }
@@ -154,29 +155,5 @@ impl<S> ThreadContext<S> {
              after the error. Check the disk, then restart the member",
             &[("error", &fatal.to_string())],
         )
-    }
-}
-
-/// How much *bulk work* one event-loop iteration may do. Bulk work is scans of many keys, streamed responses,
-/// and the history reads that they need. `threads::write_priority` reduces it while writes are waiting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BulkShare {
-    /// The amount that is most efficient.
-    Full,
-    /// A smaller amount, because writes are arriving one by one and the next would have to wait for it.
-    Reduced,
-    /// No scans, and only a minimum of streamed output.
-    Paused,
-}
-
-impl BulkShare {
-    /// Returns the number of keys that scans may visit, or `None` if they are paused. A full share takes
-    /// about a third of a millisecond.
-    pub fn scan_budget(self) -> Option<Budget> {
-        match self {
-            BulkShare::Full => Some(Budget::SLICE),
-            BulkShare::Reduced => Some(Budget(Budget::SLICE.0 / 4)),
-            BulkShare::Paused => None,
-        }
     }
 }

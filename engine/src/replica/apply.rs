@@ -28,6 +28,7 @@ use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
 use crate::request::AlarmKind;
 use crate::response::Response;
+use crate::sched::Task;
 use crate::seeded::{self, Bug};
 use crate::wal::EntryId;
 
@@ -223,9 +224,11 @@ impl Replica {
         }
     }
 
-    /// Applies committed entries until the iteration's budget is used up, and publishes the result.
+    /// Applies committed entries until the iteration's budget is used up, and publishes the result. The
+    /// batch is at most one slice, because its first response waits for its last entry.
     pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
-        let mut budget = self.config.apply_budget;
+        let granted = Budget(self.scheduler.grant(Task::Apply).0.min(Budget::SLICE.0));
+        let mut budget = granted;
         while self.can_apply() && budget.0 > 0 {
             self.store.pages().check_capacity().map_err(Fatal::Index)?;
             let was_partly_applied = self.applies.current.is_some();
@@ -253,6 +256,7 @@ impl Replica {
                 self.publish_applied(now)?;
             }
         }
+        self.scheduler.charge(Task::Apply, granted.0 - budget.0);
         if self.applies.current.is_none() && !self.applies.is_fully_published() && !self.defers_publishing() {
             self.publish_applied(now)?;
         }
@@ -357,7 +361,7 @@ impl Replica {
         if !self.applies.is_fully_published() || !self.publish_version()? {
             return Ok(None);
         }
-        let view = self.views.add(self.store.pages().reader(), self.tokens.clone());
+        let view = self.views.add(self.store.pages().reader(), self.tokens.clone(), self.config.scheduling);
         // The view must know the status of the member before it serves any client.
         self.views.set_status(self.status());
         let published = self.publish_version()?;

@@ -7,11 +7,10 @@ use std::time::Duration;
 use raft::{LogIndex, MemberId};
 
 use super::maintenance::corruption_check::CheckSchedule;
-use super::maintenance::reclaim::ReclaimRate;
 use crate::membership::attributes::Founding;
 use crate::membership::version::VersionSupport;
 use crate::mvcc::history;
-use crate::mvcc::scan::Budget;
+use crate::sched::Policy;
 use crate::types::Member;
 use crate::{pager, wal};
 
@@ -63,9 +62,8 @@ pub struct Config {
     pub request_bytes_max: usize,
     /// The database size, in bytes, at which writes that add data are rejected. `None` disables the quota.
     pub quota_bytes: Option<u64>,
-    /// How much work one iteration may spend on applying entries before the driver returns to its sockets and
-    /// the WAL.
-    pub apply_budget: Budget,
+    /// The shares of the event loop that each class of work gets, on the replica thread and on frontend threads.
+    pub scheduling: Policy,
     /// The memory, in bytes, at which the response of a write is dropped while the write is applied. A
     /// response holds eight bytes for each key that it lists, and more while a range is being sorted.
     pub response_bytes_max: usize,
@@ -84,8 +82,9 @@ pub struct Config {
     /// The member counts as idle when it has applied nothing for this long. An idle member writes a
     /// checkpoint if the last one is out of date, and frees cached history.
     pub checkpoint_idle: Duration,
-    /// The rate limit for reclaiming compacted data.
-    pub reclaim: ReclaimRate,
+    /// The bytes of history that reclaim may rewrite per second. The limit rises to 16 times this value when
+    /// the backlog is large.
+    pub reclaim_bytes_per_second: u64,
     /// The time from the end of one pass of the scrub to the start of the next. `None` disables the scrub.
     pub scrub_interval: Option<Duration>,
     /// A member whose data is damaged again after this many repairs in close succession does not start.
@@ -124,7 +123,7 @@ impl Config {
             request_timeout: Duration::from_secs(7),
             request_bytes_max: 1536 << 10,
             quota_bytes: Some(2 << 30),
-            apply_budget: Budget::SLICE,
+            scheduling: Policy::DEFAULT,
             response_bytes_max: 128 << 20,
             wal: wal::Config::default(),
             history: history::Config::default(),
@@ -133,7 +132,7 @@ impl Config {
             checkpoint_log_bytes: 64 << 20,
             checkpoint_entries: 300_000,
             checkpoint_idle: Duration::from_secs(5),
-            reclaim: ReclaimRate::default(),
+            reclaim_bytes_per_second: 64 << 20,
             scrub_interval: Some(Duration::from_secs(24 * 3600)),
             repairs_max: 3,
             trim_interval: Duration::from_millis(100),

@@ -89,6 +89,7 @@ use crate::error::ApiError;
 use crate::mvcc::store::Store;
 use crate::pager;
 use crate::request::AlarmKind;
+use crate::sched::{Scheduler, Task, Wakeup};
 use crate::seeded::{self, Bug};
 use crate::types::Revision;
 use apply::ApplyQueue;
@@ -116,7 +117,6 @@ pub use cluster::recovery::{NoOtherVoter, Notice};
 pub use config::Config;
 pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
 pub use maintenance::checkpoint::{CheckpointJob, Urgency};
-pub use maintenance::reclaim::ReclaimRate;
 pub use maintenance::scrub::ScrubStatus;
 pub use read_index::{READ_INDEX_RETRY_INTERVAL, ReadStart};
 
@@ -145,6 +145,7 @@ pub struct Replica {
     snapshot_receiver: SnapshotReceiver,
     repair: Repair,
     maintenance: Maintenance,
+    scheduler: Scheduler,
     views: ViewPublisher,
     tokens: Tokens,
     events: EventQueue,
@@ -158,12 +159,14 @@ pub struct Replica {
 impl Replica {
     /// Runs one iteration, in which each component does a bounded amount of the work that it has ready.
     ///
-    /// The driver calls this after any input, and again while [`Replica::has_more_work`] returns true.
+    /// This begins an iteration of the [`Scheduler`]. The driver calls it after any input, and again at
+    /// [`Replica::next_wakeup`].
     ///
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
+        self.scheduler.begin(now, self.pending_writes());
         if self.snapshot_receiver.is_installing() {
             // The store is about to be replaced. Only the WAL and the peers matter until the replica is
             // reopened.
@@ -182,11 +185,13 @@ impl Replica {
             }
             return self.advance_snapshots(now);
         }
-        let may_maintain = self.maintenance.priority.begin_iteration(now, self.proposals.pending_count());
-        self.advance_reclaim(now, may_maintain)?;
-        if self.applies.is_fully_published() {
+        self.advance_reclaim(now)?;
+        if self.applies.is_fully_published()
+            && self.maintenance.trimmer.is_due(now)
+            && self.scheduler.try_run(Task::Trim)
+        {
             let is_idle = self.applies.is_idle(now);
-            self.maintenance.trimmer.poll(now, is_idle, &mut self.store, &mut self.views);
+            self.maintenance.trimmer.run(now, is_idle, &mut self.store, &mut self.views);
         }
         self.serve_view_requests(now)?;
         // Leadership may have been lost or gained. That must be known before the member proposes anything as
@@ -197,11 +202,9 @@ impl Replica {
         self.propose_batch(now);
         self.apply(now)?;
         self.propose_conf_changes(now);
-        if may_maintain {
-            self.maintenance.hasher.advance(&mut self.store, &mut self.loader, &mut self.events)?;
-            let Maintenance { scrubber, checkpointer, .. } = &mut self.maintenance;
-            scrubber.poll(now, &self.store, !checkpointer.is_idle());
-        }
+        let Replica { maintenance, scheduler, store, loader, events, .. } = self;
+        maintenance.hasher.advance(scheduler, store, loader, events)?;
+        maintenance.scrubber.poll(now, scheduler, store, !maintenance.checkpointer.is_idle());
         self.advance_corruption_check(now)?;
         self.advance_checkpoint(now)?;
         // Applying may have given Raft more to write, and may have reached the index that a read waits for.
@@ -209,30 +212,46 @@ impl Replica {
         self.reads.release(self.applies.published().index, &mut self.events);
         self.track_leadership(now);
         self.update_views();
+        self.scheduler.set_pending_writes(self.pending_writes());
+        self.scheduler.set_backlog(Task::Apply, self.can_apply());
+        self.maintenance.report_backlog(&mut self.scheduler, self.applies.is_fully_published());
         self.advance_snapshots(now)
     }
 
-    /// Returns whether the driver should run another iteration without waiting for input.
+    /// Returns the scheduler of the replica thread's event loop.
+    pub fn scheduler(&mut self) -> &mut Scheduler {
+        &mut self.scheduler
+    }
+
+    /// Returns the number of writes that wait to be committed or applied, including those of other members.
+    fn pending_writes(&self) -> usize {
+        let unapplied = self.raft.last_index().0.saturating_sub(self.applies.published().index);
+        self.proposals.pending_count().max(unapplied as usize)
+    }
+
+    /// Returns when the driver must run the next iteration if no input arrives, apart from the timers of
+    /// [`Replica::handle_timeout`].
     ///
-    /// That is the case when a budget ran out, when leases are due to be revoked, or when a request that was
+    /// That is at once when a budget ran out, when leases are due to be revoked, or when a request that was
     /// served after the outputs were drained has started a load or produced an event.
-    pub fn has_more_work(&self) -> bool {
+    pub fn next_wakeup(&self) -> Wakeup {
+        let scheduled = self.scheduler.next_wakeup().or_now(!self.events.is_empty());
         if self.snapshot_receiver.is_installing() || self.is_quarantined() {
-            return !self.events.is_empty();
+            return scheduled;
         }
-        !self.events.is_empty()
-            || (!self.stopping && self.leases.has_writes_due())
-            || self.leases.lessor().is_promoting()
-            || self.lease_forwarder.has_work()
-            || self.snapshot_sender.has_work()
-            || self.can_apply()
-            || self.maintenance.can_continue(
-                self.pending_proposals(),
-                self.applies.is_fully_published(),
-                &self.store,
-            )
-            || self.maintenance.corruption_checker.has_work()
-            || self.loader.has_work(&self.store)
+        scheduled.min(self.maintenance.reclaim.next_wakeup()).or_now(
+            (!self.stopping && self.leases.has_writes_due())
+                || self.leases.lessor().is_promoting()
+                || self.lease_forwarder.has_work()
+                || self.can_apply()
+                || self.loader.has_work(&self.store),
+        )
+    }
+
+    /// Returns whether [`Replica::next_wakeup`] is at once. A driver that uses only this method also makes
+    /// progress, because [`Replica::handle_timeout`] covers the later wakeups, although less precisely.
+    pub fn has_more_work(&self) -> bool {
+        self.next_wakeup() == Wakeup::Now
     }
 
     /// Runs the timers that are due at `now`, including Raft's ticks, and returns when to call again.
@@ -253,7 +272,8 @@ impl Replica {
         self.handle_disk_full(now);
         let lease_timer = self.leases.handle_timeout(now, &mut self.events);
         let wal_timer = self.log.wal_mut().poll_timer(now);
-        let timers = [wal_timer, self.maintenance.next_timeout(now), Some(lease_timer)];
+        let wakeup = if let Wakeup::At(at) = self.next_wakeup() { Some(at.max(now)) } else { None };
+        let timers = [wal_timer, wakeup, self.maintenance.scrubber.next_timeout(now), Some(lease_timer)];
         timers.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 
@@ -355,12 +375,12 @@ impl Replica {
             && conf_index <= published.index
             && !self.snapshot_receiver.is_installing()
             && !self.is_quarantined();
-        let Replica { snapshot_sender, raft, store, loader, outbox, .. } = self;
+        let Replica { snapshot_sender, scheduler, raft, store, loader, outbox, .. } = self;
         snapshot_sender.collect_requests(raft);
         if may_begin {
             snapshot_sender.begin_transfers(now, (published, conf_index), raft, store, loader, outbox)?;
         }
-        snapshot_sender.send_chunks(now, raft, store, loader, outbox)?;
+        snapshot_sender.send_chunks(now, scheduler, raft, store, loader, outbox)?;
 
         let complete = self.snapshot_receiver.poll_complete(raft, self.log.durable(), conf_index);
         if let Some(snapshot) = complete {
@@ -392,7 +412,7 @@ impl Replica {
     }
 
     /// Runs one slice of reclaim, if its rate limit and the state of the store allow it.
-    fn advance_reclaim(&mut self, now: Instant, may_maintain: bool) -> Result<(), Fatal> {
+    fn advance_reclaim(&mut self, now: Instant) -> Result<(), Fatal> {
         if self.needs_oldest_pin() && self.store.has_alarm(AlarmKind::NoSpace) {
             self.expedite_reclaim(self.store.published().1.compacted);
         }
@@ -405,11 +425,11 @@ impl Replica {
             stopping: self.stopping,
             limit: is_quiescent.then(|| self.reclaim_limit()),
             is_history_behind: self.is_history_behind(),
-            may_maintain,
+            reserve: &self.maintenance.reserve,
         };
-        let Maintenance { reclaim, reserve, .. } = &mut self.maintenance;
+        let (store, loader, views) = (&mut self.store, &mut self.loader, &mut self.views);
         let should_publish =
-            reclaim.poll(now, input, reserve, &mut self.store, &mut self.loader, &mut self.views)?;
+            self.maintenance.reclaim.poll(now, input, &mut self.scheduler, store, loader, views)?;
         if should_publish && self.publish_version()? {
             self.maintenance.reclaim.on_published(&self.store);
         }
@@ -419,7 +439,12 @@ impl Replica {
     /// Continues the hashes that peers have requested and this member's own corruption check.
     fn advance_corruption_check(&mut self, now: Instant) -> Result<(), Fatal> {
         let Maintenance { corruption_checker, hasher, .. } = &mut self.maintenance;
-        corruption_checker.advance_hash(&mut self.store, &mut self.loader, &mut self.outbox)?;
+        corruption_checker.advance_hash(
+            &mut self.scheduler,
+            &mut self.store,
+            &mut self.loader,
+            &mut self.outbox,
+        )?;
         let (is_leader, liveness) = (self.raft.is_leader(), &self.cluster.liveness);
         match corruption_checker.poll(now, is_leader, &self.store, hasher, liveness, &mut self.outbox) {
             None => {}

@@ -5,9 +5,6 @@
 //! [local call](crate::grpc::local). Admission, authentication, forwarding, the handlers and the memory limit
 //! therefore treat it like any other call. It needs no file descriptor and does not count against the limit
 //! on client connections.
-//!
-//! In every iteration, the event loop calls [`Dispatcher::handle_local_input`] before it advances the
-//! replica, and [`Dispatcher::flush_local_calls`] when it flushes its sockets.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -58,7 +55,7 @@ impl LocalCalls {
 
 impl Dispatcher {
     /// Sets the function that requests an event-loop iteration when the holder of a [`LocalCall`] has sent or
-    /// read a message, or has dropped the call. Without it, [`Dispatcher::has_pending_work`] must be polled.
+    /// read a message, or has dropped the call. Without it, [`Dispatcher::finish_iteration`] must be polled.
     ///
     /// # Panics
     ///
@@ -112,7 +109,11 @@ impl Dispatcher {
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
-    pub fn handle_local_input(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+    pub fn handle_local_input(
+        &mut self,
+        now: Instant,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
         for _ in 0..self.local.ready.count().min(CALLS_PER_ITERATION_MAX) {
             let Some(key) = self.local.ready.pop() else { break };
             let conn = ConnId(Key::from_u64(key));
@@ -132,19 +133,12 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Continues the streamed responses of local and forwarded calls in round-robin order, by about `bytes`
-    /// bytes in total.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Fatal`] if stored data that a response needs is corrupt.
-    pub fn flush_local_calls(&mut self, store: &mut impl ReadStore, mut bytes: usize) -> Result<(), Fatal> {
-        while bytes > 0
-            && let Some(conn) = self.local.dirty.pop_front()
-        {
+    /// Does for local and forwarded calls what the event loop does for sockets with [`Dispatcher::output`].
+    pub(super) fn flush_local_calls(&mut self, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        while let Some(conn) = self.local.dirty.pop_front() {
             if let Some(connection) = self.conns.get_mut(conn.0) {
                 connection.dirty = false;
-                self.output(conn, store, &mut bytes)?;
+                self.output(conn, store)?;
             }
         }
         Ok(())

@@ -164,7 +164,7 @@ impl Dispatcher {
     /// of the limit, the replica stops building the response. The write takes full effect in either case.
     ///
     /// The replica thread calls this in every iteration, after it has advanced the replica.
-    pub fn charge_partial_response(&mut self, replica: &mut Replica) {
+    pub(super) fn charge_partial_response(&mut self, replica: &mut Replica) {
         let Some((call, bytes)) = replica.partial_response() else { return };
         let Some(&PendingCall::Write(call_key)) = self.pending.get(Key::from_u64(call.0)) else { return };
         self.with_open_call(call_key, |_, server| server.charge_working_memory(call_key.call, bytes));

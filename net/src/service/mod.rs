@@ -12,12 +12,8 @@
 //! # Driving the dispatcher
 //!
 //! The event loop calls [`Dispatcher::accept`] for each new connection and [`Dispatcher::handle_input`] with
-//! the bytes that it receives. In every iteration it also:
-//!
-//! 1. passes [`Dispatcher::oldest_pin`] to the replica before advancing it, if the replica needs that value;
-//! 2. calls [`Dispatcher::on_event`] for each replica event, [`Dispatcher::run_scans`] and
-//!    [`Dispatcher::run_watches`];
-//! 3. sends the [`Dispatcher::output`] of each connection that [`Dispatcher::poll_dirty`] returns.
+//! the bytes that it receives. The `iteration` module lists the steps that it runs in every iteration,
+//! starting with [`Dispatcher::advance_replica`] or [`Dispatcher::serve_view`].
 //!
 //! # Terms
 //!
@@ -44,7 +40,8 @@
 //! | `authn`, `authz` | authentication and authorization |
 //! | [`handlers`] | the RPCs of each etcd service |
 //! | `scan`, `response` | scans, and sending responses |
-//! | `pins`, `throttle`, `memory` | revision pins, the snapshot rate limit, and the memory limit |
+//! | `iteration`, `turns` | the order of the steps of an iteration, and of the calls that produce output |
+//! | `pins`, `memory` | revision pins and the memory limit |
 //! | `local`, `transport` | calls from this thread, and the interface that they share with connections |
 //! | `member_calls` | the local calls that the member makes on its own behalf |
 //! | [`forward`] | forwarding from a frontend thread to the replica thread |
@@ -57,6 +54,7 @@ mod calls;
 mod dispatch;
 pub mod forward;
 pub mod handlers;
+mod iteration;
 mod local;
 mod member_calls;
 mod memory;
@@ -68,8 +66,8 @@ pub mod stats;
 mod streams;
 mod suspend;
 mod table;
-mod throttle;
 mod transport;
+mod turns;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -106,6 +104,7 @@ use pins::Pins;
 use stats::{ClientVersionCounts, OperationCounts};
 use table::{CallState, CallTable};
 use transport::Transport;
+pub use turns::SYSTEM_CALL_BYTES;
 
 /// Identifies a connection of one [`Dispatcher`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -226,11 +225,8 @@ pub struct Dispatcher {
     stall_checked_at: Option<Instant>,
     /// The newest compaction whose reclaim is urgent, as of the last iteration.
     urgent_compaction: Option<Revision>,
-    /// Rate limit shared by all snapshots of this thread.
-    snapshot_throttle: throttle::SnapshotThrottle,
-    /// Snapshot tasks that wait for the rate limit. The task that was added last received the least of the
-    /// previous budget, so it is at the front.
-    throttled_scans: VecDeque<CallKey>,
+    /// Streamed responses and watch streams that wait for their turn.
+    send_queues: turns::SendQueues,
     watches: WatchCalls,
     /// Whether the store is being replaced; see `suspend`.
     is_suspended: bool,
@@ -265,8 +261,7 @@ impl Dispatcher {
             leader_check: require_leader::LeaderCheck::default(),
             pending: SlotMap::with_key(),
             scans: VecDeque::new(),
-            snapshot_throttle: throttle::SnapshotThrottle::default(),
-            throttled_scans: VecDeque::new(),
+            send_queues: turns::SendQueues::default(),
             is_suspended: false,
             pins: Pins::default(),
             stall_checked_at: None,
@@ -461,12 +456,6 @@ impl Dispatcher {
         self.conns.get_mut(conn.0)?.server.take_limit()
     }
 
-    /// Marks the start of an event-loop iteration. Calls that complete during the iteration use `now` as
-    /// their end time in latency metrics.
-    pub fn begin_iteration(&mut self, now: Instant) {
-        self.call_stats.advance(now);
-    }
-
     /// Updates the wall clock reading, which picks up any adjustment of the system clock.
     pub fn set_clock(&mut self, clock: WallClock) {
         self.config.clock = clock;
@@ -587,7 +576,10 @@ impl Dispatcher {
                 self.scans.push_back(call_key);
                 Ok(())
             }
-            (PendingCall::Response(call_key), None) => self.with_call(call_key, |_, server| {
+            (PendingCall::Response(call_key), None) => self.with_call(call_key, |dispatcher, server| {
+                if let Some((state, _)) = dispatcher.send_state(call_key) {
+                    state.is_loading = false;
+                }
                 server.want_writable(call_key.call);
                 Ok(())
             }),
@@ -648,31 +640,21 @@ impl Dispatcher {
         !self.dirty.is_empty()
     }
 
-    /// Encodes more of the connection's streamed responses and returns all bytes that are ready to send.
+    /// Returns all bytes of the connection that are ready to send.
     ///
-    /// Encoding is limited by the flow-control windows and by `bytes_left`, which it may exceed slightly. The
-    /// encoded bytes are subtracted from `bytes_left`. If that reaches zero, [`Dispatcher::poll_dirty`]
-    /// returns the connection again. Connections with large responses therefore progress at the same rate,
-    /// and none monopolizes the event loop.
+    /// It first encodes watch events and the beginning of new streamed responses, as far as the flow-control
+    /// windows and the scheduler allow. [`Dispatcher::run_streams`] produces the rest.
     ///
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a response needs is corrupt.
-    pub fn output(
-        &mut self,
-        conn: ConnId,
-        store: &mut impl ReadStore,
-        bytes_left: &mut usize,
-    ) -> Result<&[u8], Fatal> {
+    pub fn output(&mut self, conn: ConnId, store: &mut impl ReadStore) -> Result<&[u8], Fatal> {
         if let Some(mut connection) = self.conns.detach(conn.0) {
-            let outcome = self.fill_responses(conn, &mut connection.server, store, bytes_left);
+            let outcome = self.fill_responses(conn, &mut connection.server, store);
             self.memory.update(&mut connection);
             self.conns.reattach(conn.0, connection);
             outcome?;
             self.enforce_memory_limit();
-            if *bytes_left == 0 {
-                self.mark_dirty(conn);
-            }
         }
         Ok(self.conns.get_mut(conn.0).map_or(&[], |connection| connection.server.output()))
     }
@@ -757,11 +739,6 @@ impl Dispatcher {
     /// Returns whether there are no open connections.
     pub fn is_empty(&self) -> bool {
         self.conns.is_empty()
-    }
-
-    /// Returns whether scans, watchers or local calls have work left, so the event loop should not sleep.
-    pub fn has_pending_work(&self) -> bool {
-        !self.scans.is_empty() || self.watches.has_more || self.local.has_pending_work()
     }
 
     fn mark_dirty(&mut self, conn: ConnId) {

@@ -15,7 +15,6 @@ use engine::mvcc::CacheMiss;
 use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
 use engine::mvcc::range::Progress;
 use engine::mvcc::range_stream::RangeStream;
-use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
@@ -24,7 +23,8 @@ use engine::types::Seq;
 use super::dispatch::HandlerResult;
 use super::pins::{self, Pin};
 use super::transport::Transport;
-use super::{CallKey, CallState, Dispatcher, PendingCall};
+use super::turns::{SendState, Turn};
+use super::{CallKey, CallState, Dispatcher};
 use crate::api::encoder::{Encoder, FillStatus};
 use crate::api::records::{self, RecordRef, Records};
 use crate::api::snapshot::{Snapshot, SnapshotStep};
@@ -33,10 +33,6 @@ use crate::grpc::{self, Status};
 
 /// Number of records that a large range response looks up in the index at a time.
 const SCAN_BATCH_RECORDS: usize = 256;
-
-/// Maximum number of keys that the streamed responses of one connection visit per iteration. A limit on bytes
-/// is not enough, because a filtered range may visit many keys for each one that it sends.
-const RESPONSE_SCAN_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
 
 /// Maximum number of records examined for prefetching after a cache miss. This is half the number of records
 /// that the cache keeps regardless of their size.
@@ -58,6 +54,7 @@ const URGENT_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct StreamedResponse {
     /// The part of the response that has not been sent.
     pub body: ResponseBody,
+    pub(super) send: SendState,
     /// Keeps the records of the response from being reclaimed.
     pin: Pin,
     /// Whether any bytes have been sent since the last stall check.
@@ -93,7 +90,13 @@ impl ResponseBody {
 impl StreamedResponse {
     /// Returns the call state for a response of which nothing has been sent yet.
     fn start(body: ResponseBody, pin: Pin) -> CallState {
-        let response = StreamedResponse { body, pin, made_progress: true, progress_seen_at: None };
+        let response = StreamedResponse {
+            body,
+            send: SendState::default(),
+            pin,
+            made_progress: true,
+            progress_seen_at: None,
+        };
         CallState::Responding(Box::new(response))
     }
 
@@ -218,69 +221,37 @@ impl Dispatcher {
         }
     }
 
-    /// Encodes more of each writable call of a connection, as far as its flow-control window allows and
-    /// within a total of `bytes_left` bytes.
-    pub(super) fn fill_responses(
-        &mut self,
-        conn: super::ConnId,
-        server: &mut Transport,
-        store: &mut impl ReadStore,
-        bytes_left: &mut usize,
-    ) -> Result<(), Fatal> {
-        let mut scan_budget = RESPONSE_SCAN_BUDGET;
-        while *bytes_left > 0
-            && let Some((call, offered)) = server.poll_writable()
-        {
-            let (capacity, before) = (offered.min(*bytes_left), server.output_position());
-            self.fill_call(CallKey { conn, call }, capacity, &mut scan_budget, server, store)?;
-            let filled = server.output_position() - before;
-            *bytes_left = bytes_left.saturating_sub(filled);
-        }
-        Ok(())
-    }
-
-    /// Encodes about `capacity` more bytes for a writable call.
-    fn fill_call(
+    /// Produces the output of one turn of a streamed response or a watch stream.
+    pub(super) fn fill_call(
         &mut self,
         call_key: CallKey,
-        capacity: usize,
-        scan_budget: &mut Budget,
+        turn: &mut Turn,
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let mut streamed = match self.calls.take(call_key) {
             Some(CallState::Responding(streamed)) => streamed,
-            Some(CallState::Watch(call)) => return self.fill_watch(call_key, call, capacity, server, store),
-            Some(state) => {
-                if let (CallState::Forwarded(call), Some(forwarder)) = (&state, &mut self.forwarder) {
-                    forwarder.grant_credit(*call);
-                }
-                self.calls.insert(call_key, state);
-                return Ok(());
-            }
-            None => return Ok(()),
+            Some(CallState::Watch(call)) => return self.fill_watch(call_key, call, turn, server, store),
+            state => unreachable!("a call in state {state:?} was given a turn"),
         };
         let before = server.output_position();
         let complete = match &mut streamed.body {
-            ResponseBody::Message(encoder) => {
-                self.fill_message(call_key, encoder, capacity, scan_budget, server, store)?
-            }
+            ResponseBody::Message(encoder) => self.fill_message(call_key, encoder, turn, server, store)?,
             ResponseBody::Snapshot(snapshot) => {
-                self.fill_snapshot(call_key, snapshot, capacity, server, store)?
+                self.fill_snapshot(call_key, snapshot, turn, server, store)?
             }
             ResponseBody::RangeStream(chunks, message) => {
                 let is_sent = match message {
-                    Some(encoder) => {
-                        self.fill_message(call_key, encoder, capacity, scan_budget, server, store)?
-                    }
+                    Some(encoder) => self.fill_message(call_key, encoder, turn, server, store)?,
                     None => true,
                 };
-                is_sent && self.begin_chunk(call_key, chunks, message, scan_budget, server, store)?
+                is_sent && self.begin_chunk(call_key, chunks, message, turn, server, store)?
             }
         };
         if complete {
             server.finish(call_key.call, &Status::OK);
         } else {
+            streamed.send.is_loading = turn.loaded_bytes > 0;
             streamed.made_progress |= server.output_position() > before;
             // The memory of a single message does not grow, and finding its size takes time.
             if !matches!(streamed.body, ResponseBody::Message(_)) {
@@ -298,12 +269,12 @@ impl Dispatcher {
         call_key: CallKey,
         chunks: &mut RangeStream,
         message: &mut Option<Encoder>,
-        scan_budget: &mut Budget,
+        turn: &mut Turn,
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         *message = None;
-        match chunks.advance(&store.view(), scan_budget) {
+        match chunks.advance(&store.view(), &mut turn.budget) {
             Ok(Progress::Done(None)) => return Ok(true),
             // A `RangeStream` response is between two messages only here, so the periodic check would miss it.
             Ok(Progress::Done(Some(_))) if self.leader_check.must_end(call_key.call, server) => {
@@ -317,30 +288,28 @@ impl Dispatcher {
                 }
                 *message = Some(encoder);
             }
-            Ok(Progress::More) => self.scans.push_back(call_key),
+            Ok(Progress::More) => server.want_writable(call_key.call),
             Err(miss) => {
-                let key = self.pending.insert(PendingCall::Response(call_key));
-                store.fetch(&miss, CallId(key.to_u64()))?;
+                self.wait_for_load(call_key, &miss, turn, store)?;
             }
         }
         Ok(false)
     }
 
-    /// Encodes up to `capacity` more bytes of one message, stopping early at a cache miss or when the scan
-    /// budget is used up. Returns `true` if the message is complete.
+    /// Encodes more of one message, until the turn is over or there is a cache miss.
+    /// Returns `true` if the message is complete.
     fn fill_message(
         &mut self,
         call_key: CallKey,
         encoder: &mut Encoder,
-        mut capacity: usize,
-        scan_budget: &mut Budget,
+        turn: &mut Turn,
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         loop {
             self.scratch.clear();
-            let fill = encoder.fill(&StoreRecords(store), &mut self.scratch, capacity);
-            capacity -= self.scratch.len();
+            let fill = encoder.fill(&StoreRecords(store), &mut self.scratch, turn.capacity);
+            turn.capacity -= self.scratch.len();
             if !self.scratch.is_empty() {
                 let scratch = &self.scratch;
                 server.push_chunk(call_key.call, |out| out.extend_from_slice(scratch));
@@ -349,21 +318,21 @@ impl Dispatcher {
                 FillStatus::Done => return Ok(true),
                 FillStatus::Full => return Ok(false),
                 FillStatus::CacheMiss(seq) => {
-                    self.wait_for_record(call_key, seq, store)?;
-                    prefetch(encoder.upcoming(), store)?;
+                    let miss = store.view().history.record(seq).err().unwrap_or(CacheMiss::Record(seq));
+                    self.wait_for_load(call_key, &miss, turn, store)?;
+                    turn.loaded_bytes += prefetch(encoder.upcoming(), store)?;
                     return Ok(false);
                 }
                 FillStatus::NeedsBatch => {
                     let list = encoder.scan().expect("the encoder requests a batch only for a scanned list");
-                    match list.next(&store.view(), SCAN_BATCH_RECORDS, scan_budget) {
+                    match list.next(&store.view(), SCAN_BATCH_RECORDS, &mut turn.budget) {
                         Ok(batch) if batch.is_empty() => {
-                            self.scans.push_back(call_key);
+                            server.want_writable(call_key.call);
                             return Ok(false);
                         }
                         Ok(batch) => encoder.feed(&batch),
                         Err(miss) => {
-                            let key = self.pending.insert(PendingCall::Response(call_key));
-                            store.fetch(&miss, CallId(key.to_u64()))?;
+                            self.wait_for_load(call_key, &miss, turn, store)?;
                             return Ok(false);
                         }
                     }
@@ -372,53 +341,37 @@ impl Dispatcher {
         }
     }
 
-    /// Sends snapshot messages totalling about `capacity` bytes, stopping early at a cache miss or at the
-    /// rate limit. Returns `true` once the last message has been sent.
+    /// Sends snapshot messages until the turn is over or there is a cache miss.
+    /// Returns `true` once the last message has been sent.
     fn fill_snapshot(
         &mut self,
         call_key: CallKey,
         snapshot: &mut Snapshot,
-        mut capacity: usize,
+        turn: &mut Turn,
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<bool, Fatal> {
         loop {
-            match snapshot.next(&store.view(), &mut self.snapshot_throttle.budget) {
+            match snapshot.next(&store.view(), &mut turn.budget) {
                 Ok(SnapshotStep::Message(message)) => {
-                    capacity = capacity.saturating_sub(message.len());
+                    turn.capacity = turn.capacity.saturating_sub(message.len());
                     server.send_message(call_key.call, |out| out.extend_from_slice(&message));
                 }
                 Ok(SnapshotStep::BudgetExhausted) => {
-                    self.wait_for_slice(call_key);
+                    server.want_writable(call_key.call);
                     return Ok(false);
                 }
                 Ok(SnapshotStep::End) => return Ok(true),
                 Err(miss) => {
-                    let key = self.pending.insert(PendingCall::Response(call_key));
-                    store.fetch(&miss, CallId(key.to_u64()))?;
+                    self.wait_for_load(call_key, &miss, turn, store)?;
                     return Ok(false);
                 }
             }
-            if capacity == 0 {
+            if turn.capacity == 0 {
                 server.want_writable(call_key.call);
                 return Ok(false);
             }
         }
-    }
-
-    /// Starts loading a record that a streamed response needs. The response resumes when it is in memory.
-    fn wait_for_record(
-        &mut self,
-        call_key: CallKey,
-        seq: Seq,
-        store: &mut impl ReadStore,
-    ) -> Result<(), Fatal> {
-        let key = self.pending.insert(PendingCall::Response(call_key));
-        let miss = match store.view().history.record(seq) {
-            Err(miss) => miss,
-            Ok(_) => CacheMiss::Record(seq),
-        };
-        store.fetch(&miss, CallId(key.to_u64()))
     }
 
     /// Fails every streamed response that has made no progress for [`STALL_TIMEOUT`], or for
@@ -455,8 +408,8 @@ impl Dispatcher {
 }
 
 /// Starts loading those of the upcoming records that are not in memory, so that their disk reads overlap. No
-/// call waits for these loads.
-pub(super) fn prefetch(seqs: &[Seq], store: &mut impl ReadStore) -> Result<(), Fatal> {
+/// call waits for these loads. Returns their total size in bytes.
+pub(super) fn prefetch(seqs: &[Seq], store: &mut impl ReadStore) -> Result<usize, Fatal> {
     let mut left = PREFETCH_BYTES_MAX;
     for &seq in seqs.iter().take(PREFETCH_RECORDS_MAX) {
         let history = store.view().history;
@@ -467,5 +420,5 @@ pub(super) fn prefetch(seqs: &[Seq], store: &mut impl ReadStore) -> Result<(), F
         left = rest;
         store.fetch(&miss, CallId::DETACHED)?;
     }
-    Ok(())
+    Ok(PREFETCH_BYTES_MAX - left)
 }

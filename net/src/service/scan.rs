@@ -1,15 +1,14 @@
 //! Scans: reads that may visit too many keys to finish in one event-loop iteration.
 //!
 //! Ranges over several keys, read-only transactions, `HashKV`, the sizing of a snapshot and the listing of a
-//! lease's keys are queued as [`Scan`]s. In each iteration, [`Dispatcher::run_scans`] gives them one
-//! bounded slice each, in round-robin order. After a cache miss, a task leaves the queue until the data has
+//! lease's keys are queued as [`Scan`]s. In each iteration, they get
+//! slices in round-robin order, as far as the scheduler allows. After a cache miss, a task leaves the queue until the data has
 //! been loaded. The result of a finished scan is sent by `response`.
 //!
 //! The memory that a scan holds between slices is charged to its connection, and so counts towards the limit
 //! in `memory`.
 //!
-//! The queue holds only call keys; the scans themselves are in the call table. A streamed response or a watch
-//! stream that has used up its budget also joins the queue, and is made writable again when its turn comes.
+//! The queue holds only call keys; the scans themselves are in the call table.
 
 use std::time::Instant;
 
@@ -20,6 +19,7 @@ use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
+use engine::sched::{BYTES_PER_UNIT, Task};
 use engine::snapshot::bbolt::leases::LeaseCopy;
 use engine::types::Revision;
 
@@ -27,15 +27,10 @@ use super::dispatch::HandlerResult;
 use super::handlers::lease::{LeaseKeyScan, LeaseListScan};
 use super::pins::Pin;
 use super::transport::Transport;
+use super::turns::{QUANTUM, SYSTEM_CALL_BYTES, TURN_UNITS};
 use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::maintenance;
 use crate::api::snapshot::Snapshot;
-
-/// Maximum number of keys that one scan visits before the next scan runs.
-const SLICE_KEYS: u32 = 1024;
-
-/// Fixed cost of a slice, in keys. It is charged in addition to the keys visited.
-const SLICE_OVERHEAD_KEYS: u32 = 16;
 
 /// A scan in progress.
 #[derive(Debug)]
@@ -111,50 +106,27 @@ impl Dispatcher {
         HandlerResult::Pending
     }
 
-    /// Returns whether any scan or streamed response is in progress. Watch streams do not count, because
-    /// delivering events is as urgent as serving writes.
-    pub fn has_bulk_reads(&self) -> bool {
-        let is_scanning = |&call_key| matches!(self.calls.get(call_key), Some(CallState::Scanning(_)));
-        self.calls.responding() > 0 || self.scans.iter().any(is_scanning)
-    }
-
-    /// Returns when [`Dispatcher::run_scans`] must be called again for snapshots that are waiting for the
-    /// rate limit, or `None` if no such timer is needed.
-    pub fn next_slice_at(&self) -> Option<Instant> {
-        self.snapshot_throttle.next_slice_at().filter(|_| !self.throttled_scans.is_empty())
-    }
-
-    /// Runs at most one slice of each queued scan, in round-robin order, until `budget` (in keys) is used up.
+    /// Runs slices of the queued scans, in round-robin order, until the grant is used up.
     /// Also responds to the calls for which reclaim has finished.
     ///
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a scan needs is corrupt.
-    pub fn run_scans(
-        &mut self,
-        now: Instant,
-        budget: Budget,
-        store: &mut impl ReadStore,
-    ) -> Result<(), Fatal> {
-        if self.snapshot_throttle.begin_iteration(now, store.view().revision) {
-            self.scans.extend(self.throttled_scans.drain(..));
-        }
+    pub(super) fn run_scans(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.respond_to_reclaim_waiters(store)?;
         if let Some(revision) = store.status().urgent_compaction {
             self.set_urgent_compaction(now, revision);
         }
-        let Budget(mut left) = budget;
-        for _ in 0..self.scans.len() {
-            if left == 0 {
-                break;
-            }
-            let call_key = self.scans.pop_front().expect("the loop runs at most once per queued scan");
-            let slice = left.min(SLICE_KEYS);
+        while let Budget(left @ 1..) = store.scheduler().grant(Task::Scan)
+            && let Some(call_key) = self.scans.pop_front()
+        {
+            let slice = left.min(QUANTUM);
             let mut budget = Budget(slice);
             self.with_call(call_key, |dispatcher, server| {
                 dispatcher.run_slice(now, call_key, &mut budget, server, store)
             })?;
-            left = left.saturating_sub(slice - budget.0 + SLICE_OVERHEAD_KEYS);
+            store.scheduler().charge(Task::Scan, slice - budget.0);
+            store.scheduler().charge_bytes(Task::Scan, TURN_UNITS as usize * BYTES_PER_UNIT);
         }
         Ok(())
     }
@@ -168,10 +140,7 @@ impl Dispatcher {
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let Some(CallState::Scanning(scan)) = self.calls.get_mut(call_key) else {
-            server.want_writable(call_key.call);
-            return Ok(());
-        };
+        let Some(CallState::Scanning(scan)) = self.calls.get_mut(call_key) else { return Ok(()) };
         let progress = match &mut scan.kind {
             ScanKind::SnapshotLeases(copy) => match copy.advance(store.replica().store(), budget) {
                 Ok(Progress::Done(leases)) => {
@@ -202,7 +171,7 @@ impl Dispatcher {
                 })
             }
             ScanKind::SnapshotSize(snapshot) => {
-                // The rate limit applies only to sending, because the client sees no progress before that.
+                // Only sending counts as maintenance, because the client sees no progress before that.
                 match snapshot.compute_size(&store.view(), budget) {
                     Ok(Progress::Done(())) => {
                         let Some(CallState::Scanning(scan)) = self.calls.take(call_key) else {
@@ -233,17 +202,11 @@ impl Dispatcher {
                 Ok(())
             }
             Err(miss) => {
+                // The task that waits for a load pays for it. `run_scans` charges the budget.
+                budget.pay((SYSTEM_CALL_BYTES / BYTES_PER_UNIT) as u32);
                 let key = self.pending.insert(PendingCall::Scan(call_key));
                 store.fetch(&miss, CallId(key.to_u64()))
             }
-        }
-    }
-
-    /// Requeues a snapshot task that has used up its budget. The task waits if the rate limit is active.
-    pub(super) fn wait_for_slice(&mut self, call_key: CallKey) {
-        match self.snapshot_throttle.next_slice_at() {
-            Some(_) => self.throttled_scans.push_front(call_key),
-            None => self.scans.push_back(call_key),
         }
     }
 }

@@ -45,7 +45,6 @@ impl Dispatcher {
             self.end_call(call_key, &status);
         }
         self.scans.clear();
-        self.throttled_scans.clear();
         self.watches.has_more = false;
     }
 

@@ -15,7 +15,7 @@ use super::limits::ConnectionLimit;
 use super::slow_start::SlowStartList;
 use super::socket::Http2Socket;
 use super::table::ConnTable;
-use crate::context::{BulkShare, LoopState, ThreadContext};
+use crate::context::{LoopState, ThreadContext};
 use crate::runtime::Stream;
 
 /// How long after the last accepted connection a shutdown waits for clients that have not sent anything yet.
@@ -34,6 +34,7 @@ pub(crate) struct Connections<S> {
     pub(super) flusher: Rc<Flusher<S>>,
     table: RefCell<ConnTable>,
     opening: Opening,
+    flush_count: Cell<u64>,
 }
 
 impl<S: StoreHandle> Connections<S> {
@@ -47,6 +48,7 @@ impl<S: StoreHandle> Connections<S> {
             slow_start: RefCell::default(),
             table: RefCell::default(),
             opening: Rc::new(Cell::new(Instant::now())),
+            flush_count: Cell::new(0),
         }
     }
 
@@ -86,39 +88,36 @@ impl<S: StoreHandle> Connections<S> {
         }
     }
 
-    /// Sends the output of all connections. The event loop calls this once per iteration, with the time at
-    /// which the iteration began. Unfinished streamed responses continue in
-    /// [`Connections::drain_send_queue`].
+    /// Sends the output of all connections. The event loop calls this once per iteration.
     ///
     /// # Errors
     ///
     /// Returns a storage error that occurred while a streamed response was being produced.
-    pub fn flush(&self, now: Instant, state: &mut LoopState<S>, share: BulkShare) -> Result<(), Fatal> {
-        self.flusher.flush(now, state, &mut self.table.borrow_mut(), share)
+    pub fn flush(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
+        self.flush_count.update(|count| count + 1);
+        self.flusher.flush(state, &mut self.table.borrow_mut())
     }
 
-    /// Continues streamed responses for the time that the last [`Connections::flush`] left for them.
+    /// Continues and sends the streamed responses as far as the scheduler allows. The event loop calls this
+    /// after [`Connections::flush`].
     ///
     /// # Errors
     ///
     /// Returns a storage error that occurred while a streamed response was being produced.
-    pub fn drain_send_queue(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
-        self.flusher.drain_send_queue(state)
+    pub fn flush_streams(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
+        self.flusher.flush_unblocked(state)?;
+        state.dispatcher.run_streams(&mut state.store.pin())?;
+        self.flusher.flush(state, &mut self.table.borrow_mut())
     }
 
-    /// Returns whether streamed responses are waiting for [`Connections::drain_send_queue`].
-    pub fn has_queued_output(&self) -> bool {
-        self.flusher.has_queued()
-    }
-
-    /// Returns whether any connection needs another iteration to send its output.
-    pub fn has_output(&self, state: &LoopState<S>) -> bool {
-        state.dispatcher.has_dirty() || self.flusher.has_queued()
+    /// Returns whether sockets that were full wait for the next [`Connections::flush_streams`].
+    pub fn has_unblocked(&self) -> bool {
+        self.flusher.has_unblocked()
     }
 
     /// Returns the number of calls of [`Connections::flush`] so far.
     pub fn flush_count(&self) -> u64 {
-        self.flusher.iteration()
+        self.flush_count.get()
     }
 
     /// Returns the time until the earliest timer of an HTTP/2 connection is due.

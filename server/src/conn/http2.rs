@@ -84,11 +84,6 @@ impl<H: ConnectionHandler> Reader<H> {
             reads_without_wait =
                 if waited { 0 } else { reads_without_wait + 1 } + len / BYTES_PER_COUNTED_READ;
             wants_input = self.dispatch(len)?;
-            if self.socket.has_more_output() {
-                // Handling window updates from a hundred clients with streamed responses occupies the CPU for
-                // as long as a slice of the responses themselves.
-                context.yield_to_disk();
-            }
             if len == len_max {
                 context.runtime.sleep(slow_start::READ_DELAY).await;
             }
@@ -145,7 +140,7 @@ impl<H: ConnectionHandler> Reader<H> {
                     connections.slow_start.borrow_mut().on_protocol_error(now, remote.ip());
                 }
                 // Send the reason to the client, but only if the socket accepts it without waiting.
-                let _ = connections.flusher.try_send(socket, &mut state, 0);
+                let _ = connections.flusher.try_send(socket, &mut state);
                 Err(io::Error::other(error.to_string()))
             }
             Ok(Ok(())) => Ok(wants_input || self.unconsumed.is_empty()),

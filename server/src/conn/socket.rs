@@ -1,7 +1,6 @@
 //! The socket of one HTTP/2 connection, with the state of its output.
 //!
-//! The protocol state is in the dispatcher. `http2` reads from the socket, and `flush` decides when it sends
-//! and how much.
+//! The protocol state is in the dispatcher. `http2` reads from the socket, and `flush` decides when it sends.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -32,16 +31,9 @@ pub(super) struct Http2Socket {
     pub id: ConnId,
     /// The client's address, or `None` for a Unix socket.
     pub remote: Option<SocketAddr>,
-    /// Whether a task is waiting for the socket to become writable.
+    /// Whether the socket was full, and waits to become writable or for its turn after that.
     pub is_blocked: Cell<bool>,
-    /// Whether the connection is in the send queue.
-    pub is_queued: Cell<bool>,
-    /// Whether output is left over from a time when the socket was full. It is sent from the send queue.
-    pub has_leftover_output: Cell<bool>,
     stream: RefCell<Stream>,
-    /// The unused part of the send quantum in bytes, and the iteration in which it was granted.
-    quantum_left: Cell<(usize, u64)>,
-    has_more_output: Cell<bool>,
     /// Bytes that the stream has accepted but not flushed. Only a TLS stream buffers output.
     unflushed_bytes: Cell<usize>,
     /// Whether the connection closes once its output has been sent.
@@ -57,11 +49,7 @@ impl Http2Socket {
             id,
             remote,
             is_blocked: Cell::new(false),
-            is_queued: Cell::new(false),
-            has_leftover_output: Cell::new(false),
             stream: RefCell::new(stream),
-            quantum_left: Cell::default(),
-            has_more_output: Cell::new(false),
             unflushed_bytes: Cell::new(0),
             is_closing: Cell::new(false),
             is_shut_down: Cell::new(false),
@@ -73,21 +61,9 @@ impl Http2Socket {
         Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buffer)
     }
 
-    /// Returns whether the last send ended with no quantum left, so that streamed responses may have more
-    /// data.
-    pub fn has_more_output(&self) -> bool {
-        self.has_more_output.get()
-    }
-
-    /// Returns the number of bytes of the quantum that the last send did not use.
-    pub fn quantum_left(&self) -> usize {
-        self.quantum_left.get().0
-    }
-
     /// Sends the dispatcher's output for this connection until there is none left or the socket is full.
     ///
-    /// Streamed responses may produce up to `quantum` new bytes, plus whatever they left unused earlier in
-    /// the same `iteration`. Other output is not limited. A socket error shuts the connection down.
+    /// A socket error shuts the connection down.
     ///
     /// # Errors
     ///
@@ -96,18 +72,11 @@ impl Http2Socket {
         &self,
         context: &mut Context<'_>,
         state: &mut LoopState<S>,
-        iteration: u64,
-        quantum: usize,
     ) -> Result<SendOutcome, Fatal> {
         let LoopState { store, dispatcher } = state;
-        let (unused, granted_in) = self.quantum_left.get();
-        let mut quantum = quantum + if granted_in == iteration { unused } else { 0 };
         loop {
-            let output = dispatcher.output(self.id, &mut store.pin(), &mut quantum)?;
-            self.quantum_left.set((quantum, iteration));
-            self.has_more_output.set(quantum == 0);
+            let output = dispatcher.output(self.id, &mut store.pin())?;
             if output.is_empty() {
-                self.has_leftover_output.set(false);
                 self.output_drained.notify();
                 return Ok(SendOutcome::Done);
             }

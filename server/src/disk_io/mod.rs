@@ -22,19 +22,15 @@ use engine::disk::nowait::{self, NowaitRead, NowaitReader};
 use engine::disk::{Durability, FileName, Op, Outcome, Output, Owner, Token};
 use engine::pager::PagerError;
 use engine::replica::{CheckpointJob, Fatal, Replica, Urgency, Work};
+use engine::sched::Task;
+use net::service::SYSTEM_CALL_BYTES;
 use tokio::sync::Semaphore;
 
-use crate::context::{BulkShare, ThreadContext};
+use crate::context::ThreadContext;
 use crate::runtime::COLD_READS_MAX;
 pub(crate) use blocking::BlockingIo;
 use checkpoint::{CheckpointThrottle, SyncTimer};
 pub(crate) use wal::WalIo;
-
-/// Bytes that one event-loop iteration may read inline. Copying them takes about a millisecond.
-const INLINE_BYTES_PER_ITERATION: usize = 2 << 20;
-
-/// Each inline read counts as at least this many bytes, to account for its system call.
-const INLINE_READ_COST_BYTES_MIN: usize = 4 << 10;
 
 /// Maximum length of an inline read. A longer one, such as that of a whole chunk, is worth moving to a
 /// thread.
@@ -77,29 +73,26 @@ impl DiskIo {
         }
     }
 
-    /// Starts all work that `replica` has pending. History reads beyond the budget for `share` are deferred.
+    /// Starts all work that `replica` has pending. History reads beyond the scheduler's grant are deferred.
     ///
-    /// Returns `true` if another iteration is needed, because a read was completed inline or deferred.
+    /// Returns `true` if another iteration is needed, because a read was completed inline.
     ///
     /// # Errors
     ///
     /// Fails if the replica finds the data of an inline read to be corrupt.
-    pub fn start_work(self: &Rc<Self>, replica: &mut Replica, share: BulkShare) -> Result<bool, Fatal> {
-        let inline_bytes_max = match share {
-            BulkShare::Full => INLINE_BYTES_PER_ITERATION,
-            BulkShare::Reduced => INLINE_BYTES_PER_ITERATION / 16,
-            BulkShare::Paused => 0,
-        };
-        let (mut inline_bytes, mut deferred) = (0, self.deferred_reads.take().into_iter());
+    pub fn start_work(self: &Rc<Self>, replica: &mut Replica) -> Result<bool, Fatal> {
+        let (mut has_read, mut deferred) = (false, self.deferred_reads.take().into_iter());
         while let Some(work) = deferred.next().or_else(|| replica.poll_work()) {
             match work {
                 Work::Disk(Token { owner: Owner::History, .. }, Op::Read { .. })
-                    if inline_bytes >= inline_bytes_max =>
+                    if replica.scheduler().grant(Task::InlineRead).0 == 0 =>
                 {
+                    replica.scheduler().set_backlog(Task::InlineRead, true);
                     self.deferred_reads.borrow_mut().push(work);
                 }
                 Work::Disk(token, op) if let Some(data) = self.try_read_inline(token, &op) => {
-                    inline_bytes += data.len().max(INLINE_READ_COST_BYTES_MIN);
+                    has_read = true;
+                    replica.scheduler().charge_bytes(Task::InlineRead, data.len().max(SYSTEM_CALL_BYTES));
                     replica.on_disk(token, Ok(Output::Data(data)))?;
                 }
                 Work::Disk(token, op) if is_wal_write_or_sync(&op) => self.start_wal_op(token, op),
@@ -115,7 +108,7 @@ impl DiskIo {
                 context.state.borrow_mut().store.buffer_pool_mut().on_prefaulted(buffers);
             });
         }
-        Ok(inline_bytes > 0 || !self.deferred_reads.borrow().is_empty())
+        Ok(has_read)
     }
 
     /// Passes the replica's current checkpoint urgency to the thread that writes the checkpoint.

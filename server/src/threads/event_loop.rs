@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine::sched::Wakeup;
 use futures_lite::future::yield_now;
 use net::service::{self, Dispatcher};
 
@@ -62,9 +63,18 @@ impl<S> EventLoop<S> {
         EventLoop { context }
     }
 
-    /// Waits until a task requests an iteration, or until `timeout` has passed.
-    pub async fn wait_for_work(&self, timeout: Option<Duration>) {
+    /// Waits until a task requests an iteration, until `wakeup`, or until `timeout` has passed.
+    pub async fn wait_for_work(&self, wakeup: Wakeup, timeout: Option<Duration>) {
         let context = &self.context;
+        let timeout = match wakeup {
+            Wakeup::Never => timeout,
+            Wakeup::Now => return context.yield_to_disk().await,
+            Wakeup::At(due) => {
+                // Tasks that keep waking each other must not delay submitting the WAL write.
+                context.yield_to_disk().await;
+                Some(due.saturating_duration_since(Instant::now()).min(timeout.unwrap_or(Duration::MAX)))
+            }
+        };
         match timeout {
             Some(Duration::ZERO) => context.runtime.yield_to_io().await,
             Some(time) => _ = context.runtime.timeout(time, context.woken()).await,
@@ -72,12 +82,6 @@ impl<S> EventLoop<S> {
         }
         // Let all other ready tasks deliver their input first, so that it is handled in the same batch.
         yield_now().await;
-    }
-
-    /// Returns the time until a throttled `Snapshot` call may continue, if there is one.
-    pub fn snapshot_delay(&self) -> Option<Duration> {
-        let due = self.context.state.borrow().dispatcher.next_slice_at()?;
-        Some(due.saturating_duration_since(Instant::now()))
     }
 
     /// Records the durations of the calls that have completed, and logs the slow ones. `started_at` is the

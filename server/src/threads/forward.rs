@@ -111,12 +111,17 @@ impl FrontendQueues {
         })
     }
 
-    /// Ends an iteration by sending the responses of `dispatcher`, as far as the queues have room. Returns
-    /// `true` if the queues have work for another iteration.
-    pub fn send_responses(&self, dispatcher: &mut Dispatcher) -> bool {
-        let mut has_more = false;
+    /// Sends the responses of `dispatcher`, as far as the queues have room.
+    pub fn send_responses(&self, dispatcher: &mut Dispatcher) {
         for (frontend, queue) in self.queues.borrow_mut().iter_mut() {
             queue.send(|batch| dispatcher.poll_responses(*frontend, batch));
+        }
+    }
+
+    /// Ends an iteration. Returns `true` if the queues have work for another one.
+    pub fn prepare_to_sleep(&self, dispatcher: &mut Dispatcher) -> bool {
+        let mut has_more = false;
+        for (frontend, queue) in self.queues.borrow_mut().iter_mut() {
             has_more |= queue
                 .prepare_to_sleep(dispatcher.wants_input(*frontend), dispatcher.has_responses(*frontend));
         }

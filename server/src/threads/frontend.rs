@@ -13,9 +13,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::mvcc::scan::Budget;
 use engine::replica::Fatal;
 use engine::replica::view::ReadView;
+use engine::sched::Wakeup;
 use net::http::endpoints::Port;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
@@ -23,7 +23,7 @@ use super::forward::ReplicaHandle;
 use super::frontend_handles::{FrontendSignals, StoreChange};
 use super::handlers::FrontendHandler;
 use crate::conn::{self, AcceptBalancer, Connections};
-use crate::context::{BulkShare, LoopState};
+use crate::context::LoopState;
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
 use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
@@ -91,24 +91,19 @@ impl FrontendThread {
     /// Runs the event loop until the process exits.
     async fn run(self: Rc<Self>) {
         let context = &self.event_loop.context;
-        let mut has_more = false;
+        let mut wakeup = Wakeup::Never;
         loop {
-            if has_more {
-                context.runtime.yield_to_io().await;
-            } else {
-                self.event_loop.wait_for_work(self.event_loop.snapshot_delay()).await;
-            }
+            self.event_loop.wait_for_work(wakeup, None).await;
             let now = Instant::now();
-            has_more = self.run_once(now).unwrap_or_else(|fatal| context.exit_fatal(&fatal));
+            wakeup = self.run_once(now).unwrap_or_else(|fatal| context.exit_fatal(&fatal));
             self.event_loop.record_completed_calls(now);
         }
     }
 
-    /// Runs one iteration. Returns `true` if there is more work that needs no further input.
-    fn run_once(&self, now: Instant) -> Result<bool, Fatal> {
+    /// Runs one iteration, and returns when the next one is due.
+    fn run_once(&self, now: Instant) -> Result<Wakeup, Fatal> {
         let mut state = self.event_loop.context.state.borrow_mut();
         let LoopState { store: view, dispatcher } = &mut *state;
-        dispatcher.begin_iteration(now);
         self.handler.replica.receive_responses(now, dispatcher);
         match self.signals.take_store_change() {
             None => {}
@@ -121,41 +116,25 @@ impl FrontendThread {
                 self.is_resuming.set(true);
             }
         }
-
-        // Pin the latest version of the store, and continue reads and watches on it.
-        let mut pinned = view.pin();
-        dispatcher.handle_local_input(now, &mut pinned)?;
         // The replica thread can work on the new requests while this thread serves reads and writes to sockets.
         self.handler.replica.send_requests(dispatcher);
-        while let Some(event) = pinned.poll_event() {
-            dispatcher.on_event(now, event, &mut pinned)?;
-        }
         if self.is_resuming.get() {
-            self.is_resuming.set(!dispatcher.resume(now, &mut pinned)?);
+            self.is_resuming.set(!dispatcher.resume(now, &mut view.pin())?);
         }
-        dispatcher.run_scans(now, Budget::SLICE, &mut pinned)?;
-        dispatcher.run_watches(now, &mut pinned)?;
-        drop(pinned);
+        dispatcher.serve_view(now, view)?;
 
-        // This thread writes no WAL, so bulk work always gets its full share.
         let connections = &self.handler.connections;
-        connections.flush(now, &mut state, BulkShare::Full)?;
-        connections.drain_send_queue(&mut state)?;
+        connections.flush(&mut state)?;
+        connections.flush_streams(&mut state)?;
 
-        // Tell the replica thread which revisions are still being read, and whether there are watchers for
-        // which it must wake this thread after each write.
         let LoopState { store: view, dispatcher } = &mut *state;
-        view.set_watermark(dispatcher.oldest_pin(now));
-        let may_have_missed_update = view.set_wake_on_publish(dispatcher.watch_counts().0.watchers > 0);
+        let wakeup = dispatcher.finish_view_iteration(now, view);
         if view.flush_requests() {
             self.handler.replica.wake();
         }
         self.handler.replica.send_requests(dispatcher);
-        Ok(self.handler.replica.prepare_to_sleep(dispatcher)
-            || may_have_missed_update
-            || view.has_events()
-            || dispatcher.has_pending_work()
-            || connections.has_output(&state))
+        let has_batches = self.handler.replica.prepare_to_sleep(dispatcher);
+        Ok(wakeup.or_now(has_batches || connections.has_unblocked()))
     }
 
     /// Runs the connection timers and the periodic reports to other threads until the process exits.

@@ -5,9 +5,9 @@
 //! watches from a read view of the store, and `forward` everything else to the replica thread.
 //!
 //! `event_loop` has the steps that both loops share, and `handlers` has each thread's treatment of traffic
-//! that is not gRPC. `peers` connects the replica to the transport, and `write_priority` decides how much
-//! bulk work an iteration may do. The replica thread starts frontend threads with `spawn` and controls them
-//! through `frontend_handles`. `docs/internals/threading.md` describes the design.
+//! that is not gRPC. `peers` connects the replica to the transport. The replica thread starts frontend threads
+//! with `spawn` and controls them through `frontend_handles`. `docs/internals/threading.md` describes the
+//! design.
 
 mod batch_queue;
 mod event_loop;
@@ -19,7 +19,6 @@ mod notices;
 mod peers;
 mod replica;
 mod spawn;
-mod write_priority;
 
 pub(crate) use event_loop::ThreadSettings;
 pub(crate) use frontend::FrontendDeps;

@@ -5,16 +5,17 @@
 //! requests that arrived together are proposed, written to the WAL and acknowledged together. An iteration
 //! ends with one send per connection.
 //!
-//! This file defines the order of the steps. The components that it calls do the work.
+//! The dispatcher defines the order of the steps (see `net::service`). This file adds the I/O between them.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use engine::replica::view::ReadView;
 use engine::replica::{Fatal, Replica};
+use engine::sched::Wakeup;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
 use super::forward::FrontendQueues;
@@ -22,9 +23,8 @@ use super::frontend_handles::FrontendHandles;
 use super::handlers::ReplicaHandler;
 use super::notices::log_notice;
 use super::peers::PeerSender;
-use super::write_priority::WritePriority;
 use crate::conn::Connections;
-use crate::context::{BulkShare, LoopState, ThreadContext};
+use crate::context::{LoopState, ThreadContext};
 use crate::disk_io::{BlockingIo, DiskIo, WalIo};
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
@@ -63,7 +63,6 @@ pub(crate) struct ReplicaThread {
     peers: PeerSender,
     monitor: Rc<ReplicaMonitor>,
     service_jobs: Rc<ServiceJobs>,
-    write_priority: RefCell<WritePriority>,
     /// The read views for the frontend threads that have been created since the replica was replaced.
     new_views: Cell<Vec<ReadView>>,
 }
@@ -115,7 +114,6 @@ impl ReplicaThread {
             frontend_queues: FrontendQueues::default(),
             peers: PeerSender::new(transport),
             monitor,
-            write_priority: RefCell::new(WritePriority::new(Instant::now())),
             new_views: Cell::default(),
             event_loop,
         }
@@ -174,122 +172,79 @@ impl ReplicaThread {
 
     /// Runs the event loop until the process exits.
     async fn run(self: Rc<Self>) {
-        let (context, connections) = (self.context(), &self.handler.connections);
-        let mut has_more = false;
+        let context = self.context();
+        let mut wakeup = Wakeup::Never;
         loop {
-            self.wait_for_next_iteration(has_more).await;
+            self.event_loop.wait_for_work(wakeup, self.peers.deferred_timeout()).await;
             let now = Instant::now();
-            let share = self.bulk_share(now, has_more);
-            has_more = self.run_once(now, share).unwrap_or_else(|fatal| context.exit_fatal(&fatal));
-            self.event_loop.record_completed_calls(now);
-            if connections.has_queued_output() && share != BulkShare::Paused {
-                if context.wal_writes_in_flight.get() > 0 {
-                    // Submit this iteration's WAL write to the disk before spending time on streamed
-                    // responses.
-                    context.runtime.yield_to_io().await;
-                    context.yield_to_disk();
-                }
-                if let Err(fatal) = connections.drain_send_queue(&mut context.state.borrow_mut()) {
-                    context.exit_fatal(&fatal);
-                }
+            let has_inline_reads = self.run_once(now).unwrap_or_else(|fatal| context.exit_fatal(&fatal));
+            if context.wal_writes_in_flight.get() > 0 && self.can_run_streams() {
+                // Submit this iteration's WAL write to the disk before spending time on streamed responses.
+                context.yield_to_disk().await;
             }
+            wakeup = self.finish_iteration().unwrap_or_else(|fatal| context.exit_fatal(&fatal));
+            wakeup = wakeup.or_now(has_inline_reads);
+            self.event_loop.record_completed_calls(now);
         }
     }
 
-    /// Waits until the next iteration is due. `has_more` is whether the previous one left work unfinished.
-    async fn wait_for_next_iteration(&self, has_more: bool) {
-        let context = self.context();
-        let timeout = if !has_more {
-            self.peers.deferred_timeout().into_iter().chain(self.event_loop.snapshot_delay()).min()
-        } else if let Some(pause) = self.bulk_pause() {
-            // Poll for I/O first. Tasks that keep waking each other must not delay submitting the WAL write.
-            context.runtime.yield_to_io().await;
-            context.yield_to_disk();
-            Some(pause)
-        } else {
-            context.yield_to_disk();
-            return context.runtime.yield_to_io().await;
+    fn can_run_streams(&self) -> bool {
+        let LoopState { store: replica, dispatcher } = &mut *self.context().state.borrow_mut();
+        dispatcher.can_run_streams(replica.scheduler())
+    }
+
+    /// Continues the streamed responses, and returns when the next iteration is due.
+    fn finish_iteration(&self) -> Result<Wakeup, Fatal> {
+        let (mut state, connections) = (self.context().state.borrow_mut(), &self.handler.connections);
+        connections.flush_streams(&mut state)?;
+        let LoopState { store: replica, dispatcher } = &mut *state;
+        self.frontend_queues.send_responses(dispatcher);
+        let has_batches = self.frontend_queues.prepare_to_sleep(dispatcher);
+        let wakeup = match self.context().is_store_closed.get() {
+            true => dispatcher.finish_iteration(replica.scheduler()),
+            false => dispatcher.finish_replica_iteration(replica),
         };
-        self.event_loop.wait_for_work(timeout).await;
+        Ok(wakeup.or_now(has_batches || connections.has_unblocked()))
     }
 
-    /// Decides how much bulk work the next iteration may do. Writes take priority only once bulk work has
-    /// lasted longer than one iteration, which `has_more` indicates.
-    fn bulk_share(&self, now: Instant, has_more: bool) -> BulkShare {
-        let state = self.context().state.borrow();
-        let has_bulk_work = has_more && state.dispatcher.has_bulk_reads();
-        self.write_priority
-            .borrow_mut()
-            .next_share(now, has_bulk_work.then(|| state.store.pending_proposals()))
-    }
-
-    /// Returns how long the thread may sleep because bulk work is paused and the replica has nothing else to
-    /// do.
-    fn bulk_pause(&self) -> Option<Duration> {
-        let replica = &self.context().state.borrow().store;
-        let pause = self.write_priority.borrow().remaining_pause(Instant::now(), replica.pending_proposals());
-        pause.filter(|_| !replica.has_more_work())
-    }
-
-    /// Runs one iteration. Returns `true` if there is more work that needs no further input.
-    fn run_once(&self, now: Instant, share: BulkShare) -> Result<bool, Fatal> {
+    /// Runs an iteration up to the sending of ordinary responses. Returns `true` if history was read inline,
+    /// so that the work that waited for it can continue.
+    fn run_once(&self, now: Instant) -> Result<bool, Fatal> {
         let mut state = self.context().state.borrow_mut();
         let LoopState { store: replica, dispatcher } = &mut *state;
-        dispatcher.begin_iteration(now);
         self.frontend_queues.receive_requests(now, dispatcher, replica)?;
-        dispatcher.handle_local_input(now, replica)?;
         if self.context().is_store_closed.get() {
+            dispatcher.serve_closed(now, replica)?;
             self.service_jobs.start_pending(dispatcher);
-            self.handler.connections.flush(now, &mut state, share)?;
-            let has_batches = self.frontend_queues.send_responses(&mut state.dispatcher);
-            return Ok(has_batches
-                || state.dispatcher.has_pending_work()
-                || self.handler.connections.has_output(&state));
-        }
-        if replica.needs_oldest_pin() {
-            replica.set_oldest_pin(dispatcher.oldest_pin(now));
+            self.handler.connections.flush(&mut state)?;
+            return Ok(false);
         }
 
-        // Propose new writes and apply committed ones. Messages are sent before the local WAL write starts,
-        // so that the followers write in parallel with this member.
+        // Messages are sent before the local WAL write starts, so that the followers write in parallel with
+        // this member.
         let (published_before, pending_before) = (replica.published().index, replica.pending_proposals());
-        replica.advance(now)?;
+        dispatcher.advance_replica(now, replica)?;
         self.peers.send_messages(now, replica);
-        dispatcher.charge_partial_response(replica);
         if let applied @ 1.. = replica.published().index - published_before {
             let completed = pending_before.saturating_sub(replica.pending_proposals());
             self.peers.on_applied(now, completed as u64 == applied);
         }
 
-        // Continue scans and watches, and turn the replica's results into responses.
-        if let Some(budget) = share.scan_budget() {
-            dispatcher.run_scans(now, budget, replica)?;
-        }
-        dispatcher.run_watches(now, replica)?;
         self.monitor.observe(now, replica);
-        while let Some(event) = replica.poll_event() {
-            dispatcher.on_event(now, event, replica)?;
-        }
+        dispatcher.serve_replica(now, replica)?;
 
         // Start the work that runs outside this loop.
         self.service_jobs.start_pending(dispatcher);
-        let has_inline_reads = self.disk_io.start_work(replica, share)?;
+        let has_inline_reads = self.disk_io.start_work(replica)?;
         while let Some(frontend) = replica.poll_view_wakeup() {
             self.frontends.wake(frontend);
         }
 
         // Respond to clients before followers are told of the new commit index.
-        let connections = &self.handler.connections;
-        connections.flush(now, &mut state, share)?;
-        let has_batches = self.frontend_queues.send_responses(&mut state.dispatcher);
+        self.handler.connections.flush(&mut state)?;
+        self.frontend_queues.send_responses(&mut state.dispatcher);
         self.peers.flush_deferred_if_due(now, &mut state.store);
-
-        // This is checked last, because producing output can cause cache misses and so give the replica new
-        // work.
-        let has_more = state.store.has_more_work()
-            || state.dispatcher.has_pending_work()
-            || connections.has_output(&state);
-        Ok(has_inline_reads || has_batches || has_more)
+        Ok(has_inline_reads)
     }
 
     /// Runs the timers of the replica and of the connections until the process exits.

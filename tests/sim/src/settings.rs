@@ -8,9 +8,9 @@ use std::time::Duration;
 use engine::disk::Op;
 use engine::disk::pcg::Pcg;
 use engine::mvcc::history;
-use engine::mvcc::scan::Budget;
+use engine::replica::Config;
 use engine::replica::maintenance::corruption_check::CheckSchedule;
-use engine::replica::{Config, ReclaimRate};
+use engine::sched::{Class, Policy};
 use engine::{pager, wal};
 
 use crate::call::FIRST_MEMBER_ID;
@@ -39,8 +39,11 @@ pub struct Settings {
     checkpoint_entries: u64,
     checkpoint_idle: Duration,
     history: history::Config,
-    apply_slice: Budget,
-    reclaim: ReclaimRate,
+    /// The divisor of the grants of the foreground class.
+    foreground_divisor: u32,
+    reclaim_bytes_per_second: u64,
+    /// The divisor of the grants of the other classes.
+    background_divisor: u32,
     append_bytes_max: Option<u64>,
     inflight_count_max: Option<usize>,
     kept_entries_max: Option<u64>,
@@ -81,12 +84,9 @@ impl Settings {
                 chunk_bytes: [4 << 10, 16 << 10, 256 << 10][rng.below(3) as usize],
                 resident_bytes: [0, 256 << 10, 64 << 20][rng.below(3) as usize],
             },
-            apply_slice: [Budget(1), Budget(5), Budget::SLICE][rng.below(3) as usize],
-            reclaim: ReclaimRate {
-                bytes_per_second: [1 << 20, 64 << 20][rng.below(2) as usize],
-                records_per_second: 250_000,
-                steps: [1, 7, 64][rng.below(3) as usize],
-            },
+            foreground_divisor: [4096, 1000, 1][rng.below(3) as usize],
+            reclaim_bytes_per_second: [1 << 20, 64 << 20][rng.below(2) as usize],
+            background_divisor: [200, 16, 1][rng.below(3) as usize],
             append_bytes_max: None,
             inflight_count_max: None,
             kept_entries_max: None,
@@ -155,8 +155,10 @@ impl Settings {
             config.repairs_max = usize::MAX;
         }
         config.history = self.history;
-        config.apply_budget = self.apply_slice;
-        config.reclaim = self.reclaim;
+        config.scheduling = Policy::DEFAULT.with_smaller_grants(self.background_divisor);
+        config.scheduling.shares[Class::Foreground as usize] =
+            Policy::DEFAULT.with_smaller_grants(self.foreground_divisor).shares[Class::Foreground as usize];
+        config.reclaim_bytes_per_second = self.reclaim_bytes_per_second;
         // The data directory is opened thousands of times, each time with a new memory mapping, so keep the
         // mappings small.
         config.index_limits = pager::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };

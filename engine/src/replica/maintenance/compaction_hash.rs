@@ -6,14 +6,11 @@
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use crate::mvcc::hash::{CompactionHashes, KvHash};
-use crate::mvcc::scan::Budget;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::event::EventQueue;
 use crate::replica::{Caller, Event, Fatal, WritableStore};
+use crate::sched::{Scheduler, Task};
 use crate::types::Revision;
-
-/// The work budget of one slice, which takes about 0.1 ms.
-const SLICE_BUDGET: Budget = Budget(1024);
 
 /// The hashes of recent compactions, and the calls that wait for one.
 #[derive(Debug, Default)]
@@ -70,15 +67,18 @@ impl CompactionHasher {
     /// Runs one slice of the oldest pending hash.
     pub fn advance(
         &mut self,
+        scheduler: &mut Scheduler,
         store: &mut WritableStore,
         loader: &mut CacheLoader,
         events: &mut EventQueue,
     ) -> Result<(), Fatal> {
-        if !self.has_work() {
+        if !self.has_work() || scheduler.grant(Task::CompactionHash).0 == 0 {
             return Ok(());
         }
         let hashed_before = self.hashed_revision(store);
-        if let Err(miss) = self.hashes.advance(&store.view(), &mut SLICE_BUDGET.clone()) {
+        let outcome =
+            scheduler.run(Task::CompactionHash, |budget| self.hashes.advance(&store.view(), budget));
+        if let Err(miss) = outcome {
             self.blocked = loader.request_load(store, &miss)?.is_loading();
         }
         if self.hashed_revision(store) != hashed_before {

@@ -24,15 +24,12 @@ use super::compaction_hash::CompactionHasher;
 use crate::error::ApiError;
 use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::cluster::liveness::PeerLiveness;
 use crate::replica::message::{HashBody, Outbox};
 use crate::replica::{Caller, Config, Fatal, WritableStore};
+use crate::sched::{Scheduler, Task};
 use crate::types::Revision;
-
-/// The work budget of one slice of hashing, which takes about 0.1 ms.
-const SLICE_BUDGET: Budget = Budget(1024);
 
 /// How long a hash request may go without a response before it is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -159,16 +156,17 @@ impl CorruptionChecker {
     /// Runs one slice of a requested hash, and sends the response if that completes it.
     pub fn advance_hash(
         &mut self,
+        scheduler: &mut Scheduler,
         store: &mut WritableStore,
         loader: &mut CacheLoader,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
-        if !self.has_work() {
+        if !self.has_work() || scheduler.grant(Task::CorruptionCheck).0 == 0 {
             return Ok(());
         }
         let mut first = self.tasks.first_entry().expect("there is a hash to compute");
         let (member, &mut (request_id, ref mut task)) = (*first.key(), first.get_mut());
-        match task.advance(&store.view(), &mut SLICE_BUDGET.clone()) {
+        match scheduler.run(Task::CorruptionCheck, |budget| task.advance(&store.view(), budget)) {
             Ok(Progress::More) => {}
             Ok(Progress::Done(hash)) => {
                 first.remove();

@@ -8,10 +8,9 @@
 //! | `disk_space`, `disk_reserve`, `quota` | handle a full disk and an exceeded storage quota |
 //! | `scrub` | read the history and the index from the disk to find damage |
 //! | `trim_memory` | return unused memory to the operating system |
-//! | `priority` | decide which iterations may spend time on reclaim, compaction hashes and the scrub |
 //!
-//! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in short slices between
-//! requests.
+//! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in the slices that
+//! [`crate::sched`] grants to the maintenance class.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
@@ -21,7 +20,6 @@ pub(super) mod compaction_hash;
 pub mod corruption_check;
 pub(super) mod disk_reserve;
 pub(super) mod disk_space;
-pub(super) mod priority;
 pub(super) mod quota;
 pub(super) mod reclaim;
 pub(super) mod scrub;
@@ -29,14 +27,14 @@ pub(super) mod trim_memory;
 
 use std::time::Instant;
 
-use super::{Config, WritableStore};
+use super::Config;
+use crate::sched::{Scheduler, Task};
 use crate::wal::EntryId;
 use checkpoint::Checkpointer;
 use compaction_hash::CompactionHasher;
 use corruption_check::CorruptionChecker;
 use disk_reserve::DiskReserve;
 use disk_space::DiskSpaceMonitor;
-use priority::MaintenancePriority;
 use quota::StorageQuota;
 use reclaim::ReclaimTask;
 use scrub::Scrubber;
@@ -54,7 +52,6 @@ pub(super) struct Maintenance {
     pub quota: StorageQuota,
     pub trimmer: MemoryTrimmer,
     pub scrubber: Scrubber,
-    pub priority: MaintenancePriority,
 }
 
 impl Maintenance {
@@ -69,7 +66,7 @@ impl Maintenance {
     ) -> Maintenance {
         Maintenance {
             checkpointer: Checkpointer::new(config, checkpointed),
-            reclaim: ReclaimTask::new(config.reclaim),
+            reclaim: ReclaimTask::new(config.reclaim_bytes_per_second),
             hasher: CompactionHasher::default(),
             corruption_checker: CorruptionChecker::new(config, nonce),
             disk_space: DiskSpaceMonitor::new(config),
@@ -77,7 +74,6 @@ impl Maintenance {
             quota: StorageQuota::new(config.quota_bytes),
             trimmer: MemoryTrimmer::new(now, config.trim_interval),
             scrubber: Scrubber::new(config, now),
-            priority: MaintenancePriority::default(),
         }
     }
 
@@ -88,20 +84,10 @@ impl Maintenance {
         self.reclaim.on_loaded();
     }
 
-    /// Returns whether reclaim or a compaction hash can continue at once, without waiting for a timer.
-    pub fn can_continue(
-        &self,
-        pending_writes: usize,
-        is_fully_published: bool,
-        store: &WritableStore,
-    ) -> bool {
-        !priority::yields_to(pending_writes)
-            && (self.hasher.has_work() || (is_fully_published && self.reclaim.can_continue(store)))
-    }
-
-    /// Returns when unfinished reclaim, hashing or scrubbing needs an iteration even if no input arrives.
-    pub fn next_timeout(&self, now: Instant) -> Option<Instant> {
-        let has_work = self.hasher.has_work() || self.reclaim.has_work();
-        has_work.then(|| now + priority::POLL_INTERVAL).or_else(|| self.scrubber.next_timeout(now))
+    /// Reports to `scheduler` which of reclaim and the hashes could continue.
+    pub fn report_backlog(&self, scheduler: &mut Scheduler, is_fully_published: bool) {
+        scheduler.set_backlog(Task::Reclaim, is_fully_published && self.reclaim.can_continue());
+        scheduler.set_backlog(Task::CompactionHash, self.hasher.has_work());
+        scheduler.set_backlog(Task::CorruptionCheck, self.corruption_checker.has_work());
     }
 }

@@ -1,19 +1,19 @@
 //! Reads the history and the index from the disk in the background, to find damage before a client does.
 //!
 //! A *pass* reads every written history chunk and then every index page of the newest checkpoint, one read at
-//! a time. It runs only in iterations that may spend time on maintenance, and at a fraction of reclaim's
+//! a time. Each read needs a grant from the scheduler, and the disk sees a fraction of reclaim's
 //! rate. Damage is reported as the same [`Fatal`] error that a client's read would have caused. Data that is
 //! written or moved during a pass may be left to the next one.
 
 use std::time::{Duration, Instant};
 
-use super::priority::POLL_INTERVAL;
 use crate::disk::{Op, Outcome, Output, Owner, Token};
 use crate::mvcc::history::HistoryError;
 use crate::mvcc::history::scrub::ScrubExtent;
 use crate::pager::page::PAGE_SIZE;
 use crate::pager::{PagerError, ScrubWindow};
 use crate::replica::{Config, Fatal, WritableStore};
+use crate::sched::{Scheduler, Task};
 use crate::types::Seq;
 
 /// The first pass begins this long after the start, unless the interval is shorter. A member that restarts
@@ -22,6 +22,9 @@ const FIRST_PASS_DELAY: Duration = Duration::from_secs(300);
 
 /// The scrub reads at reclaim's base rate divided by this, which is 8 MiB per second by default.
 const RATE_DIVISOR: u64 = 8;
+
+/// The shortest timer that a pass requests. A read may be overdue because the previous one is in flight.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The delay before a read is repeated that failed for a reason other than damage.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -73,7 +76,7 @@ impl Scrubber {
     pub fn new(config: &Config, now: Instant) -> Scrubber {
         Scrubber {
             interval: config.scrub_interval.unwrap_or_default(),
-            bytes_per_second: (config.reclaim.bytes_per_second / RATE_DIVISOR).max(1),
+            bytes_per_second: (config.reclaim_bytes_per_second / RATE_DIVISOR).max(1),
             due_at: config.scrub_interval.map(|interval| now + interval.min(FIRST_PASS_DELAY)),
             cursor: None,
             target: None,
@@ -97,14 +100,24 @@ impl Scrubber {
         ScrubStatus { verified_bytes: self.verified_bytes, progress_permille }
     }
 
-    /// Returns when the current pass needs an iteration. Raft's ticks are frequent enough to begin a pass.
+    /// Returns when the next read of the current pass is due. Raft's ticks are frequent enough to begin a pass.
     pub fn next_timeout(&self, now: Instant) -> Option<Instant> {
         self.cursor.and(self.due_at).map(|due_at| due_at.max(now + POLL_INTERVAL))
     }
 
     /// Queues the next read if it is due. Index pages are chosen only while no checkpoint is in progress.
-    pub fn poll(&mut self, now: Instant, store: &WritableStore, is_checkpointing: bool) {
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        scheduler: &mut Scheduler,
+        store: &WritableStore,
+        is_checkpointing: bool,
+    ) {
         if self.target.is_some() || self.due_at.is_none_or(|due_at| now < due_at) {
+            return;
+        }
+        let awaits_checkpoint = is_checkpointing && matches!(self.cursor, Some(Cursor::Index(_)));
+        if awaits_checkpoint || !scheduler.try_run(Task::Scrub) {
             return;
         }
         if self.cursor.is_none() {
@@ -113,9 +126,11 @@ impl Scrubber {
         let (op, target) = match *self.cursor.get_or_insert(Cursor::History(Seq(0))) {
             Cursor::History(after) => match store.history().next_scrub_extent(after) {
                 Some(extent) => (extent.read(), Target::History(extent)),
-                None => return self.cursor = Some(Cursor::Index(0)),
+                None => {
+                    self.cursor = Some(Cursor::Index(0));
+                    return scheduler.set_backlog(Task::Scrub, true);
+                }
             },
-            Cursor::Index(_) if is_checkpointing => return,
             Cursor::Index(from) => match store.pages().next_scrub_window(from) {
                 Some(window) => (window.read(), Target::Index(window)),
                 None => {

@@ -19,18 +19,14 @@ impl MemoryTrimmer {
         MemoryTrimmer { interval, next_at: now }
     }
 
-    /// Runs the next step if it is due. The store must be fully published. `is_idle` means that nothing has
+    /// Returns whether the next step is due.
+    pub fn is_due(&self, now: Instant) -> bool {
+        now >= self.next_at
+    }
+
+    /// Runs the next step. The store must be fully published. `is_idle` means that nothing has
     /// been applied recently.
-    pub fn poll(
-        &mut self,
-        now: Instant,
-        is_idle: bool,
-        store: &mut WritableStore,
-        views: &mut ViewPublisher,
-    ) {
-        if now < self.next_at {
-            return;
-        }
+    pub fn run(&mut self, now: Instant, is_idle: bool, store: &mut WritableStore, views: &mut ViewPublisher) {
         self.next_at = (self.next_at + self.interval).max(now);
         store.pages_mut().trim_memory();
         // A store that is in use keeps as much history cached as its budget allows. Otherwise the next large
@@ -55,7 +51,9 @@ mod tests {
         let (clock, mut store, mut views) = (Clock::new(), empty_store(), ViewPublisher::default());
         let mut trimmer = MemoryTrimmer::new(clock.at(0), Duration::from_millis(100));
         for (now, next_at) in [(0, 100), (50, 100), (120, 200), (1000, 1000), (1000, 1100)] {
-            trimmer.poll(clock.at(now), false, &mut store, &mut views);
+            if trimmer.is_due(clock.at(now)) {
+                trimmer.run(clock.at(now), false, &mut store, &mut views);
+            }
             assert_eq!(trimmer.next_at, clock.at(next_at), "after polling at {now} ms");
         }
     }

@@ -53,6 +53,7 @@ use crate::mvcc::store::{self, Store, StoreState};
 use crate::pager::{self, PagerError};
 use crate::quarantine;
 use crate::request::AlarmKind;
+use crate::sched::Scheduler;
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::install;
 use crate::types::LeaseId;
@@ -322,6 +323,7 @@ fn start(
         snapshot_receiver: SnapshotReceiver::new(config.member),
         repair: Repair::new(&config, repairs, now),
         maintenance: Maintenance::new(&config, applied, has_reserve, nonce, now),
+        scheduler: Scheduler::new(config.scheduling),
         views: ViewPublisher::default(),
         tokens: Tokens::new(config.token_ttl, recovered.last().index),
         events: EventQueue::new(),

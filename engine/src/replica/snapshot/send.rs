@@ -20,6 +20,7 @@ use crate::replica::cache_miss::CacheLoader;
 use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::replica::message::{Outbox, SnapshotBody};
 use crate::replica::{Fatal, WritableStore};
+use crate::sched::{Scheduler, Task};
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::chunk::METADATA_TABLES;
 use crate::snapshot::transfer::{SnapshotChunk, SnapshotHeader};
@@ -118,11 +119,6 @@ impl SnapshotSender {
         in_progress.chain(self.delivered.iter().map(|snapshot| snapshot.index)).min()
     }
 
-    /// Returns whether a chunk can be sent now.
-    pub fn has_work(&self) -> bool {
-        self.transfers.values().any(OutgoingTransfer::can_send)
-    }
-
     /// Lets the transfers continue after a load has completed.
     pub fn on_loaded(&mut self) {
         self.transfers.values_mut().for_each(|transfer| transfer.blocked = false);
@@ -209,17 +205,19 @@ impl SnapshotSender {
         raft.snapshot_status(to, None);
     }
 
-    /// Sends at most one chunk per transfer, so that other work is not delayed. Aborts the transfers that
+    /// Sends one chunk per transfer if the scheduler has a grant for them. Aborts the transfers that
     /// have timed out, and all of them if this member is no longer the leader.
     pub fn send_chunks(
         &mut self,
         now: Instant,
+        scheduler: &mut Scheduler,
         raft: &mut Raft,
         store: &mut WritableStore,
         loader: &mut CacheLoader,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
         let (mut failed, mut misses) = (Vec::new(), Vec::new());
+        let has_grant = scheduler.grant(Task::RaftSnapshot).0 > 0;
         for (&to, transfer) in &mut self.transfers {
             if !raft.is_leader() || now >= transfer.acked_at + ACK_TIMEOUT {
                 failed.push(to);
@@ -229,7 +227,7 @@ impl SnapshotSender {
                 transfer.next = transfer.acked;
                 transfer.in_flight.clear();
             }
-            if !transfer.can_send() {
+            if !has_grant || !transfer.can_send() {
                 continue;
             }
             match transfer.read_chunk(store) {
@@ -237,8 +235,9 @@ impl SnapshotSender {
                     transfer.in_flight.push(chunk.start());
                     transfer.next = chunk.end();
                     transfer.sent_at = now;
-                    let body =
-                        SnapshotBody::Chunk { meta: transfer.raft_message.clone(), bytes: chunk.encode() };
+                    let bytes = chunk.encode();
+                    scheduler.charge_bytes(Task::RaftSnapshot, bytes.len());
+                    let body = SnapshotBody::Chunk { meta: transfer.raft_message.clone(), bytes };
                     outbox.send_snapshot(to.0, transfer.id, body);
                 }
                 Err(miss) => {
@@ -255,6 +254,7 @@ impl SnapshotSender {
         for to in failed {
             self.abort(to, raft);
         }
+        scheduler.set_backlog(Task::RaftSnapshot, self.transfers.values().any(OutgoingTransfer::can_send));
         Ok(())
     }
 
@@ -427,7 +427,7 @@ mod tests {
         let mut sender = sender(now);
         for (next, is_in_progress) in [(0, true), (4, true), (0, false)] {
             sender.on_ack(now, FOLLOWER, 7, Seq(next), &mut leader());
-            assert_eq!(sender.has_work(), is_in_progress);
+            assert_eq!(sender.transfers.values().any(OutgoingTransfer::can_send), is_in_progress);
         }
     }
 }

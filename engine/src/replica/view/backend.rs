@@ -13,6 +13,7 @@ use crate::mvcc::view::View;
 use crate::pager;
 use crate::pager::page::ReadPages;
 use crate::replica::{CallId, Fatal, ReadStart, Replica};
+use crate::sched::Scheduler;
 use crate::types::Revision;
 
 use super::{ReadGuard, ReadView};
@@ -70,6 +71,9 @@ pub trait ReadStore {
     /// Begins a linearizable read; see [`Replica::read_index`].
     fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart;
 
+    /// Returns the scheduler of the current thread's event loop.
+    fn scheduler(&mut self) -> &mut Scheduler;
+
     /// Returns the replica, for the calls that only the replica thread can serve.
     ///
     /// # Panics
@@ -105,6 +109,10 @@ impl ReadStore for Replica {
         Replica::read_index(self, now, call)
     }
 
+    fn scheduler(&mut self) -> &mut Scheduler {
+        Replica::scheduler(self)
+    }
+
     fn replica(&mut self) -> &mut Replica {
         self
     }
@@ -135,6 +143,10 @@ impl<B: ReadStore> ReadStore for &mut B {
 
     fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart {
         (**self).read_index(now, call)
+    }
+
+    fn scheduler(&mut self) -> &mut Scheduler {
+        (**self).scheduler()
     }
 
     fn replica(&mut self) -> &mut Replica {

@@ -18,6 +18,7 @@ use crate::mvcc::published::Published;
 use crate::mvcc::store::StoreState;
 use crate::pager::Reader;
 use crate::replica::{CallId, Caller, WritableStore};
+use crate::sched::Policy;
 use crate::types::Revision;
 
 /// If more than this many history deltas queue up for a view, they are dropped and replaced by a copy of the
@@ -57,7 +58,7 @@ struct PendingRequest {
 
 impl ViewPublisher {
     /// Adds a view. It must not be read before the next publication.
-    pub fn add(&mut self, reader: Reader, tokens: Tokens) -> ReadView {
+    pub fn add(&mut self, reader: Reader, tokens: Tokens, policy: Policy) -> ReadView {
         let mailbox = Arc::new(Mailbox::default());
         self.views.push(ViewHandle {
             mailbox: Arc::clone(&mailbox),
@@ -65,7 +66,7 @@ impl ViewPublisher {
             is_initialized: false,
             needs_wakeup: false,
         });
-        ReadView::new(reader, mailbox, self.auth.clone(), tokens)
+        ReadView::new(reader, mailbox, self.auth.clone(), tokens, policy)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -176,7 +177,7 @@ mod tests {
     fn reply_goes_to_the_requesting_view_even_if_call_ids_collide() {
         let (store, mut publisher) = (empty_store(), ViewPublisher::default());
         let tokens = Tokens::new(std::time::Duration::ZERO, 0);
-        let _views = [(); 2].map(|()| publisher.add(store.pages().reader(), tokens.clone()));
+        let _views = [(); 2].map(|()| publisher.add(store.pages().reader(), tokens.clone(), Policy::DEFAULT));
         for view in &publisher.views {
             view.mailbox.send_requests(&mut vec![ViewRequest::ReadIndex(CallId(7))]);
         }

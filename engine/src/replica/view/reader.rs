@@ -19,6 +19,7 @@ use crate::mvcc::published::Published;
 use crate::mvcc::view::View;
 use crate::pager::{Reader, VersionGuard};
 use crate::replica::{CallId, Event, Fatal, ReadStart, Replica};
+use crate::sched::{Policy, Scheduler};
 use crate::types::Revision;
 
 /// A frontend thread's read-only access to the published state of the member.
@@ -38,10 +39,17 @@ pub struct ReadView {
     replies: VecDeque<ViewReply>,
     /// The watermark that was last stored in the mailbox.
     watermark: Option<Revision>,
+    scheduler: Scheduler,
 }
 
 impl ReadView {
-    pub(super) fn new(reader: Reader, mailbox: Arc<Mailbox>, auth: RecentAuth, tokens: Tokens) -> ReadView {
+    pub(super) fn new(
+        reader: Reader,
+        mailbox: Arc<Mailbox>,
+        auth: RecentAuth,
+        tokens: Tokens,
+        policy: Policy,
+    ) -> ReadView {
         ReadView {
             reader,
             records: Records::default(),
@@ -52,7 +60,13 @@ impl ReadView {
             requests: Vec::new(),
             replies: VecDeque::new(),
             watermark: None,
+            scheduler: Scheduler::new(policy),
         }
+    }
+
+    /// Returns the scheduler of this thread's event loop.
+    pub fn scheduler(&mut self) -> &mut Scheduler {
+        &mut self.scheduler
     }
 
     /// Pins the newest published version. The guard must be held for one synchronous slice of work, never
@@ -67,7 +81,8 @@ impl ReadView {
             self.watermark = Some(compacted);
             self.mailbox.watermark.set(self.watermark);
         }
-        let ReadView { reader, records, mailbox, status, auth, tokens, requests, replies, .. } = self;
+        let ReadView { reader, records, mailbox, status, auth, tokens, requests, replies, scheduler, .. } =
+            self;
         let (guard, published) = loop {
             let guard = reader.pin();
             if let Some(inbox) = mailbox.take_inbox() {
@@ -95,6 +110,7 @@ impl ReadView {
             requests,
             replies,
             ready_replies,
+            scheduler,
             published,
         }
     }
@@ -166,6 +182,7 @@ pub struct ReadGuard<'a> {
     /// The number of replies at the front of the queue that this guard may return.
     ready_replies: usize,
     published: Published,
+    scheduler: &'a mut Scheduler,
 }
 
 impl ReadGuard<'_> {
@@ -224,6 +241,10 @@ impl<'a> ReadStore for ReadGuard<'a> {
         }
         self.requests.push(ViewRequest::ReadIndex(call));
         ReadStart::Waiting
+    }
+
+    fn scheduler(&mut self) -> &mut Scheduler {
+        self.scheduler
     }
 
     fn replica(&mut self) -> &mut Replica {

@@ -12,7 +12,7 @@
 //! | [`handle_responses`](super::Dispatcher::handle_responses) | ← | [`poll_responses`](super::Dispatcher::poll_responses) |
 //!
 //! The replica thread encodes streamed responses in
-//! [`flush_local_calls`](super::Dispatcher::flush_local_calls).
+//! [`run_streams`](super::Dispatcher::run_streams).
 //!
 //! # Bounds
 //!

@@ -20,6 +20,7 @@ use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::request::KeyRange;
+use engine::sched::Task;
 use engine::watch::{self, Batch, Events, Message, Next, Poll, StreamId, WatchCounts, Watchers};
 
 use crate::api::watch::{
@@ -30,17 +31,8 @@ use crate::grpc::{self, Code, Status};
 use crate::service::authn::Credentials;
 use crate::service::streams::StreamAction;
 use crate::service::transport::Transport;
-use crate::service::{CallKey, CallState, Dispatcher, PendingCall};
-
-/// Maximum number of new records matched against watchers per iteration. Records with many watchers cost
-/// more, so fewer of them are matched.
-const MATCH_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
-
-/// Maximum number of records that all unsynced watchers together visit per iteration.
-const CATCH_UP_BUDGET: Budget = Budget(4 * Budget::SLICE.0);
-
-/// Number of records that each stream may visit even when other streams have used up [`CATCH_UP_BUDGET`].
-const CATCH_UP_RECORDS_MIN: u32 = 64;
+use crate::service::turns::{SendState, Turn};
+use crate::service::{CallKey, CallState, Dispatcher};
 
 /// The state that all `Watch` calls share. The state of each call is in the call table.
 #[derive(Debug)]
@@ -49,7 +41,7 @@ pub struct WatchCalls {
     /// Maps the engine's stream IDs to their gRPC calls.
     call_keys: BTreeMap<StreamId, CallKey>,
     event_cache: EventCache,
-    /// The unused part of this iteration's [`CATCH_UP_BUDGET`].
+    /// The records that the stream whose turn it is may still visit.
     budget: Budget,
     /// Whether some published changes have not been matched against watchers yet.
     pub has_more: bool,
@@ -63,6 +55,7 @@ pub struct WatchCall {
     stream: StreamId,
     credentials: Credentials,
     outgoing: Option<OutgoingBatch>,
+    pub(in crate::service) send: SendState,
 }
 
 /// The progress of the event batch that a stream is sending.
@@ -83,7 +76,7 @@ enum StopReason {
     Full,
     /// The stream has nothing to send.
     Idle,
-    /// The iteration's budget has been used up.
+    /// The turn's budget has been used up.
     BudgetExhausted,
     /// Data must be loaded first.
     CacheMiss(CacheMiss),
@@ -110,7 +103,7 @@ impl WatchCalls {
             watchers: Watchers::new(config),
             call_keys: BTreeMap::new(),
             event_cache: EventCache::default(),
-            budget: CATCH_UP_BUDGET,
+            budget: Budget(0),
             has_more: false,
             events_sent: 0,
         }
@@ -145,7 +138,7 @@ impl Dispatcher {
         let (conn, call) = call_key.map_key();
         // The second argument only spreads the progress notifications of different streams over time.
         let stream = self.watches.watchers.open(now, conn.wrapping_mul(31).wrapping_add(call));
-        let call = WatchCall { stream, credentials, outgoing: None };
+        let call = WatchCall { stream, credentials, outgoing: None, send: SendState::default() };
         self.calls.insert(call_key, CallState::Watch(Box::new(call)));
         self.watches.call_keys.insert(stream, call_key);
     }
@@ -214,12 +207,18 @@ impl Dispatcher {
     /// # Errors
     ///
     /// Returns [`Fatal`] if a record that must be matched is corrupt.
-    pub fn run_watches(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+    pub(in crate::service) fn run_watches(
+        &mut self,
+        now: Instant,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
         if self.is_suspended {
             return Ok(());
         }
-        self.watches.budget = CATCH_UP_BUDGET;
-        let matched = self.watches.watchers.on_published(now, &store.view(), &mut MATCH_BUDGET.clone());
+        let granted = store.scheduler().grant(Task::WatchMatch);
+        let mut left = granted;
+        let matched = self.watches.watchers.on_published(now, &store.view(), &mut left);
+        store.scheduler().charge(Task::WatchMatch, granted.0 - left.0);
         self.watches.has_more = match matched {
             Ok(more) => more,
             Err(miss) => {
@@ -250,13 +249,13 @@ impl Dispatcher {
         (self.watches.watchers.counts(), self.watches.events_sent)
     }
 
-    /// Sends about `capacity` bytes of a watch stream's pending responses. The caller has taken `call` from
+    /// Sends one turn of a watch stream's pending responses. The caller has taken `call` from
     /// the call table, and this function puts it back.
     pub(in crate::service) fn fill_watch(
         &mut self,
         call_key: CallKey,
         mut call: Box<WatchCall>,
-        capacity: usize,
+        turn: &mut Turn,
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
@@ -264,27 +263,23 @@ impl Dispatcher {
             self.calls.insert(call_key, CallState::Watch(call));
             return Ok(());
         }
-        // Guarantee a minimum, so that unsynced watchers cannot starve other streams in every iteration.
-        self.watches.budget.0 = self.watches.budget.0.max(CATCH_UP_RECORDS_MIN);
+        self.watches.budget = turn.budget;
         let mut writer = WatchWriter {
             header_ids: Dispatcher::header_ids(store),
             fragment_len_max: self.config.grpc.message_len_max as u64,
             scratch: &mut self.scratch,
             call: call_key.call,
-            capacity,
+            capacity: turn.capacity,
             server,
         };
         let stop = writer.fill(&mut call, &mut self.watches, store);
         server.charge(call_key.call, self.watches.retained_bytes(&call));
         self.calls.insert(call_key, CallState::Watch(call));
+        turn.budget = self.watches.budget;
         match stop {
-            StopReason::Full => server.want_writable(call_key.call),
-            StopReason::Idle => {}
-            StopReason::BudgetExhausted => self.scans.push_back(call_key),
-            StopReason::CacheMiss(miss) => {
-                let key = self.pending.insert(PendingCall::Response(call_key));
-                store.fetch(&miss, CallId(key.to_u64()))?;
-            }
+            StopReason::Full | StopReason::BudgetExhausted => server.want_writable(call_key.call),
+            StopReason::Idle => turn.is_drained = true,
+            StopReason::CacheMiss(miss) => self.wait_for_load(call_key, &miss, turn, store)?,
             StopReason::Lost => {
                 // The client will reconnect and then learn that its revision has been compacted.
                 self.release_call(call_key);

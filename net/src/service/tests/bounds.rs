@@ -5,7 +5,6 @@ use super::{PUT, RANGE, TXN, WINDOW, failure, get, put, put_op, range};
 use crate::pb::etcdserverpb::{self as pb, request_op};
 use crate::service::CallState;
 use engine::error::ApiError;
-use engine::mvcc::scan::Budget;
 
 /// Writes 3,000 small keys, which a scan needs several slices to visit.
 fn fill(node: &mut Node, client: usize) {
@@ -59,15 +58,17 @@ fn transaction_takes_effect_when_its_response_is_dropped() {
 }
 
 #[test]
-fn size_of_a_snapshot_is_computed_without_the_rate_limit() {
+fn size_of_a_snapshot_is_computed_as_bulk_work() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     fill(&mut node, client);
     let _: pb::PutResponse = node.call(client, PUT, &put("recent", "")).unwrap();
+    // Put maintenance into debt. The clock stands still, so it gets no further grant.
+    node.replica.scheduler().charge_bytes(engine::sched::Task::ClientSnapshot, 1 << 30);
     node.send(client, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
-    // The clock stands still just after a write, so the rate limit grants no further budget.
     for _ in 0..5 {
-        node.dispatcher.run_scans(node.now, Budget::SLICE, &mut node.replica).unwrap();
+        node.dispatcher.advance_replica(node.now, &mut node.replica).unwrap();
+        node.dispatcher.serve_replica(node.now, &mut node.replica).unwrap();
     }
     assert!(node.dispatcher.calls.select(|state| matches!(state, CallState::Scanning(_))).is_empty());
     assert_eq!(node.dispatcher.calls.responding(), 1);

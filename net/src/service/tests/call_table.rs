@@ -33,7 +33,7 @@ fn three_members() -> TestCluster {
     let mut cluster = TestCluster::led_by_first(3);
     let client = cluster.connect(0);
     for n in 0..200 {
-        cluster.nodes[0].send(client, PUT, &put(&format!("k{n:03}"), &"v".repeat(500)));
+        cluster.nodes[0].send(client, PUT, &put(&format!("k{n:03}"), &"v".repeat(2000)));
     }
     cluster.run_until_idle();
     cluster

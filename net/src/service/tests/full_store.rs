@@ -177,7 +177,7 @@ struct Padded {
 #[test]
 fn held_request_counts_against_the_memory_limit_until_its_call_ends() {
     const LEN: usize = 100_000;
-    let mut node = Node::new();
+    let mut node = Node::with(|config| config.scheduling = config.scheduling.with_smaller_grants(16));
     let client = node.connect(WINDOW);
     for n in 0..5000 {
         node.send(client, PUT, &put(&format!("key{n}"), "v"));

@@ -208,7 +208,7 @@ fn leases_and_attached_keys_survive_a_restart_with_their_full_ttl() {
 
 #[test]
 pub fn lease_with_many_keys_is_revoked_in_one_revision() {
-    let mut node = Node::with(|config| config.apply_budget = Budget(64));
+    let mut node = Node::with(|config| config.scheduling = config.scheduling.with_smaller_grants(64));
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 600).unwrap();
     for n in 0..1000 {

@@ -31,8 +31,8 @@ use std::time::Duration;
 
 use engine::disk::{Op, Owner};
 use engine::mvcc::CacheMiss;
-use engine::mvcc::scan::Budget;
 use engine::replica::{CallId, Work};
+use engine::sched::{BYTES_PER_UNIT, Class, WriteLoad};
 use engine::types::{Revision, Seq};
 use node::{CallError, Node};
 
@@ -457,8 +457,10 @@ fn streamed_response_pins_its_records_across_a_compaction() {
 #[test]
 fn resumed_reads_do_not_block_reclaim() {
     let (mut node, _) = written_twice(|_| ());
-    node.run_until_idle();
     let compacted = Revision(4001);
+    while node.replica.store().published().1.compacted < compacted {
+        assert!(node.run_once());
+    }
     assert!(!node.replica.is_reclaimed(compacted));
     for _ in 0..5000 {
         node.advance_time(Duration::from_millis(5));
@@ -471,22 +473,53 @@ fn resumed_reads_do_not_block_reclaim() {
 }
 
 #[test]
-fn maintenance_yields_to_a_pending_write_for_a_bounded_time() {
+fn reclaim_is_rate_limited_but_finishes_while_a_write_is_stuck() {
     let (mut node, client) = written_twice(|_| ());
-    node.run_until_idle();
-    // Let the reclaim scan start.
-    node.advance_time(Duration::from_millis(1));
-    node.run_until_idle();
+    let compacted = Revision(4001);
+    while node.replica.store().published().1.compacted < compacted {
+        assert!(node.run_once());
+    }
     node.block_wal(true);
-    node.send(client, PUT, &put("slow", ""));
+    let put = node.send(client, PUT, &put("slow", ""));
+    node.advance_time(Duration::from_secs(1));
+    let (started_at, mut units) = (node.now, 0);
+    node.replica.scheduler().take_work(Class::Maintenance);
+    while node.run_once() {
+        assert_eq!(node.replica.scheduler().load(), WriteLoad::Light);
+        units += node.replica.scheduler().take_work(Class::Maintenance);
+    }
+    assert!(units > 0 && node.now > started_at, "reclaim must have had to wait for the scheduler");
+    assert!(node.replica.store().reclaim_state().is_done(compacted));
+    assert!(node.stream(client, put).status.is_none());
+}
+
+#[test]
+fn small_requests_and_watchers_overtake_large_responses_which_take_turns() {
+    let mut node = Node::with(|config| config.scheduling = config.scheduling.with_smaller_grants(16));
+    let client = node.connect(WINDOW);
+    fill(&mut node, client, 500, 1000);
+    let readers = [(); 3].map(|()| node.connect(1 << 20));
+    let watch = node.open_stream(client, "/etcdserverpb.Watch/Watch", &[]);
+    let create = pb::WatchCreateRequest { key: "small".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    node.send_message(client, watch, &pb::WatchRequest { request_union });
+    let lists = readers.map(|reader| (reader, node.send(reader, RANGE, &range("k", "l"))));
+    let received = |node: &mut Node| lists.map(|(reader, list)| node.stream(reader, list).data.len());
+    while received(&mut node).iter().sum::<usize>() < 500_000 {
+        assert!(node.run_once());
+    }
+    let put = node.send(client, PUT, &put("small", ""));
+    for _ in 0..3 {
+        node.run_once();
+    }
+    node.take_response::<pb::PutResponse>(client, put).unwrap();
+    assert_eq!(node.messages::<pb::WatchResponse>(client, watch).last().unwrap().events.len(), 1);
+    let lens = received(&mut node);
+    assert!(lens.iter().all(|len| (100_000..400_000).contains(len)), "{lens:?}");
     node.run_until_idle();
-    let before = node.replica.store().records_to_scan();
-    node.advance_time(Duration::from_micros(900));
-    node.run_until_idle();
-    assert_eq!(node.replica.store().records_to_scan(), before);
-    node.advance_time(Duration::from_micros(100));
-    node.run_until_idle();
-    assert!(node.replica.store().records_to_scan() < before);
+    for (reader, list) in lists {
+        assert_eq!(node.take_response::<pb::RangeResponse>(reader, list).unwrap().kvs.len(), 500);
+    }
 }
 
 #[test]
@@ -550,24 +583,24 @@ fn responses_blocked_by_flow_control_are_not_buffered() {
 
 #[test]
 fn streamed_response_stays_within_its_byte_budget_per_iteration() {
-    const BUDGET_BYTES: usize = 20_000;
+    const QUANTUM_BYTES: usize = super::turns::QUANTUM as usize * BYTES_PER_UNIT;
     let mut node = Node::new();
     let client = node.connect(1 << 20);
+    node.open_connection_window(client);
     fill(&mut node, client, 1000, 300);
     let stream = node.send(client, RANGE, &range("k", "l"));
     let conn = node.conn(client);
     while node.dispatcher.calls.responding() == 0 {
-        node.replica.advance(node.now).unwrap();
-        node.dispatcher.run_scans(node.now, Budget::SLICE, &mut node.replica).unwrap();
+        node.now += Duration::from_millis(1);
+        node.dispatcher.advance_replica(node.now, &mut node.replica).unwrap();
+        node.dispatcher.serve_replica(node.now, &mut node.replica).unwrap();
     }
-    while node.dispatcher.poll_dirty().is_some() {}
-    let mut bytes_left = BUDGET_BYTES;
-    let len = node.dispatcher.output(conn, &mut node.replica, &mut bytes_left).unwrap().len();
-    assert!((BUDGET_BYTES..BUDGET_BYTES + 1000).contains(&len), "{len} bytes");
-    // The budget is used up: there is no more output, and the connection is dirty for the next iteration.
-    assert_eq!(node.dispatcher.output(conn, &mut node.replica, &mut bytes_left).unwrap().len(), len);
-    assert_eq!((node.dispatcher.poll_dirty(), node.dispatcher.poll_dirty()), (Some(conn), None));
-    node.dispatcher.run_scans(node.now, Budget::SLICE, &mut node.replica).unwrap();
+    let len = node.dispatcher.output(conn, &mut node.replica).unwrap().len();
+    assert!((QUANTUM_BYTES - 1000..QUANTUM_BYTES + 1000).contains(&len), "{len} bytes");
+    // The first quantum is used up. The rest is bulk work, which waits for its turn.
+    assert_eq!(node.dispatcher.output(conn, &mut node.replica).unwrap().len(), len);
+    node.dispatcher.finish_replica_iteration(&mut node.replica);
+    assert!(node.replica.scheduler().has_backlog(Class::Bulk));
     node.drain(client);
     let response: pb::RangeResponse = node.take_response(client, stream).unwrap();
     assert_eq!(response.kvs.len(), 1000);

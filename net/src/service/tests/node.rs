@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, Op, Owner, Token};
-use engine::mvcc::scan::Budget;
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
+use engine::sched::{Class, Scheduler, Wakeup};
 use prost::Message;
 
 use crate::grpc;
@@ -228,6 +228,13 @@ impl Node {
         self.feed(client, &hello);
         self.run_until_idle();
         client
+    }
+
+    /// Raises the connection's flow-control window, so that only the windows of its streams limit responses.
+    pub fn open_connection_window(&mut self, client: usize) {
+        let mut out = Vec::new();
+        frame::put_window_update(&mut out, 0, 1 << 30);
+        self.feed(client, &out);
     }
 
     /// Delivers bytes from a client to the dispatcher.
@@ -448,24 +455,12 @@ impl Node {
     /// Runs one iteration in the same order as the server's event loop. Returns `false` if there was no
     /// progress.
     pub fn run_once(&mut self) -> bool {
-        let mut progressed = self.dispatcher.has_pending_work();
-        self.handle_local_input();
-        with_dispatcher!(self, |dispatcher, store| dispatcher.flush_local_calls(store, 256 << 10)).unwrap();
         let Node { replica, dispatcher, frontend, .. } = self;
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
-        progressed |= dispatcher.has_pending_work();
-        if let Some(due) = dispatcher.next_slice_at() {
-            (self.now, progressed) = (self.now.max(due), true);
-        }
-        replica.set_oldest_pin(dispatcher.oldest_pin(self.now));
-        replica.advance(self.now).unwrap();
-        dispatcher.charge_partial_response(replica);
-        dispatcher.run_scans(self.now, Budget::SLICE, replica).unwrap();
-        dispatcher.run_watches(self.now, replica).unwrap();
-        while let Some(event) = replica.poll_event() {
-            dispatcher.on_event(self.now, event, replica).unwrap();
-            progressed = true;
-        }
+        let mut progressed = dispatcher.has_pending_work();
+        dispatcher.advance_replica(self.now, replica).unwrap();
+        progressed |= replica.has_more_work();
+        dispatcher.serve_replica(self.now, replica).unwrap();
         while let Some(work) = dispatcher.poll_password() {
             dispatcher.on_password(self.now, work.run(4, [7; 16]), replica).unwrap();
             progressed = true;
@@ -474,7 +469,30 @@ impl Node {
         while let Some(work) = self.replica.poll_work() {
             progressed |= self.perform_work(work);
         }
-        let mut dirty = Vec::new();
+        progressed |= self.flush_dirty();
+        with_dispatcher!(self, |dispatcher, store| dispatcher.run_streams(store)).unwrap();
+        progressed |= self.flush_dirty();
+        let Node { replica, dispatcher, frontend, now, .. } = self;
+        let wakeup = match frontend {
+            None => dispatcher.finish_replica_iteration(replica),
+            Some(Frontend { replica_dispatcher, read_view, .. }) => {
+                let wakeup = dispatcher.finish_view_iteration(*now, read_view);
+                check_budgets(read_view.scheduler());
+                wakeup
+                    .min(replica_dispatcher.finish_replica_iteration(replica))
+                    .or_now(read_view.flush_requests())
+            }
+        };
+        check_budgets(replica.scheduler());
+        if let Wakeup::At(due) = wakeup {
+            self.now = self.now.max(due);
+        }
+        progressed || wakeup != Wakeup::Never || self.can_forward()
+    }
+
+    /// Delivers the output of every dirty connection. Returns `false` if there was none.
+    fn flush_dirty(&mut self) -> bool {
+        let (mut dirty, mut progressed) = (Vec::new(), false);
         while let Some(conn) = self.dispatcher.poll_dirty() {
             dirty.push(conn);
         }
@@ -484,7 +502,7 @@ impl Node {
                 progressed |= self.flush(client);
             }
         }
-        progressed || self.replica.has_more_work() || self.dispatcher.has_pending_work() || self.can_forward()
+        progressed
     }
 
     fn can_forward(&self) -> bool {
@@ -499,7 +517,7 @@ impl Node {
     pub fn run_frontend_once(&mut self) -> bool {
         let Node { replica, dispatcher, frontend: Some(frontend), now, .. } = self else { return false };
         let mut progressed = false;
-        frontend.replica_dispatcher.flush_local_calls(replica, 256 << 10).unwrap();
+        frontend.replica_dispatcher.run_streams(replica).unwrap();
         let mut responses = ResponseBatch::default();
         while !frontend.is_queue_full.1
             && frontend.replica_dispatcher.poll_responses(frontend.conn, &mut responses)
@@ -507,15 +525,8 @@ impl Node {
             dispatcher.handle_responses(*now, &mut responses);
             progressed = true;
         }
-        let mut guard = frontend.read_view.pin();
-        while let Some(event) = guard.poll_event() {
-            dispatcher.on_event(*now, event, &mut guard).unwrap();
-            progressed = true;
-        }
-        dispatcher.run_scans(*now, Budget::SLICE, &mut guard).unwrap();
-        dispatcher.run_watches(*now, &mut guard).unwrap();
-        drop(guard);
-        frontend.read_view.set_watermark(dispatcher.oldest_pin(*now));
+        progressed |= dispatcher.has_pending_work();
+        dispatcher.serve_view(*now, &mut frontend.read_view).unwrap();
         let Frontend { replica_dispatcher, conn, requests, is_queue_full, .. } = frontend;
         while replica_dispatcher.wants_input(*conn)
             && (!requests.is_empty() || !is_queue_full.0 && dispatcher.poll_requests(requests))
@@ -558,12 +569,10 @@ impl Node {
     /// Delivers a connection's output to its client, and feeds the client's replies back. Returns `false` if
     /// there was no output.
     fn flush(&mut self, client: usize) -> bool {
-        let (mut progressed, mut bytes_left) = (false, usize::MAX);
+        let mut progressed = false;
         loop {
             let conn = self.clients[client].conn;
-            let output =
-                with_dispatcher!(self, |dispatcher, store| dispatcher.output(conn, store, &mut bytes_left))
-                    .unwrap();
+            let output = with_dispatcher!(self, |dispatcher, store| dispatcher.output(conn, store)).unwrap();
             let output = output.to_vec();
             let len = output.len();
             assert!(len <= OUTPUT_LEN_MAX, "{len} bytes of output");
@@ -617,6 +626,13 @@ impl Node {
         let stream = self.send(client, path, request);
         self.run_until_idle();
         self.take_response(client, stream)
+    }
+}
+
+/// Asserts that no class has exceeded its bound in the current iteration.
+fn check_budgets(scheduler: &Scheduler) {
+    for class in Class::ALL {
+        assert!(scheduler.used(class) <= scheduler.used_max(class), "{class:?} overran: {scheduler:?}");
     }
 }
 

@@ -1,0 +1,288 @@
+//! Divides the time of one event loop among the kinds of work that can take longer than an iteration.
+//!
+//! Each event loop has one [`Scheduler`], which its store owns: the `Replica` on the replica thread, and the
+//! `ReadView` on a frontend thread. The scheduler reads no clock and counts work in *units* of about 100 ns,
+//! so the simulator runs it unchanged. `docs/internals/scheduling.md` explains the design.
+//!
+//! An iteration starts with [`Scheduler::begin`], which gives each [`Class`] a grant from the [`Policy`]. A
+//! [`Task`] then takes its part with [`Scheduler::grant`], reports what it used with [`Scheduler::charge`],
+//! and calls [`Scheduler::set_backlog`] if it could have done more. Finally the loop sleeps until
+//! [`Scheduler::next_wakeup`].
+//!
+//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
+
+mod bucket;
+mod policy;
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+use crate::mvcc::scan::Budget;
+use crate::seeded::{self, Bug};
+pub use bucket::TokenBucket;
+pub use policy::{BYTES_PER_UNIT, Class, Policy, Share, Task, WriteLoad};
+
+/// The load is light while at most this many writes are pending.
+const LIGHT_WRITES_MAX: usize = 4;
+
+/// How long the load stays light after a write was pending, in expectation of the next one.
+const LIGHT_DURATION: Duration = Duration::from_millis(20);
+
+/// How long the load stays heavy. Heavy load also has moments with few writes, and yielding in each of them
+/// cost the Kubernetes benchmark 40 % of its throughput.
+const HEAVY_DURATION: Duration = Duration::from_millis(250);
+
+/// Under light load, a limited class saves up its tokens for this many milliseconds while a write is pending,
+/// so that it works mostly between the writes. Its bucket holds twice as much, so a late timer loses nothing.
+const YIELD_MS: u32 = 2;
+
+/// The shortest pause of a limited class. The kernel or the hypervisor preempts a thread that never sleeps
+/// for milliseconds at a time, and hypervisors do not treat a shorter pause as sleep.
+const PAUSE_MIN: Duration = Duration::from_micros(350);
+
+/// When an event loop must run its next iteration if no input arrives. Earlier is less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Wakeup {
+    /// At once, after polling for I/O.
+    Now,
+    /// At the given time, when a rate limit allows more work.
+    At(Instant),
+    /// There is nothing to do.
+    Never,
+}
+
+impl Wakeup {
+    /// Returns [`Wakeup::Now`] if `has_work` is true, and otherwise `self`.
+    #[must_use]
+    pub fn or_now(self, has_work: bool) -> Wakeup {
+        if has_work { Wakeup::Now } else { self }
+    }
+}
+
+/// The state of one class. All amounts are units of the current iteration.
+#[derive(Clone, Copy, Debug, Default)]
+struct ClassState {
+    /// Used only while the share of the class is limited.
+    tokens: TokenBucket,
+    granted: u32,
+    /// The part of the grant that one task may use.
+    task_max: u32,
+    used: u32,
+    /// The tasks that have reported a backlog, one bit each.
+    backlog: u16,
+    /// The units used since the last call of [`Scheduler::take_work`].
+    unreported: u64,
+}
+
+/// Grants work budgets to the tasks of one event loop. See the [module documentation](self).
+#[derive(Debug)]
+pub struct Scheduler {
+    policy: Policy,
+    /// The start of the current iteration.
+    now: Option<Instant>,
+    load: WriteLoad,
+    /// When the load changes to the next lower one, unless more writes arrive.
+    load_until: Option<Instant>,
+    pending_writes: usize,
+    classes: [ClassState; Class::ALL.len()],
+    /// The units that each task has used in this iteration, less the assists that it has received.
+    task_used: [i64; Task::ALL.len()],
+}
+
+impl Scheduler {
+    /// Creates a scheduler that grants nothing until its first iteration begins.
+    pub fn new(policy: Policy) -> Scheduler {
+        Scheduler {
+            policy,
+            now: None,
+            load: WriteLoad::Idle,
+            load_until: None,
+            pending_writes: 0,
+            classes: [ClassState { tokens: TokenBucket::FULL, ..ClassState::default() }; _],
+            task_used: [0; _],
+        }
+    }
+
+    /// Begins an iteration in which `pending_writes` writes wait to be committed or applied. Every task must
+    /// report its backlog again.
+    pub fn begin(&mut self, now: Instant, pending_writes: usize) {
+        let elapsed = self.now.replace(now).map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        self.pending_writes = pending_writes;
+        self.update_load(now);
+        self.task_used = [0; _];
+        for class in Class::ALL {
+            let (share, threshold) = (self.share(class), self.threshold(class));
+            let state = &mut self.classes[class as usize];
+            let waiting = std::mem::take(&mut state.backlog).count_ones();
+            state.granted = if share.is_limited {
+                let capacity = (2 * YIELD_MS * share.units_per_ms).max(share.max);
+                state.tokens.refill(u64::from(share.units_per_ms) * 1000, elapsed, capacity.into());
+                let balance = state.tokens.balance();
+                if balance >= threshold.into() { balance.min(share.max.into()) as u32 } else { 0 }
+            } else if waiting > 0 {
+                // The thread has been busy since the previous iteration. The longer the other work took, the
+                // more this class gets, so that a saturated thread does not starve it.
+                let earned = u128::from(share.units_per_ms) * elapsed.as_micros() / 1000;
+                earned.clamp(share.min.into(), share.max.into()) as u32
+            } else {
+                share.min
+            };
+            if !share.is_limited {
+                state.tokens = TokenBucket::FULL;
+            }
+            if class == Class::Bulk && self.load != WriteLoad::Idle && seeded::is(Bug::StarveBulk) {
+                state.granted = 0;
+            }
+            (state.task_max, state.used) = (state.granted / waiting.max(1), 0);
+        }
+    }
+
+    /// Updates the number of pending writes within an iteration, which [`Scheduler::next_wakeup`] depends on.
+    pub fn set_pending_writes(&mut self, pending_writes: usize) {
+        self.pending_writes = pending_writes;
+    }
+
+    /// Returns the number of steps that `task` may still take in this iteration; see [`Task::step_units`].
+    pub fn grant(&self, task: Task) -> Budget {
+        Budget(self.available(task).div_ceil(task.step_units()))
+    }
+
+    /// Records that `task` has taken `steps` steps of its [`Scheduler::grant`].
+    pub fn charge(&mut self, task: Task, steps: u32) {
+        // The grant was rounded up to whole steps, which must not look like an overrun.
+        let (units, available) = (steps.saturating_mul(task.step_units()), self.available(task));
+        let is_within_grant = units.saturating_sub(available) < task.step_units();
+        self.record(task, units, if is_within_grant { units.min(available) } else { units });
+    }
+
+    /// Calls `work` with the grant of `task`, and charges the steps that it takes.
+    pub fn run<T>(&mut self, task: Task, work: impl FnOnce(&mut Budget) -> T) -> T {
+        let granted = self.grant(task);
+        let mut left = granted;
+        let result = work(&mut left);
+        self.charge(task, granted.0 - left.0);
+        result
+    }
+
+    /// Records work of `task` whose size was not known in advance or that cannot be divided, such as a chunk,
+    /// a message or a load. The task must have had a grant when it began that work.
+    ///
+    /// The part that exceeds the grant does not count towards this iteration. A limited class repays it
+    /// before it runs again.
+    pub fn charge_bytes(&mut self, task: Task, bytes: usize) {
+        let units = u32::try_from(bytes.div_ceil(BYTES_PER_UNIT)).unwrap_or(u32::MAX);
+        self.record(task, units, units.min(self.available(task)));
+    }
+
+    /// Returns whether `task` may do one indivisible piece of work now, and if so charges a minimal grant of
+    /// its class for it. Otherwise the task has a backlog.
+    pub fn try_run(&mut self, task: Task) -> bool {
+        let units = self.available(task).min(self.share(task.class()).min);
+        self.record(task, units, units);
+        self.set_backlog(task, units == 0);
+        units > 0
+    }
+
+    /// Adds `steps` to the grant of reclaim, outside the rate limit, so that it keeps up with writes. It may
+    /// be called once per iteration.
+    pub fn assist(&mut self, steps: u32) {
+        let units = steps.saturating_mul(Task::Reclaim.step_units()).min(self.policy.assist_max);
+        self.classes[Class::Maintenance as usize].granted += units;
+        self.task_used[Task::Reclaim as usize] -= i64::from(units);
+    }
+
+    /// Reports whether `task` has work that lacks only a budget. Work that waits for a load or for a client
+    /// is not a backlog. The report lasts until the next iteration begins.
+    pub fn set_backlog(&mut self, task: Task, has_backlog: bool) {
+        let backlog = &mut self.classes[task.class() as usize].backlog;
+        *backlog = *backlog & !(1 << task as u16) | u16::from(has_backlog) << task as u16;
+    }
+
+    /// Returns when the first class that has a backlog can continue.
+    pub fn next_wakeup(&self) -> Wakeup {
+        let waiting = Class::ALL.into_iter().filter(|class| self.has_backlog(*class));
+        let wakeups = waiting.map(|class| {
+            let (share, threshold) = (self.share(class), self.threshold(class));
+            let tokens = &self.classes[class as usize].tokens;
+            match self.now {
+                Some(now) if share.is_limited && tokens.balance() < threshold.into() => {
+                    let per_second = u64::from(share.units_per_ms) * 1000;
+                    Wakeup::At(now + tokens.time_until(threshold.into(), per_second) + PAUSE_MIN)
+                }
+                _ => Wakeup::Now,
+            }
+        });
+        wakeups.min().unwrap_or(Wakeup::Never)
+    }
+
+    /// Returns the write load of the current iteration.
+    pub fn load(&self) -> WriteLoad {
+        self.load
+    }
+
+    /// Returns whether a task of `class` has reported a backlog in the current iteration.
+    pub fn has_backlog(&self, class: Class) -> bool {
+        self.classes[class as usize].backlog != 0
+    }
+
+    /// Returns the units that `class` has used in the current iteration.
+    pub fn used(&self, class: Class) -> u32 {
+        self.classes[class as usize].used
+    }
+
+    /// Returns the upper bound of [`Scheduler::used`] in the current iteration. The sum over all classes
+    /// bounds the iteration.
+    pub fn used_max(&self, class: Class) -> u32 {
+        self.policy.units_max(class, self.load)
+    }
+
+    /// Returns the units that `class` has used since the previous call, for metrics.
+    pub fn take_work(&mut self, class: Class) -> u64 {
+        std::mem::take(&mut self.classes[class as usize].unreported)
+    }
+
+    /// The one test for whether writes are active.
+    fn update_load(&mut self, now: Instant) {
+        let has_expired = self.load_until.is_none_or(|until| now >= until);
+        if self.pending_writes > LIGHT_WRITES_MAX {
+            (self.load, self.load_until) = (WriteLoad::Heavy, Some(now + HEAVY_DURATION));
+        } else if self.pending_writes > 0 && (has_expired || self.load != WriteLoad::Heavy) {
+            (self.load, self.load_until) = (WriteLoad::Light, Some(now + LIGHT_DURATION));
+        } else if has_expired {
+            (self.load, self.load_until) = (WriteLoad::Idle, None);
+        }
+    }
+
+    fn share(&self, class: Class) -> Share {
+        self.policy.shares[class as usize][self.load as usize]
+    }
+
+    /// Returns the tokens that a limited class needs in order to run.
+    fn threshold(&self, class: Class) -> u32 {
+        let share = self.share(class);
+        let should_yield = self.load == WriteLoad::Light && self.pending_writes > 0;
+        share.min.max(if should_yield { YIELD_MS * share.units_per_ms } else { 0 })
+    }
+
+    fn available(&self, task: Task) -> u32 {
+        if seeded::is(Bug::IgnoreIterationBudget) {
+            return 1 << 24;
+        }
+        let state = &self.classes[task.class() as usize];
+        let of_task = (i64::from(state.task_max) - self.task_used[task as usize]).max(0);
+        (of_task as u32).min(state.granted.saturating_sub(state.used))
+    }
+
+    /// Records `units` of work, of which `counted` belong to this iteration.
+    fn record(&mut self, task: Task, units: u32, counted: u32) {
+        let (state, task_used) =
+            (&mut self.classes[task.class() as usize], &mut self.task_used[task as usize]);
+        let unused_assist = (-*task_used).max(0) as u64;
+        state.tokens.spend(u64::from(units).saturating_sub(unused_assist));
+        state.used = state.used.saturating_add(counted);
+        state.unreported += u64::from(units);
+        *task_used += i64::from(counted);
+    }
+}

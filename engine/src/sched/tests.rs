@@ -1,0 +1,129 @@
+//! Tests of the scheduler, with a simulated event loop in which a unit takes 100 ns.
+
+use super::*;
+
+/// Runs `tasks`, which never finish, for one second. Every iteration also has `other_work` and the number of
+/// pending writes that `writes` returns for the time since the start. Returns the share of the time that each
+/// task got, in percent.
+fn run(policy: Policy, tasks: &[Task], other_work: Duration, writes: impl Fn(Duration) -> usize) -> Vec<u64> {
+    let (start, mut scheduler) = (Instant::now(), Scheduler::new(policy));
+    let (mut now, mut units) = (start, vec![0; tasks.len()]);
+    while now < start + Duration::from_secs(1) {
+        scheduler.begin(now, writes(now - start));
+        now += other_work;
+        for (&task, units) in tasks.iter().zip(&mut units) {
+            let Budget(steps) = scheduler.grant(task);
+            scheduler.charge(task, steps);
+            scheduler.set_backlog(task, true);
+            *units += u64::from(steps * task.step_units());
+            now += Duration::from_nanos(100) * steps * task.step_units();
+        }
+        for class in Class::ALL {
+            assert!(scheduler.used(class) <= scheduler.used_max(class), "{class:?} in {scheduler:?}");
+        }
+        match scheduler.next_wakeup() {
+            Wakeup::Now => {}
+            Wakeup::At(at) => now = now.max(at),
+            Wakeup::Never => panic!("a backlog has no wakeup"),
+        }
+    }
+    units.iter().map(|units| (units + 50_000) / 100_000).collect()
+}
+
+const SHORT: Duration = Duration::from_micros(1);
+
+#[test]
+fn idle_scheduler_requests_no_wakeup() {
+    let (now, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    scheduler.begin(now, 1);
+    scheduler.set_backlog(Task::Scan, true);
+    assert_eq!(scheduler.next_wakeup(), Wakeup::Now);
+    scheduler.begin(now, 1);
+    assert_eq!(scheduler.next_wakeup(), Wakeup::Never, "a backlog must be reported in every iteration");
+}
+
+#[test]
+fn heavy_load_outlasts_moments_with_few_writes() {
+    let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    let loads = [(0, 0), (1, 4), (20, 0), (21, 0), (30, 5), (40, 1), (279, 0), (280, 1), (300, 0)].map(
+        |(millis, writes)| {
+            scheduler.begin(start + Duration::from_millis(millis), writes);
+            scheduler.load()
+        },
+    );
+    use WriteLoad::{Heavy, Idle, Light};
+    assert_eq!(loads, [Idle, Light, Light, Idle, Heavy, Heavy, Heavy, Light, Idle]);
+}
+
+#[test]
+fn background_work_takes_the_whole_thread_when_there_are_no_writes() {
+    for task in [Task::Stream, Task::RaftSnapshot, Task::ClientSnapshot] {
+        assert!(run(Policy::DEFAULT, &[task], SHORT, |_| 0)[0] >= 99, "{task:?}");
+    }
+}
+
+#[test]
+fn background_work_gets_exactly_its_rate_beside_a_lone_writer_even_if_the_write_is_stuck() {
+    let patterns: [fn(Duration) -> usize; 2] = [|at| usize::from(at.as_millis() % 5 == 0), |_| 1];
+    for writes in patterns {
+        assert_eq!(run(Policy::DEFAULT, &[Task::Stream], SHORT, writes), [40]);
+        assert_eq!(run(Policy::DEFAULT, &[Task::Reclaim], SHORT, writes), [25]);
+    }
+}
+
+#[test]
+fn limited_class_waits_for_a_pending_write_and_continues_when_it_completes() {
+    let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    scheduler.begin(start, 1);
+    scheduler.charge_bytes(Task::Stream, 16_000 * BYTES_PER_UNIT);
+    scheduler.begin(start + Duration::from_millis(1), 1);
+    scheduler.set_backlog(Task::Stream, true);
+    assert_eq!((scheduler.grant(Task::Stream), scheduler.grant(Task::Apply)), (Budget(0), Budget(4096)));
+    assert_eq!(scheduler.next_wakeup(), Wakeup::At(start + Duration::from_millis(2) + PAUSE_MIN));
+    scheduler.set_pending_writes(0);
+    assert_eq!(scheduler.next_wakeup(), Wakeup::Now);
+    scheduler.begin(start + Duration::from_millis(1), 0);
+    assert_eq!(scheduler.grant(Task::Stream), Budget(1024));
+}
+
+#[test]
+fn bulk_work_keeps_half_of_a_saturated_thread_however_long_the_iterations_are() {
+    for millis in [1, 2, 5] {
+        let shares =
+            run(Policy::DEFAULT, &[Task::Scan, Task::Stream], Duration::from_millis(millis), |_| 500);
+        assert!(shares.iter().all(|share| (24..=26).contains(share)), "{shares:?} at {millis} ms");
+    }
+}
+
+#[test]
+fn no_task_starves_and_no_class_exceeds_its_bound_when_all_have_a_backlog() {
+    for policy in [Policy::DEFAULT, Policy::DEFAULT.with_smaller_grants(100)] {
+        for writes in [0, 1, 500] {
+            let shares = run(policy, &Task::ALL, SHORT, |_| writes);
+            assert!(!shares.contains(&0), "{shares:?} with {writes} writes");
+        }
+    }
+}
+
+#[test]
+fn assist_is_bounded_and_takes_nothing_from_other_maintenance() {
+    let (now, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    for _ in 0..2 {
+        scheduler.begin(now, 1);
+        scheduler.assist(u32::MAX);
+        let Budget(steps) = scheduler.grant(Task::Reclaim);
+        scheduler.charge(Task::Reclaim, steps);
+        assert_eq!(scheduler.used(Class::Maintenance), scheduler.used_max(Class::Maintenance));
+    }
+    scheduler.begin(now, 1);
+    assert_eq!(scheduler.grant(Task::CompactionHash), Budget(1024));
+}
+
+#[test]
+fn overrun_of_a_grant_is_visible() {
+    let mut scheduler = Scheduler::new(Policy::DEFAULT);
+    scheduler.begin(Instant::now(), 1);
+    scheduler.charge(Task::Scan, 1025);
+    assert!(scheduler.used(Class::Bulk) > scheduler.used_max(Class::Bulk));
+    assert_eq!([scheduler.take_work(Class::Bulk), scheduler.take_work(Class::Bulk)], [1025, 0]);
+}
