@@ -19,7 +19,7 @@ use rustix::process::geteuid;
 use super::removal::FileDeleter;
 use super::writeback::WritebackFile;
 use super::zeroes;
-use super::{BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op, Outcome, Output};
+use super::{BLOCK_SIZE, Disk, DiskError, Durability, FileName, IoLimiter, Op, Outcome, Output};
 
 /// The maximum number of cached file handles. The whole cache is cleared when it is full.
 const HANDLES_MAX: usize = 64;
@@ -36,6 +36,7 @@ pub struct FileDisk {
     wal_dir: PathBuf,
     handles: Arc<Mutex<HandleCache>>,
     deleter: FileDeleter,
+    limiter: IoLimiter,
     is_writable: bool,
 }
 
@@ -82,11 +83,13 @@ impl FileDisk {
 
     /// Opens a data directory and a WAL directory that already exist. Nothing is created or checked.
     pub fn existing(root: impl Into<PathBuf>, wal: impl Into<PathBuf>) -> FileDisk {
+        let limiter = IoLimiter::default();
         FileDisk {
             root: root.into(),
             wal_dir: wal.into(),
             handles: Arc::default(),
-            deleter: FileDeleter::start(),
+            deleter: FileDeleter::start(limiter.clone()),
+            limiter,
             is_writable: true,
         }
     }
@@ -95,6 +98,11 @@ impl FileDisk {
     /// system. The caller must only list and read files.
     pub fn read_only(root: impl Into<PathBuf>, wal: impl Into<PathBuf>) -> FileDisk {
         FileDisk { is_writable: false, ..FileDisk::existing(root, wal) }
+    }
+
+    /// Returns the limiter that paces the zero-filling and deletion of this directory's files.
+    pub fn limiter(&self) -> &IoLimiter {
+        &self.limiter
     }
 
     /// Returns the path of the subdirectory `name`, taking a separate WAL directory into account.
@@ -252,7 +260,7 @@ impl FileDisk {
         let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         let handle = WritebackFile::new(created);
         let filled = check_free_space(&handle.file, len)
-            .and_then(|()| zeroes::write(&handle, len))
+            .and_then(|()| zeroes::write(&handle, len, &self.limiter))
             .and_then(|()| handle.file.sync_all());
         if let Err(error) = filled {
             // Report the original error. If the deletion fails too, the next startup removes the file.

@@ -33,14 +33,19 @@
 //! - [`overlay`] keeps all changes to another disk in memory, for the offline tools.
 //! - [`record`] records the operations of a real server so that tests can reconstruct the effect of a power
 //!   failure.
+//!
+//! An [`IoLimiter`] keeps background work from occupying the disk that the WAL needs.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+pub use limiter::{IoLimiter, IoPriority};
+
 pub mod dma;
 pub mod file;
+mod limiter;
 pub mod mem;
 pub mod nowait;
 pub mod overlay;

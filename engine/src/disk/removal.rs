@@ -5,21 +5,14 @@
 //! therefore clients, have to wait. Truncating the file by 1 MiB at a time, with pauses, avoids that stall.
 //! RocksDB's `bytes_max_delete_chunk` option does the same.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "this module has its own thread, which sleeps to limit disk load"
-)]
-
 use std::fs::File;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
-use std::time::Duration;
+
+use super::{IoLimiter, IoPriority};
 
 /// The number of bytes freed by each truncation.
 const TRUNCATE_STEP_BYTES: u64 = 1 << 20;
-
-/// The pause after each truncation, which leaves the device free for other I/O.
-const TRUNCATE_PAUSE: Duration = Duration::from_millis(1);
 
 /// A handle to the thread that frees the space of files that have already been unlinked.
 #[derive(Clone, Debug)]
@@ -27,10 +20,14 @@ pub(super) struct FileDeleter(Sender<File>);
 
 impl FileDeleter {
     /// Starts the thread. It exits once all handles are dropped and all queued files are freed.
-    pub fn start() -> FileDeleter {
+    pub fn start(limiter: IoLimiter) -> FileDeleter {
         let (sender, files) = channel::<File>();
-        let pause = || thread::sleep(TRUNCATE_PAUSE);
-        let run = move || files.into_iter().for_each(|file| truncate_gradually(&file, pause));
+        let run = move || {
+            for file in files {
+                let mut pace = limiter.begin_job(IoPriority::Low);
+                truncate_gradually(&file, || pace(TRUNCATE_STEP_BYTES));
+            }
+        };
         // If the thread cannot be started, files are simply closed and the kernel frees each one all at once.
         let _ = thread::Builder::new().name("removal".into()).spawn(run);
         FileDeleter(sender)

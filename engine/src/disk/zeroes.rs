@@ -3,20 +3,16 @@
 //! The zeroes are never read. In the page cache they would waste memory, and every direct write to a WAL
 //! segment would first have to invalidate the cached pages, which io_uring hands off to a worker thread.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "this code runs on a background thread, which sleeps to limit disk load"
-)]
+#![allow(clippy::disallowed_methods, reason = "this code runs on a background thread, and times its writes")]
 
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
-use super::BLOCK_SIZE;
 use super::writeback::WritebackFile;
+use super::{BLOCK_SIZE, IoLimiter, IoPriority};
 
 /// The number of bytes per write. A concurrent WAL flush may have to wait for this much data.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -27,16 +23,13 @@ const LARGE_CHUNK_BYTES: usize = 512 << 10;
 /// A write that takes longer than this counts as slow.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(1);
 
-/// The pause between writes, which leaves the device free for other I/O.
-const WRITE_PAUSE: Duration = Duration::from_micros(300);
-
 /// Writes `len` zero bytes at the start of the file, without syncing them.
 ///
 /// No other thread may be using the file, because its `O_DIRECT` flag is changed temporarily.
-pub(super) fn write(handle: &WritebackFile, len: u64) -> io::Result<()> {
+pub(super) fn write(handle: &WritebackFile, len: u64, limiter: &IoLimiter) -> io::Result<()> {
     let flags = fcntl_getfl(&handle.file)?;
     if len > 0 && fcntl_setfl(&handle.file, flags | OFlags::DIRECT).is_ok() {
-        let written = write_chunks(handle, len);
+        let written = write_chunks(handle, len, limiter);
         fcntl_setfl(&handle.file, flags)?;
         // Some file systems accept the flag and then reject direct writes. In that case, fall back to cached
         // writes.
@@ -44,22 +37,21 @@ pub(super) fn write(handle: &WritebackFile, len: u64) -> io::Result<()> {
             return written;
         }
     }
-    write_chunks(handle, len)
+    write_chunks(handle, len, limiter)
 }
 
-fn write_chunks(handle: &WritebackFile, len: u64) -> io::Result<()> {
+fn write_chunks(handle: &WritebackFile, len: u64, limiter: &IoLimiter) -> io::Result<()> {
     let buffer = vec![0; LARGE_CHUNK_BYTES + BLOCK_SIZE];
     let aligned = &buffer[buffer.as_ptr().align_offset(BLOCK_SIZE)..];
     let (mut at, mut chunk_len) = (0, CHUNK_BYTES);
+    let mut pace = limiter.begin_job(IoPriority::High);
     while at < len {
-        if at > 0 {
-            thread::sleep(WRITE_PAUSE);
-        }
         let (chunk, started) = (&aligned[..(len - at).min(chunk_len as u64) as usize], Instant::now());
         handle.file.write_all_at(chunk, at)?;
         handle.on_written(chunk.len())?;
         at += chunk.len() as u64;
         chunk_len = if started.elapsed() > SLOW_WRITE_THRESHOLD { LARGE_CHUNK_BYTES } else { CHUNK_BYTES };
+        pace(chunk.len() as u64);
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
 //! Tests of the scheduler, with a simulated event loop in which a unit takes 100 ns.
+#![allow(clippy::disallowed_methods, reason = "the tests use only differences from one reading of the clock")]
 
 use super::*;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::disk::file::FileDisk;
 use engine::disk::record::{Recorder, RecordingDisk};
-use engine::disk::{Disk, DiskError, FileName, Outcome};
+use engine::disk::{Disk, DiskError, FileName, IoLimiter, Outcome};
 
 /// A source of blocking [`Disk`] handles for one data directory. It can be cloned and sent to other threads.
 #[derive(Clone)]
@@ -47,6 +47,10 @@ impl BlockingIo {
     /// Reads from the device instead of the page cache; see [`FileDisk::read_uncached`].
     pub(super) fn read_uncached(&self, file: FileName, offset: u64, len: usize) -> Outcome {
         self.disk.read_uncached(file, offset, len)
+    }
+
+    pub(super) fn limiter(&self) -> &IoLimiter {
+        self.disk.limiter()
     }
 
     pub(super) fn data_dir(&self) -> &Path {

@@ -19,17 +19,16 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::disk::nowait::{self, NowaitRead, NowaitReader};
-use engine::disk::{Durability, FileName, Op, Outcome, Output, Owner, Token};
+use engine::disk::{Durability, FileName, IoPriority, Op, Outcome, Output, Owner, Token};
 use engine::pager::PagerError;
 use engine::replica::{CheckpointJob, Fatal, Replica, Urgency, Work};
 use engine::sched::Task;
 use net::service::SYSTEM_CALL_BYTES;
-use tokio::sync::Semaphore;
 
 use crate::context::ThreadContext;
-use crate::runtime::COLD_READS_MAX;
+use crate::runtime::{BlockingPool, JobKind};
 pub(crate) use blocking::BlockingIo;
-use checkpoint::{CheckpointThrottle, SyncTimer};
+use checkpoint::SyncTimer;
 pub(crate) use wal::WalIo;
 
 /// Maximum length of an inline read. A longer one, such as that of a whole chunk, is worth moving to a
@@ -46,9 +45,6 @@ pub(crate) struct DiskIo {
     /// History reads that exceeded the budget of the previous iteration. The history bounds how many reads it
     /// has outstanding, and therefore the length of this list.
     deferred_reads: RefCell<Vec<Work>>,
-    /// Limits the blocking threads that reads for cache misses may occupy.
-    cold_reads: Semaphore,
-    checkpoint_throttle: CheckpointThrottle,
     /// Number of unfinished tasks that [`DiskIo::spawn`] has started.
     background_tasks: Cell<usize>,
 }
@@ -67,8 +63,6 @@ impl DiskIo {
             nowait_reader: RefCell::new(NowaitReader::new(blocking.data_dir().to_owned(), open_files_max)),
             blocking,
             deferred_reads: RefCell::default(),
-            cold_reads: Semaphore::new(COLD_READS_MAX),
-            checkpoint_throttle: CheckpointThrottle::default(),
             background_tasks: Cell::new(0),
         }
     }
@@ -111,12 +105,20 @@ impl DiskIo {
         Ok(has_read)
     }
 
-    /// Passes the replica's current checkpoint urgency to the thread that writes the checkpoint.
+    /// Sets the share of the disk that background work gets from the replica's checkpoint urgency, and
+    /// updates the metrics of the limiter.
     pub fn update_checkpoint_urgency(&self) {
-        self.checkpoint_throttle.set_urgency(match self.context.is_store_closed.get() {
+        let urgency = match self.context.is_store_closed.get() {
             true => Urgency::Shutdown,
             false => self.context.state.borrow().store.checkpoint_urgency(),
+        };
+        let limiter = self.blocking.limiter();
+        limiter.set_share(match urgency {
+            Urgency::Low => 20,
+            Urgency::High => 50,
+            Urgency::Shutdown => 100,
         });
+        self.context.metrics.shared.set_io_limiter_totals(limiter.totals());
     }
 
     /// Returns whether every operation that was started has completed and has been reported to the replica.
@@ -154,6 +156,7 @@ impl DiskIo {
             _ => (None, true),
         };
         let pending = self.wal.run(op);
+        self.blocking.limiter().on_wal_write();
         self.context.wal_writes_in_flight.update(|count| count + 1);
         self.context.runtime.spawn_eager(async move {
             let outcome = pending.await;
@@ -259,7 +262,6 @@ impl DiskIo {
     /// Such reads may occupy only part of the pool, so that a disk with slow reads cannot delay new WAL
     /// segments, history writes or checkpoints.
     async fn run_cold_read<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
-        let _permit = self.cold_reads.acquire().await.expect("the semaphore is never closed");
         let delay = self.blocking.read_delay();
         let delayed_read = move || {
             if !delay.is_zero() {
@@ -267,17 +269,18 @@ impl DiskIo {
             }
             read()
         };
-        self.context.runtime.spawn_blocking(delayed_read).await
+        BlockingPool::run(self.context.runtime, JobKind::ColdRead, delayed_read).await
     }
 
     async fn run_checkpoint(&self, mut job: CheckpointJob) -> (CheckpointJob, Result<(), PagerError>) {
-        let (blocking, throttle) = (self.blocking.clone(), self.checkpoint_throttle.clone());
+        let blocking = self.blocking.clone();
         let metrics = &self.context.metrics.shared;
         self.update_checkpoint_urgency();
         metrics.checkpoint_in_flight.set_flag(true);
         let write = move || {
-            let mut disk = SyncTimer::new(blocking.disk());
-            let outcome = job.run(&mut disk, throttle.pauses());
+            let (bytes, mut pace) = (Cell::new(0), blocking.limiter().begin_job(IoPriority::Low));
+            let mut disk = SyncTimer::new(blocking.disk(), &bytes);
+            let outcome = job.run(&mut disk, || pace(bytes.take()));
             (job, outcome, disk.sync_time)
         };
         let (job, outcome, sync_time) = self.context.runtime.spawn_blocking(write).await;

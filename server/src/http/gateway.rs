@@ -10,21 +10,19 @@ use net::grpc::{LocalCall, Status};
 use net::service::LocalCaller;
 
 use crate::conn::ConnectionHandler;
-use crate::runtime::{BlockingLimit, CONVERSIONS_MAX};
+use crate::runtime::{BlockingPool, JobKind};
 
-/// The JSON gateway's settings and limits on one thread. Clones share the limits.
+/// The JSON gateway's settings.
 #[derive(Clone)]
 pub(crate) struct Gateway {
     /// Maximum size of a request body, or `None` if the gateway is disabled.
     pub(super) request_bytes_max: Option<usize>,
-    /// Limits the blocking threads that convert large messages to and from JSON.
-    conversions: BlockingLimit,
 }
 
 impl Gateway {
     /// Creates a gateway that accepts bodies of up to `request_bytes_max` bytes. `None` disables it.
     pub fn new(request_bytes_max: Option<usize>) -> Gateway {
-        Gateway { request_bytes_max, conversions: BlockingLimit::new(CONVERSIONS_MAX) }
+        Gateway { request_bytes_max }
     }
 }
 
@@ -48,6 +46,6 @@ impl<H: ConnectionHandler> net::http::gateway::Host for GatewayHost<H> {
     }
 
     async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        self.gateway.conversions.run(self.handler.connections().context.runtime, work).await
+        BlockingPool::run(self.handler.connections().context.runtime, JobKind::JsonConversion, work).await
     }
 }

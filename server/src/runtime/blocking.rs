@@ -1,37 +1,111 @@
-//! Limits how many blocking threads one kind of work may occupy.
+//! The blocking thread pool of an event loop, and the share of it that each kind of job may occupy.
+//!
+//! Each pool is as large as the sum of the limits of the jobs that run on it, so that one kind of job cannot
+//! starve another. Disk writes have no limit, and use [`Runtime::spawn_blocking`] directly.
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Runtime;
-use super::affinity::run_off_replica_cpu;
+use super::affinity::{half_of_cpus, run_off_replica_cpu};
 
-/// A limit on the number of concurrent blocking jobs of one kind. Clones share the limit.
-#[derive(Clone, Debug)]
-pub struct BlockingLimit(Arc<Semaphore>);
+/// A kind of job that may occupy only a part of the pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind {
+    /// A disk read for a cache miss.
+    ColdRead,
+    /// A step of a TLS handshake with a client.
+    ClientHandshake,
+    /// A step of a TLS handshake with a peer.
+    PeerHandshake,
+    /// A bcrypt operation, which takes about 100 ms.
+    Password,
+    /// The conversion of a large message to or from JSON.
+    JsonConversion,
+    /// The DNS lookup for an outbound peer connection. It blocks for about 30 s if the name server is down.
+    PeerLookup,
+    /// The DNS lookups that match the address of an inbound connection to its certificate.
+    CertificateLookup,
+}
 
-impl BlockingLimit {
-    /// Creates a limit of `count` concurrent jobs.
-    pub fn new(count: usize) -> BlockingLimit {
-        BlockingLimit(Arc::new(Semaphore::new(count)))
+/// The maximum number of concurrent jobs of each kind, in the order of the discriminants.
+const LIMITS: [(JobKind, usize); 7] = [
+    (JobKind::ColdRead, 8),
+    (JobKind::ClientHandshake, 2),
+    (JobKind::PeerHandshake, 2),
+    (JobKind::Password, 2),
+    (JobKind::JsonConversion, 2),
+    (JobKind::PeerLookup, 2),
+    (JobKind::CertificateLookup, 2),
+];
+
+/// Size of the replica thread's pool. Four threads are left for disk writes and other work without a limit.
+pub const REPLICA_POOL_SIZE: usize = {
+    let (mut size, mut kind) = (4, 0);
+    while kind < LIMITS.len() {
+        assert!(LIMITS[kind].0 as usize == kind, "the limits must be in the order of the discriminants");
+        size += LIMITS[kind].1;
+        kind += 1;
+    }
+    size
+};
+
+/// Size of each frontend thread's pool. Two threads are left for certificate reloads.
+pub const FRONTEND_POOL_SIZE: usize =
+    LIMITS[JobKind::ClientHandshake as usize].1 + LIMITS[JobKind::JsonConversion as usize].1 + 2;
+
+thread_local! {
+    /// The free slots of this thread's pool. Computation that unauthenticated clients can trigger is also
+    /// limited to half of the CPUs.
+    static SLOTS: [Arc<Semaphore>; LIMITS.len()] = LIMITS.map(|(kind, limit)| {
+        let is_computation = matches!(kind, JobKind::ClientHandshake | JobKind::PeerHandshake | JobKind::Password);
+        Arc::new(Semaphore::new(if is_computation { limit.min(half_of_cpus()) } else { limit }))
+    });
+}
+
+/// The blocking thread pool of the current thread's executor.
+pub struct BlockingPool;
+
+impl BlockingPool {
+    /// Waits for a free slot of `kind` and runs `job` in it; see [`BlockingSlot::run`].
+    pub async fn run<T: Send + 'static>(
+        runtime: Runtime,
+        kind: JobKind,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        BlockingPool::reserve(kind).await.run(runtime, job).await
     }
 
-    /// Waits for a free slot and runs `work` on a blocking thread, away from the replica thread's CPU.
+    /// Waits for a free slot of `kind`, for a caller that decides only then whether to run its job.
+    pub async fn reserve(kind: JobKind) -> BlockingSlot {
+        let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
+        BlockingSlot { kind, permit: slots.acquire_owned().await.expect("the semaphore is never closed") }
+    }
+}
+
+/// The right to run one job on the pool.
+pub struct BlockingSlot {
+    kind: JobKind,
+    permit: OwnedSemaphorePermit,
+}
+
+impl BlockingSlot {
+    /// Runs `job` on a blocking thread. Except for a disk read, it stays away from the replica thread's CPU.
     ///
     /// Dropping the future does not cancel a job that has started. The job keeps its slot until it finishes.
     pub async fn run<T: Send + 'static>(
-        &self,
+        self,
         runtime: Runtime,
-        work: impl FnOnce() -> T + Send + 'static,
+        job: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let permit = Arc::clone(&self.0).acquire_owned().await.expect("the semaphore is never closed");
-        let work = move || {
-            let done = run_off_replica_cpu(work);
+        let BlockingSlot { kind, permit } = self;
+        let job = move || {
+            let done = if kind == JobKind::ColdRead { job() } else { run_off_replica_cpu(job) };
             drop(permit);
             done
         };
-        runtime.spawn_blocking(work).await
+        runtime.spawn_blocking(job).await
     }
 }
 
@@ -48,7 +122,9 @@ mod tests {
         const LONG: Duration = Duration::from_millis(50);
         for runtime in [Runtime::Epoll, Runtime::Uring] {
             let ran = runtime.run_frontend(async move {
-                let (limit, running) = (BlockingLimit::new(1), Arc::new(AtomicUsize::new(0)));
+                // Leave one of the two slots free.
+                let _taken = BlockingPool::reserve(JobKind::PeerLookup).await;
+                let running = Arc::new(AtomicUsize::new(0));
                 let peak = Arc::new(AtomicUsize::new(0));
                 for _ in 0..20 {
                     let (running, peak) = (Arc::clone(&running), Arc::clone(&peak));
@@ -57,9 +133,9 @@ mod tests {
                         std::thread::sleep(LONG);
                         running.fetch_sub(1, Ordering::SeqCst);
                     };
-                    runtime.timeout(LONG / 10, limit.run(runtime, work)).await;
+                    runtime.timeout(LONG / 10, BlockingPool::run(runtime, JobKind::PeerLookup, work)).await;
                 }
-                limit.run(runtime, || ()).await;
+                BlockingPool::run(runtime, JobKind::PeerLookup, || ()).await;
                 assert_eq!((running.load(Ordering::SeqCst), peak.load(Ordering::SeqCst)), (0, 1));
             });
             // Some hosts block io_uring.

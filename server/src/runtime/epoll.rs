@@ -11,7 +11,7 @@ use net::listen::StdListener;
 use tokio::runtime::{Builder, LocalOptions};
 
 use super::affinity::{pin_replica_thread, reset_affinity};
-use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
+use super::blocking::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 use super::stream::{Listener, Stream};
 
 /// Number of task polls after which tokio checks the sockets even though more tasks are ready.

@@ -10,7 +10,6 @@
 
 mod affinity;
 mod blocking;
-mod blocking_threads;
 mod epoll;
 mod notify;
 mod stream;
@@ -26,12 +25,8 @@ use std::time::Duration;
 use futures_lite::future;
 use tuning::profile::Profile;
 
-pub(crate) use affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
-pub(crate) use blocking::BlockingLimit;
-pub(crate) use blocking_threads::{
-    COLD_READS_MAX, CONVERSIONS_MAX, FRONTEND_POOL_SIZE, HANDSHAKES_MAX, LOOKUPS_MAX, PASSWORDS_MAX,
-    REPLICA_POOL_SIZE,
-};
+pub(crate) use affinity::{reset_affinity, run_off_replica_cpu};
+pub(crate) use blocking::{BlockingPool, FRONTEND_POOL_SIZE, JobKind, REPLICA_POOL_SIZE};
 pub(crate) use notify::LocalNotify;
 pub use stream::{Listener, Stream};
 pub use system::random;

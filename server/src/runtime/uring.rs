@@ -13,7 +13,7 @@ use tuning::probe::limits::{check_memlock, memlock_bytes};
 use tuning::profile::{IO_MEMORY_BYTES_MIN, Profile};
 
 use super::affinity;
-use super::blocking_threads::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
+use super::blocking::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 
 /// Time after which glommio interrupts a round of ready tasks to poll for I/O.
 ///

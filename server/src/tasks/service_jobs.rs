@@ -10,24 +10,20 @@ use engine::replica::Replica;
 use net::concurrency;
 use net::grpc::{LocalCall, Status};
 use net::service::{ConcurrencyCall, Dispatcher, LocalCaller, PasswordJob};
-use tokio::sync::Semaphore;
 
 use crate::context::{LoopState, ThreadContext};
-use crate::runtime::{PASSWORDS_MAX, half_of_cpus, random, run_off_replica_cpu};
+use crate::runtime::{BlockingPool, JobKind, random};
 
 /// Spawns a task for each job that the replica thread's dispatcher emits.
 pub(crate) struct ServiceJobs {
     context: Rc<ThreadContext<Replica>>,
-    /// Limits the blocking threads that password jobs may occupy.
-    password_slots: Semaphore,
     /// The bcrypt cost for new password hashes.
     bcrypt_cost: u32,
 }
 
 impl ServiceJobs {
     pub fn new(context: Rc<ThreadContext<Replica>>, bcrypt_cost: u32) -> ServiceJobs {
-        let password_slots = Semaphore::new(half_of_cpus().min(PASSWORDS_MAX));
-        ServiceJobs { context, password_slots, bcrypt_cost }
+        ServiceJobs { context, bcrypt_cost }
     }
 
     /// Starts all jobs that `dispatcher` has pending. The event loop calls this in every iteration.
@@ -42,14 +38,13 @@ impl ServiceJobs {
 
     async fn run_password_job(self: Rc<Self>, job: PasswordJob) {
         let context = &*self.context;
-        let _permit = self.password_slots.acquire().await.expect("the semaphore is never closed");
+        let slot = BlockingPool::reserve(JobKind::Password).await;
         // The call may have been cancelled while the job was waiting for a slot.
         if !context.state.borrow_mut().dispatcher.is_password_job_needed(&job) {
             return;
         }
         let (cost, random_bytes) = (self.bcrypt_cost, random());
-        let done =
-            context.runtime.spawn_blocking(move || run_off_replica_cpu(|| job.run(cost, random_bytes))).await;
+        let done = slot.run(context.runtime, move || job.run(cost, random_bytes)).await;
         let outcome = {
             let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
             dispatcher.on_password(Instant::now(), done, store)

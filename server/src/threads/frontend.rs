@@ -152,6 +152,7 @@ impl FrontendThread {
             self.handler.balancer.report(now, connections.limit.count());
             if now >= metrics_flushed_at + METRICS_FLUSH_INTERVAL {
                 metrics_flushed_at = now;
+                context.metrics.flush_scheduler(context.state.borrow_mut().store.scheduler());
                 context.metrics.flush(&context.state.borrow().dispatcher);
                 // Watch progress notifications are sent by iterations, so one must run even on an idle
                 // thread.

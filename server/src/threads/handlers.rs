@@ -39,6 +39,7 @@ impl ReplicaQueries for ReplicaHandler {
     async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus> {
         let (status, context) = (self.monitor.status(), &self.connections.context);
         if update_metrics {
+            context.metrics.flush_scheduler(context.state.borrow_mut().store.scheduler());
             context.metrics.report_replica(&status, &context.state.borrow().dispatcher);
         }
         Some(status)

@@ -11,7 +11,7 @@ use net::tls::names::CertNames;
 use super::handshake::{self, HandshakeFailure};
 use super::san_check;
 use super::state::{ConnectionKind, TlsState};
-use crate::runtime::Stream;
+use crate::runtime::{BlockingPool, JobKind, Stream};
 use crate::telemetry::logging::Value;
 
 /// The time limit for the DNS lookups that match a peer's address to its certificate. It is about as long as
@@ -77,7 +77,9 @@ async fn check_address(
         None if tls.san_cache.contains(&names.dns, peer) => Ok(()),
         None => {
             let (san_cache, dns) = (Arc::clone(&tls.san_cache), names.dns.clone());
-            let lookup = tls.lookups.run(tls.runtime, move || san_cache.look_up(&dns, peer));
+            let lookup = BlockingPool::run(tls.runtime, JobKind::CertificateLookup, move || {
+                san_cache.look_up(&dns, peer)
+            });
             tls.runtime.timeout(LOOKUP_TIMEOUT, lookup).await.ok_or_else(timed_out)?
         }
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::reload::{TlsConfigs, TlsFiles};
 use super::san_check::SanCache;
-use crate::runtime::{BlockingLimit, HANDSHAKES_MAX, LOOKUPS_MAX, Runtime, half_of_cpus};
+use crate::runtime::{BlockingPool, JobKind, Runtime};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::rate_limit::LogRateLimiter;
 
@@ -35,10 +35,6 @@ pub(super) struct TlsState {
     /// The time limit for one handshake, incoming or outgoing.
     pub handshake_timeout: Duration,
     pub san_cache: Arc<SanCache>,
-    /// Limits the number of concurrent DNS lookups.
-    pub lookups: BlockingLimit,
-    /// Limits the number of handshake steps that run concurrently.
-    handshakes: BlockingLimit,
     pub rejections: RefCell<LogRateLimiter<Option<std::net::IpAddr>>>,
 }
 
@@ -59,8 +55,6 @@ impl TlsState {
             checks_addresses,
             handshake_timeout,
             san_cache: Arc::default(),
-            lookups: BlockingLimit::new(LOOKUPS_MAX),
-            handshakes: BlockingLimit::new(half_of_cpus().min(HANDSHAKES_MAX / 2)),
             rejections: RefCell::default(),
         }
     }
@@ -92,6 +86,10 @@ impl TlsState {
 
     /// Runs a CPU-intensive handshake step on a background thread, after waiting for a free slot.
     pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        self.handshakes.run(self.runtime, work).await
+        let kind = match self.kind {
+            ConnectionKind::Client => JobKind::ClientHandshake,
+            ConnectionKind::Peer => JobKind::PeerHandshake,
+        };
+        BlockingPool::run(self.runtime, kind, work).await
     }
 }

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::runtime::{BlockingLimit, LOOKUPS_MAX, Runtime};
+use crate::runtime::{BlockingPool, JobKind, Runtime};
 
 /// Maximum wait for a lookup. It leaves the rest of the connection timeout for connecting.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +21,6 @@ const NAMES_MAX: usize = 64;
 
 /// A resolver that remembers the last successful result for each name.
 pub(super) struct DnsCache {
-    limit: BlockingLimit,
     lookup_timeout: Duration,
     /// The most recent addresses of each name. Lookups update it from blocking threads.
     addresses_by_name: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
@@ -29,11 +28,7 @@ pub(super) struct DnsCache {
 
 impl DnsCache {
     pub fn new() -> DnsCache {
-        DnsCache {
-            limit: BlockingLimit::new(LOOKUPS_MAX),
-            lookup_timeout: LOOKUP_TIMEOUT,
-            addresses_by_name: Arc::default(),
-        }
+        DnsCache { lookup_timeout: LOOKUP_TIMEOUT, addresses_by_name: Arc::default() }
     }
 
     /// Resolves `name`, which has the form `host:port`. If there are several addresses, successive values of
@@ -56,7 +51,7 @@ impl DnsCache {
         lookup: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
     ) -> io::Result<Vec<SocketAddr>> {
         let (addresses_by_name, key) = (Arc::clone(&self.addresses_by_name), name.to_owned());
-        let pending = self.limit.run(runtime, move || {
+        let pending = BlockingPool::run(runtime, JobKind::PeerLookup, move || {
             let mut addresses = lookup(&key)?;
             if addresses.is_empty() {
                 return Err(io::Error::other("the peer's host name has no addresses"));
@@ -89,10 +84,8 @@ mod tests {
     /// A timeout that never expires in a test that works.
     const NO_TIMEOUT: Duration = Duration::from_secs(600);
 
-    /// Returns a cache that runs one lookup at a time, so that each waits until the previous one has
-    /// finished.
-    fn sequential_cache() -> DnsCache {
-        DnsCache { limit: BlockingLimit::new(1), lookup_timeout: NO_TIMEOUT, ..DnsCache::new() }
+    fn cache_without_timeout() -> DnsCache {
+        DnsCache { lookup_timeout: NO_TIMEOUT, ..DnsCache::new() }
     }
 
     /// Resolves `name` with a lookup that returns `addresses` only after the cache has stopped waiting for
@@ -122,7 +115,9 @@ mod tests {
     #[test]
     fn last_result_is_used_when_dns_is_slow_or_down() {
         let tested = Runtime::Epoll.run_frontend(async {
-            let mut cache = sequential_cache();
+            // With one of the two slots taken, each lookup waits until the previous one has finished.
+            let _taken = BlockingPool::reserve(JobKind::PeerLookup).await;
+            let mut cache = cache_without_timeout();
             let [four, six] = ["10.0.0.1:2380", "[::1]:2380"].map(|address| address.parse().unwrap());
             assert_eq!(resolve_while_down(&cache, "a:2380").await, Err("no such host".to_owned()));
             let timed_out = resolve_too_slowly(&mut cache, "a:2380", vec![six, four]).await;
@@ -139,7 +134,7 @@ mod tests {
     fn attempts_rotate_through_all_addresses() {
         let runtime = Runtime::Epoll;
         let tested = runtime.run_frontend(async move {
-            let cache = sequential_cache();
+            let cache = cache_without_timeout();
             let expected: Vec<SocketAddr> = "localhost:2380".to_socket_addrs().unwrap().collect();
             for attempt in 0..2 * expected.len() {
                 let address = cache.resolve(runtime, "localhost:2380", attempt).await.unwrap();

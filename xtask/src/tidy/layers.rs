@@ -25,9 +25,10 @@ const LAYERS: [Layer; 9] = [
 
 /// The modules that perform I/O on behalf of the state machines. [`BOUNDARIES`] does not apply to them, so keep
 /// this list short.
-const IO_MODULES: [&str; 10] = [
+const IO_MODULES: [&str; 11] = [
     "engine/src/disk/dma.rs",
     "engine/src/disk/file.rs",
+    "engine/src/disk/limiter.rs",
     "engine/src/disk/nowait.rs",
     "engine/src/disk/thread.rs",
     "engine/src/disk/zeroes.rs",

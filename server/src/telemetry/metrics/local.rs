@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::request::AlarmKind;
+use engine::sched::{Class, Scheduler};
 use net::api::route::{Method, ROUTES};
 use net::grpc::Code;
 use net::service::Dispatcher;
@@ -33,6 +34,8 @@ pub(crate) struct ThreadMetrics {
     defragment: LocalHistogram,
     snapshot: LocalHistogram,
     grpc: GrpcMetrics,
+    /// Whether each scheduler class had a backlog when it was last reported.
+    had_backlog: [Cell<bool>; Class::ALL.len()],
     dispatcher: DispatcherContributions,
     /// Every alarm that has been reported, so that it can be reset to 0 when it is disarmed.
     alarms: SeriesCache<Gauge, 2>,
@@ -70,6 +73,7 @@ impl ThreadMetrics {
             defragment: shared.defragmentation.local(),
             snapshot: shared.backend_snapshot.local(),
             grpc: GrpcMetrics::new(Arc::clone(&shared), is_extensive),
+            had_backlog: Default::default(),
             dispatcher: DispatcherContributions::default(),
             alarms: SeriesCache::default(),
             shared,
@@ -127,6 +131,16 @@ impl ThreadMetrics {
         local.sent_bytes.update_counter(&shared.client_sent_bytes, sent);
         for (route, counts) in stats.counts().iter().enumerate() {
             self.grpc.update_counts(route, counts);
+        }
+    }
+
+    /// Adds the work and the backlog of this thread's `scheduler` to the shared registry.
+    pub fn flush_scheduler(&self, scheduler: &mut Scheduler) {
+        for (class, had_backlog) in Class::ALL.into_iter().zip(&self.had_backlog) {
+            let (labels, has_backlog) = ([class.name()], scheduler.has_backlog(class));
+            self.shared.scheduler_work.with_label_values(&labels).inc_by(scheduler.take_work(class));
+            let change = i8::from(has_backlog) - i8::from(had_backlog.replace(has_backlog));
+            self.shared.scheduler_backlog.with_label_values(&labels).add(change.into());
         }
     }
 

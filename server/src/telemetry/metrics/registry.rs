@@ -1,11 +1,12 @@
 //! The definitions of all metrics, and the registry that renders them for a scrape.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use prometheus::core::Collector;
 use prometheus::{
-    CounterVec, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry,
-    TextEncoder,
+    Counter, CounterVec, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts,
+    Registry, TextEncoder,
 };
 
 use super::process::ProcessStats;
@@ -111,6 +112,7 @@ macro_rules! impl_metric {
 }
 
 impl_metric! {
+    Counter, "counter", |d| Counter::with_opts(d.opts());
     IntCounter, "counter", |d| IntCounter::with_opts(d.opts());
     IntCounterVec, "counter", |d| IntCounterVec::new(d.opts(), d.labels);
     OptionalCounter, "counter", |d| CounterVec::new(d.opts(), &[]), OptionalCounter;
@@ -270,6 +272,17 @@ metrics! {
         db_in_use_size: OptionalGauge, "etcd_mvcc_db_total_size_in_use_in_bytes",
             "Size of the database in bytes, excluding compacted data.";
     }
+    "Scheduling" {
+        scheduler_work: IntCounterVec(labels: &["class"]), "kontiki_scheduler_work_units_total",
+            "Work that the event loops have done in each class: foreground, bulk, recovery or maintenance. \
+             A unit is roughly 100 ns. Parsing requests and serving point reads are not counted.";
+        scheduler_backlog: GaugeVec(labels: &["class"]), "kontiki_scheduler_backlog",
+            "Number of event loops in which work of this class is waiting for its share of the time.";
+        io_limiter_bytes: IntCounter, "kontiki_io_limiter_bytes_total",
+            "Number of bytes that checkpoints, new files and deletions have written or freed.";
+        io_limiter_wait: Counter, "kontiki_io_limiter_wait_seconds_total",
+            "Time for which checkpoints, new files and deletions have paused for WAL writes, in seconds.";
+    }
     "Repair" {
         repairs: IntCounterVec(labels: &["kind"]), "kontiki_repairs_total",
             "Number of repairs from other members that have completed, by the kind of data that was lost.";
@@ -412,6 +425,12 @@ impl Metrics {
         set_total(&self.leases_revoked, status.leases_revoked);
         set_total(&self.leases_renewed, status.leases_renewed);
         set_total(&self.leases_expired, status.leases_expired);
+    }
+
+    /// Sets the totals of the I/O limiter. Only the replica thread may call this.
+    pub fn set_io_limiter_totals(&self, (bytes, waited): (u64, Duration)) {
+        set_total(&self.io_limiter_bytes, bytes);
+        self.io_limiter_wait.inc_by((waited.as_secs_f64() - self.io_limiter_wait.get()).max(0.0));
     }
 
     /// Sets the metrics that describe the process. Values that could not be read are omitted.
