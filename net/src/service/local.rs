@@ -109,11 +109,7 @@ impl Dispatcher {
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
-    pub fn handle_local_input(
-        &mut self,
-        now: Instant,
-        store: &mut impl ReadStore,
-    ) -> Result<(), Fatal> {
+    pub fn handle_local_input(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         for _ in 0..self.local.ready.count().min(CALLS_PER_ITERATION_MAX) {
             let Some(key) = self.local.ready.pop() else { break };
             let conn = ConnId(Key::from_u64(key));

@@ -234,15 +234,16 @@ fn nospace_alarm_rejects_grants_but_allows_revocations() {
 
 #[test]
 fn leases_are_listed_in_slices_and_in_order_of_expiry() {
-    let mut node = Node::new();
+    let one_unit = engine::sched::Share { min: 1, max: 1, units_per_ms: 0, is_limited: false };
+    let mut node = Node::with(|config| config.scheduling.shares[Class::Bulk as usize] = [one_unit; 3]);
     let client = node.connect(WINDOW);
     for id in -10..10 {
         node.grant_lease(client, 2 * id + 1, 100 - id).unwrap();
     }
     let stream = node.send(client, LEASES, &pb::LeaseLeasesRequest {});
     let mut slices = 0;
-    while node.dispatcher.has_bulk_reads() {
-        node.dispatcher.run_scans(node.now, Budget(1), &mut node.replica).unwrap();
+    while !node.dispatcher.scans.is_empty() {
+        node.run_once();
         slices += 1;
     }
     assert_eq!(slices, 2 * 21, "each lease is collected in one slice and encoded in another");

@@ -455,9 +455,11 @@ impl Node {
     /// Runs one iteration in the same order as the server's event loop. Returns `false` if there was no
     /// progress.
     pub fn run_once(&mut self) -> bool {
+        let mut progressed = self.dispatcher.has_pending_work();
+        self.handle_local_input();
         let Node { replica, dispatcher, frontend, .. } = self;
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
-        let mut progressed = dispatcher.has_pending_work();
+        progressed |= dispatcher.has_pending_work();
         dispatcher.advance_replica(self.now, replica).unwrap();
         progressed |= replica.has_more_work();
         dispatcher.serve_replica(self.now, replica).unwrap();
