@@ -110,8 +110,8 @@ impl Listener {
         poll(&mut sockets, Some(&Timespec::default())).is_ok() && sockets[0].revents().contains(PollFlags::IN)
     }
 
-    /// Makes a TCP socket and all its duplicates refuse new connections, and resets queued ones. Pending and later calls of `accept`
-    /// fail with `InvalidInput`. Connections that have been accepted stay open.
+    /// Makes a TCP socket and all its duplicates refuse new connections, and resets queued ones. Pending and
+    /// later calls of `accept` fail with `InvalidInput`. Connections that have been accepted stay open.
     ///
     /// Closing the socket is not a substitute, because it keeps listening for as long as another thread or an
     /// io_uring operation refers to it.

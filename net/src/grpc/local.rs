@@ -39,8 +39,8 @@ const MESSAGES_PER_TURN: usize = 256;
 /// Estimated memory of a queued message in addition to its contents, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
 
-const MEMORY_FULL_TEXT: &str = "etcdserver: the request was dropped because the server holds too much \
-     memory for its clients; retry later, or request less data at a time";
+const MEMORY_FULL_TEXT: &str = "etcdserver: the call was ended because the server holds too much \
+     memory for its clients; retry later, or request less data at a time; a write may still take effect";
 
 /// The local calls of one thread that have input for the service layer, in order of arrival.
 #[derive(Default)]

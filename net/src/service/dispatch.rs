@@ -250,6 +250,7 @@ impl Dispatcher {
                 health::check(message, true).map_or_else(HandlerResult::Error, HandlerResult::Message)
             }
             Method::HealthList => HandlerResult::Message(health::list(true)),
+            Method::HealthWatch if self.is_stopping => ApiError::Stopped.into(),
             Method::HealthWatch => match health::HealthWatch::new(message) {
                 Ok(watch) => HandlerResult::HealthWatch(watch.message(true)),
                 Err(error) => error.into(),

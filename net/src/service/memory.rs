@@ -32,7 +32,8 @@ const STEP_BYTES_MAX: usize = 256 << 10;
 
 /// The message of a call that is ended to free memory.
 const LIMIT_MESSAGE: &str = "etcdserver: clients hold too much memory, and this connection holds the most; \
-    reduce its watchers and concurrent requests, or raise --kontiki-client-memory-bytes";
+    reduce its watchers and concurrent requests, or raise --kontiki-client-memory-bytes; a write may still \
+    take effect";
 
 /// The limit on the memory held for clients, and the amount in use. All threads of a server share one.
 #[derive(Debug)]

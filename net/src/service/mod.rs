@@ -230,6 +230,8 @@ pub struct Dispatcher {
     watches: WatchCalls,
     /// Whether the store is being replaced; see `suspend`.
     is_suspended: bool,
+    /// Whether [`Dispatcher::shutdown`] has been called.
+    is_stopping: bool,
     /// Connections that may have output to send.
     dirty: Vec<ConnId>,
     local: LocalCalls,
@@ -263,6 +265,7 @@ impl Dispatcher {
             scans: VecDeque::new(),
             send_queues: turns::SendQueues::default(),
             is_suspended: false,
+            is_stopping: false,
             pins: Pins::default(),
             stall_checked_at: None,
             urgent_compaction: None,
@@ -376,6 +379,9 @@ impl Dispatcher {
                     );
                     let admitted = match connection.is_internal {
                         _ if store.status().is_quarantined => Err(ApiError::Repairing),
+                        _ if self.is_stopping && route::method_of(method) == route::Method::Watch => {
+                            Err(ApiError::Stopped)
+                        }
                         true => Ok(()),
                         false => self.admit(method, metadata, &[], store),
                     };
@@ -684,7 +690,9 @@ impl Dispatcher {
     }
 
     /// Starts a graceful shutdown of all client connections, and ends all `Watch` and `Health/Watch` streams.
+    /// New streams of these methods are refused.
     pub fn shutdown(&mut self, now: Instant) {
+        self.is_stopping = true;
         self.stop_streams();
         for key in self.conns.keys().collect::<Vec<_>>() {
             if let Some(connection) = self.conns.get_mut(key) {

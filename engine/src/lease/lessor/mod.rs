@@ -410,8 +410,8 @@ impl Lessor {
         self.expiry_of(self.leases.get(&id)?)
     }
 
-    /// Returns the IDs of all leases, ordered by expiry time and then by ID. This is for tests, and takes one
-    /// step however many leases there are.
+    /// Returns the IDs of all leases, ordered by expiry time and then by ID. This is only for tests, because
+    /// it sorts all leases at once instead of in slices.
     pub fn ids_by_expiry(&self) -> Vec<LeaseId> {
         let mut all: Vec<(Option<Instant>, LeaseId)> =
             self.leases.iter().map(|(id, timer)| (self.expiry_of(timer), *id)).collect();

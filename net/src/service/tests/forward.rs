@@ -1,14 +1,19 @@
 //! Tests of the bounds on forwarded calls: full queues, slow readers, and the isolation of clients.
 
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use prost::Message;
 
 use super::node::{CLIENT_MEMORY, Node, ON_FRONTEND};
 use super::{PUT, RANGE, TXN, WINDOW, fill, get, put};
+use crate::grpc::Metadata;
 use crate::pb::etcdserverpb::{self as pb, request_op};
-use crate::service::{ClientMemory, RequestBatch};
+use crate::service::{ClientMemory, LocalCaller, RequestBatch};
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const RESOURCE_EXHAUSTED: Option<u32> = Some(8);
+const UNAVAILABLE: Option<u32> = Some(14);
 const RENEW: pb::LeaseKeepAliveRequest = pb::LeaseKeepAliveRequest { id: 7 };
 
 /// Returns a node whose clients are on a frontend thread and may hold `limit_bytes` in total.
@@ -17,6 +22,10 @@ fn frontend_node(limit_bytes: usize) -> (Node, Arc<ClientMemory>) {
     CLIENT_MEMORY.set(Some(Arc::clone(&memory)));
     ON_FRONTEND.set(true);
     (Node::new(), memory)
+}
+
+fn count(key: &str) -> pb::RangeRequest {
+    pb::RangeRequest { count_only: true, ..get(key) }
 }
 
 #[test]
@@ -156,4 +165,54 @@ fn invalid_transaction_is_rejected_although_valid_ones_are_not_checked_twice() {
     node.call::<pb::TxnResponse>(client, TXN, &txn(["a", "b"])).unwrap();
     let (_, message) = node.call::<pb::TxnResponse>(client, TXN, &txn(["a", "a"])).unwrap_err();
     assert_eq!(message, "etcdserver: duplicate key given in txn request");
+}
+
+/// Such a stream never ends by itself, so it would make the shutdown wait until its timeout.
+#[test]
+fn watch_that_starts_during_a_shutdown_is_refused() {
+    for on_frontend in [false, true] {
+        ON_FRONTEND.set(on_frontend);
+        let mut node = Node::new();
+        let now = node.now;
+        node.dispatchers().for_each(|dispatcher| dispatcher.shutdown(now));
+        let client = node.connect(WINDOW);
+        let watch = node.open_stream(client, "/etcdserverpb.Watch/Watch", &[]);
+        let health = node.send(client, "/grpc.health.v1.Health/Watch", &());
+        node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
+        assert_eq!([watch, health].map(|stream| node.stream(client, stream).status), [UNAVAILABLE; 2]);
+        assert_eq!(node.open_calls(), 0);
+    }
+}
+
+/// A forwarded write stays charged to its client after it has been proposed, and cannot be withdrawn then.
+#[test]
+fn write_that_the_memory_limit_ends_is_not_reported_as_dropped() {
+    let (mut node, _) = frontend_node(128 << 10);
+    let client = node.connect(WINDOW);
+    let request = put("local", &"v".repeat(200 << 10));
+    let caller = LocalCaller::Client(Metadata::default());
+    let mut local = node.dispatcher.call_local(node.now, PUT, caller).unwrap();
+    local.send(request.encode_to_vec());
+    node.run_until_idle();
+    let Poll::Ready(Err(status)) = local.poll_unary(&mut Context::from_waker(Waker::noop())) else {
+        panic!("the call was not evicted")
+    };
+    assert_eq!(node.call::<pb::RangeResponse>(client, RANGE, &count("local")).unwrap().count, 1);
+    assert!(status.message.contains("may still take effect"), "{}", status.message);
+
+    node.block_wal(true);
+    let writes = (0..20).map(|n| {
+        let stream = node.send(client, PUT, &put(&n.to_string(), &"v".repeat(10_000)));
+        node.run_until_idle();
+        (n, stream)
+    });
+    let writes: Vec<_> = writes.collect();
+    node.block_wal(false);
+    node.run_until_idle();
+    let mut failed = writes.into_iter().filter_map(|(n, stream)| {
+        node.take_response::<pb::PutResponse>(client, stream).err().map(|(_, message)| (n, message))
+    });
+    let (n, message) = failed.next().expect("the limit has ended a write");
+    assert_eq!(node.call::<pb::RangeResponse>(client, RANGE, &count(&n.to_string())).unwrap().count, 1);
+    assert!(message.contains("may still take effect"), "{message}");
 }
