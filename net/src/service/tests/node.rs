@@ -444,6 +444,7 @@ impl Node {
     }
 
     /// Serves the requests of local calls, and closes the local calls that have been dropped.
+    #[allow(dead_code, reason = "only the tests of client memory, which include this file, call it")]
     pub fn handle_local_input(&mut self) {
         let now = self.now;
         with_dispatcher!(self, |dispatcher, store| dispatcher.handle_local_input(now, store)).unwrap();
@@ -456,7 +457,6 @@ impl Node {
     /// progress.
     pub fn run_once(&mut self) -> bool {
         let mut progressed = self.dispatcher.has_pending_work();
-        self.handle_local_input();
         let Node { replica, dispatcher, frontend, .. } = self;
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
         progressed |= dispatcher.has_pending_work();
