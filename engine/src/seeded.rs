@@ -1,4 +1,5 @@
-//! Deliberate bugs that can be switched on in the engine to prove that the simulator detects them.
+//! Deliberate bugs that can be switched on in the engine and in the service layer, to prove that the simulator
+//! detects them.
 //!
 //! They are compiled in only with the `seeded-bugs` feature. Each variant describes the faulty behaviour. See
 //! `raft::seeded` for the mechanism.
@@ -111,4 +112,10 @@ raft::seeded_bugs! {
     IgnoreIterationBudget,
     /// The scheduler grants nothing to bulk work while writes are active.
     StarveBulk,
+    /// The service layer frees nothing when clients hold more memory than the limit.
+    IgnoreMemoryLimit,
+    /// The memory of a closed connection still counts towards the limit.
+    LeakClosedConnection,
+    /// When clients hold too much memory, the service layer ends the calls of any connection, not the largest.
+    ShrinkAnyConnection,
 }

@@ -63,7 +63,8 @@ const CI_DAMAGE_CELLS: &str = "single/missing,follower/wal-active,leader/flipped
 /// One seeded bug of each kind. Finding them shows that the simulator's checkers work.
 const SEEDED_BUGS: &str = "AckBeforeSync,ForgetCompaction,SplitRevoke,SplitRevision,FreeVisibleVersion,\
                            ReadAtFollower,CountMinority,IgnoreLostSegment,RecoverWithoutReports,\
-                           IgnoreLostEntries,RepairDropsEntries";
+                           IgnoreLostEntries,RepairDropsEntries,IgnoreMemoryLimit,LeakClosedConnection,\
+                           ShrinkAnyConnection,IgnoreIterationBudget,StarveBulk";
 
 /// Runs the CI checks and stops at the first failure. With `full`, includes the checks that need Go.
 pub fn run(full: bool) -> bool {

@@ -19,7 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use engine::replica::Replica;
+use engine::seeded::{self, Bug};
 
+use super::transport::Transport;
 use super::{ConnId, Connection, Dispatcher, PendingCall};
 use crate::grpc::{Code, Status};
 use crate::slot_key::Key;
@@ -61,6 +63,23 @@ impl ClientMemory {
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Relaxed)
     }
+}
+
+/// Everything that one dispatcher holds for its clients. All of it is released after they have disconnected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Bytes that count towards the limit in [`ClientMemory`].
+    pub accounted_bytes: usize,
+    /// Number of open calls that frontend threads have forwarded to this dispatcher.
+    pub forwarded_calls: usize,
+    /// Number of calls in the call table.
+    pub open_calls: usize,
+    /// Number of calls that wait for the replica or for a password job. They may outlast their connection.
+    pub waiting_calls: usize,
+    /// Number of watchers.
+    pub watchers: usize,
+    /// Whether a scan or a response keeps a revision from being reclaimed.
+    pub has_pins: bool,
 }
 
 /// The memory held for the clients of one thread, and the connections that were evicted to free some.
@@ -175,11 +194,35 @@ impl Dispatcher {
         }
     }
 
+    /// Returns what this dispatcher holds for its clients.
+    pub fn usage(&self) -> Usage {
+        let forwarded_calls = |connection: &Connection| match &connection.server {
+            Transport::Frontend(server) => server.call_count(),
+            Transport::Http2(_) | Transport::Local(_) => 0,
+        };
+        Usage {
+            accounted_bytes: self.memory.bytes,
+            forwarded_calls: self.conns.values().map(|connection| forwarded_calls(connection)).sum(),
+            open_calls: self.calls.len(),
+            waiting_calls: self.pending.len(),
+            watchers: self.watches.watchers.counts().watchers,
+            has_pins: self.pins.oldest().is_some(),
+        }
+    }
+
+    /// Returns the bytes that a connection holds now, or 0 for an unknown connection.
+    pub fn held_bytes(&self, conn: ConnId) -> usize {
+        self.conns.get(conn.0).map_or(0, |connection| connection.server.memory_bytes())
+    }
+
     /// Frees memory until the total is within the limit, or another thread has a larger connection. Neither a
     /// connection nor the forwarder may be in use.
     pub(super) fn enforce_memory_limit(&mut self) {
-        while self.memory.must_free() {
-            let largest = self.conns.iter().max_by_key(|(_, connection)| connection.accounted_bytes);
+        while self.memory.must_free() && !seeded::is(Bug::IgnoreMemoryLimit) {
+            let largest = self.conns.iter().max_by_key(|(_, connection)| {
+                let bytes = connection.accounted_bytes;
+                if seeded::is(Bug::ShrinkAnyConnection) { bytes.min(1) } else { bytes }
+            });
             let Some((key, _)) = largest else { return };
             self.shrink_connection(ConnId(key));
         }

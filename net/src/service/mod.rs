@@ -28,6 +28,8 @@
 //!   loaded.
 //! - *Reclaim* is the background task that frees the space of compacted revisions. A *pin* keeps it from
 //!   freeing a revision that a read still needs.
+//! - A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//!   normal builds (see `raft::seeded`).
 //!
 //! # Modules
 //!
@@ -78,6 +80,7 @@ use engine::error::ApiError;
 use engine::replica::view::ReadStore;
 use engine::replica::write_timings::WriteTimings;
 use engine::replica::{Event, Fatal};
+use engine::seeded::{self, Bug};
 use engine::types::Revision;
 use slotmap::SlotMap;
 
@@ -98,8 +101,9 @@ use handlers::watch::WatchCalls;
 pub use local::LocalCaller;
 use local::LocalCalls;
 pub use member_calls::MemberCall;
-pub use memory::ClientMemory;
 use memory::MemoryAccount;
+pub use memory::{ClientMemory, Usage};
+pub use pins::Pin;
 use pins::Pins;
 use stats::{ClientVersionCounts, OperationCounts};
 use table::{CallState, CallTable};
@@ -684,7 +688,9 @@ impl Dispatcher {
     pub fn close(&mut self, conn: ConnId) {
         if let Some(mut closed) = self.conns.remove(conn.0) {
             closed.server.on_closed();
-            self.memory.record(closed.accounted_bytes, 0);
+            if !seeded::is(Bug::LeakClosedConnection) {
+                self.memory.record(closed.accounted_bytes, 0);
+            }
         }
         self.release_calls_of(conn);
     }

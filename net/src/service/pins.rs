@@ -96,6 +96,11 @@ fn before(revision: Revision) -> Revision {
 }
 
 impl Dispatcher {
+    /// Keeps `revision` from being reclaimed until the result is dropped.
+    pub fn pin_revision(&self, revision: Revision) -> Pin {
+        self.pins.pin(revision)
+    }
+
     /// Shortens the grace period of the watchers and responses that hold up the reclaim of the compaction at
     /// `revision`.
     pub(super) fn set_urgent_compaction(&mut self, now: Instant, revision: Revision) {

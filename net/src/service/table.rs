@@ -107,6 +107,11 @@ impl CallTable {
         states.filter_map(|(&key, state)| select(state).then(|| CallKey::from_map_key(key))).collect()
     }
 
+    /// Returns the number of calls that have a state.
+    pub fn len(&self) -> usize {
+        self.states.len()
+    }
+
     /// Returns the number of streamed responses that are being sent.
     pub fn responding(&self) -> usize {
         self.responding

@@ -1,7 +1,7 @@
 //! Checks that the simulator detects bugs, by enabling the seeded bugs one at a time.
 //!
-//! A seeded bug is a deliberate fault in the engine or in Raft that exists only with the `seeded-bugs`
-//! feature. [`find_bug`] enables one and tries seeds until a run fails.
+//! A seeded bug is a deliberate fault in Raft, the engine or the service layer that exists only with the
+//! `seeded-bugs` feature. [`find_bug`] enables one and tries seeds until a run fails.
 
 use engine::seeded::Bug;
 
@@ -16,7 +16,7 @@ pub const SEEDS_MAX: u64 = 2_000;
 /// A seeded bug in either of the crates under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeededBug {
-    /// A bug in the storage engine or the replica.
+    /// A bug in the storage engine, the replica or the service layer.
     Engine(Bug),
     /// A bug in the Raft implementation.
     Raft(raft::seeded::Bug),
@@ -102,6 +102,11 @@ impl Detection {
 /// Maps a phrase of a failure message to the name of the check that produces it. The first match wins.
 const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("panicked", "assertion"),
+    ("client memory exceeds", "client memory is limited"),
+    ("all clients have gone", "client memory is released"),
+    ("an ordinary client was refused", "hostile clients harm only themselves"),
+    ("exceeded its budget", "iterations are bounded"),
+    ("a class is starving", "no class starves"),
     ("voted for both", "one vote per term"),
     ("forgot its vote", "votes are durable"),
     ("has been a candidate", "every term has a candidate"),

@@ -243,9 +243,15 @@ pub enum Request {
 pub const FIRST_MEMBER_ID: u64 = 0x3e;
 
 impl Request {
-    /// Returns whether the request is a serializable read, which may return stale data.
+    /// Returns whether the request is a serializable read, which may return stale data. As in etcd, that
+    /// includes a transaction whose operations are all serializable ranges, even if there are none.
     pub fn is_serializable(&self) -> bool {
-        matches!(self, Request::Op(Op::Range(range)) if range.serializable)
+        let is_serializable_range = |op: &Op| matches!(op, Op::Range(range) if range.serializable);
+        match self {
+            Request::Op(Op::Txn(txn)) => txn.success.iter().chain(&txn.failure).all(is_serializable_range),
+            Request::Op(op) => is_serializable_range(op),
+            _ => false,
+        }
     }
 
     /// Returns the ID of the lease that the request refers to, if any.

@@ -41,6 +41,8 @@ coverage_points! {
     LeaderLostPower,
     /// A member installs a Raft snapshot.
     SnapshotInstalled,
+    /// A leader sends a chunk of a Raft snapshot.
+    SnapshotChunkSent,
     /// A chunk of a Raft snapshot is sent more than once.
     SnapshotChunkResent,
     /// A follower repeats a read index request that received no response.
@@ -93,8 +95,14 @@ coverage_points! {
     ClientRetried,
     /// A frontend thread serves a read.
     FrontendRead,
+    /// A frontend thread forwards a call to the replica thread and passes on its response.
+    FrontendForwarded,
     /// A frontend thread asks the replica thread for a read index or for data that is not in memory.
     FrontendRequest,
+    /// A call stays open while its member installs a Raft snapshot, and is served afterwards.
+    CallWaitedForSnapshot,
+    /// The server ends a call of a hostile client, or closes its connection, to protect itself.
+    HostileCallRefused,
 }
 
 impl CoveragePoint {

@@ -1,11 +1,11 @@
-//! A deterministic simulator that tests Kontiki's replica under crashes, network faults and disk faults.
+//! A deterministic simulator that tests Kontiki under crashes, network faults, disk faults and hostile clients.
 //!
-//! The simulator runs the real replica, including Raft, the WAL and the store, on a simulated clock, disk and
-//! network. Simulated clients send random requests, and checkers compare the replies and the stored data with
+//! The simulator runs the real replica and the real service layer on a simulated clock, disk and network.
+//! Simulated clients send random requests over HTTP/2, and checkers compare the replies and the stored data with
 //! a reference model of etcd. A run uses one thread and takes all its randomness from one seed, so every
 //! failure can be reproduced.
 //!
-//! Sockets, HTTP/2 and protobuf are not simulated; the differential tests and the process tests cover them.
+//! TLS, HTTP/1 and the peer transport are not simulated; the differential tests and the process tests cover them.
 //! Running a whole system on one thread from one seed is FoundationDB's idea, and specifying the faults that
 //! each file may suffer is TigerBeetle's. `docs/internals/testing/simulator.md` describes the design and the
 //! command line.
@@ -35,14 +35,17 @@
 //! The environment executes a run:
 //!
 //! - [`world`] is the event loop. It uses a [`clock`] for each node, a [`network`] and random [`settings`].
-//! - [`workload`] generates the requests defined in [`call`], and [`serve`] executes them on a replica.
-//! - [`watching`] simulates watch clients.
+//! - [`workload`] generates the requests defined in [`call`], and [`wire`] converts them to protobuf.
+//! - A [`connection`] carries them to a [`service_thread`], which holds a real dispatcher.
+//! - [`watch_clients`] and [`hostile`] simulate the other clients.
 //!
 //! Checkers decide whether a run is correct. They report a violation as a message for the developer:
 //!
 //! - [`checker`] compares the replies and a [`dump`] of the store with the [`model`].
 //! - [`watchers`] checks watch events, and [`auth_checker`] checks users and roles.
 //! - [`consensus`] and [`leader_stickiness`] check Raft's invariants.
+//! - [`memory_checker`] checks the limit on the memory held for clients.
+//! - [`scheduler_checker`] checks the work in each event-loop iteration.
 //! - [`hash`] computes the expected `HashKV` result, and [`compaction_hashes`] compares members' hashes.
 //!
 //! [`trace`], [`coverage`], [`outcome`] and [`parallel`] record and summarize runs.
@@ -55,21 +58,26 @@ pub mod checker;
 pub mod clock;
 pub mod cluster;
 pub mod compaction_hashes;
+pub mod connection;
 pub mod consensus;
 pub mod coverage;
 pub mod dump;
 pub mod faults;
 pub mod hash;
+pub mod hostile;
 pub mod leader_stickiness;
+pub mod memory_checker;
 pub mod model;
 pub mod network;
 pub mod outcome;
 pub mod parallel;
+pub mod scheduler_checker;
 pub mod seeds;
-pub mod serve;
+pub mod service_thread;
 pub mod settings;
 pub mod trace;
+pub mod watch_clients;
 pub mod watchers;
-pub mod watching;
+pub mod wire;
 pub mod workload;
 pub mod world;

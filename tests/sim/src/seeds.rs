@@ -77,6 +77,7 @@ pub fn check_deterministic(
 ///
 /// Returns the first violation or replica error.
 pub fn run_in(world: &mut World) -> Result<(), RunError> {
+    world.maybe_add_hostile_clients();
     world.open()?;
     let restarts = 2 + world.rng.below(RESTARTS_MAX - 1);
     for _ in 0..restarts {
@@ -110,6 +111,7 @@ fn end_process(world: &mut World, calls: u64) -> Result<(), RunError> {
         if world.rng.one_in(50) {
             let events = world.rng.below(40);
             world.check_pinned_version(events)?;
+            world.check_read_index()?;
         }
         world.step()?;
     }

@@ -3,7 +3,8 @@
 //! Sizes are far smaller than in production, so that a few hundred calls cross every boundary, such as the
 //! end of a WAL segment or a checkpoint. Each seed uses different values.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use engine::disk::Op;
 use engine::disk::pcg::Pcg;
@@ -11,9 +12,12 @@ use engine::mvcc::history;
 use engine::replica::Config;
 use engine::replica::maintenance::corruption_check::CheckSchedule;
 use engine::sched::{Class, Policy};
-use engine::{pager, wal};
+use engine::{pager, wal, watch};
+use net::service::{self, ClientMemory, WallClock};
+use net::{grpc, h2};
 
 use crate::call::FIRST_MEMBER_ID;
+use crate::workload::OPS_MAX;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -26,8 +30,10 @@ pub struct Settings {
     pub idle_periods: bool,
     /// Whether the disks of cluster members also fail, fill up and suffer bit rot.
     pub disk_faults: bool,
-    /// Whether each member has a frontend thread, which serves all watchers and half of the reads.
-    pub has_frontend: bool,
+    /// The number of frontend threads of each member.
+    pub frontends: usize,
+    /// The limit on the memory that each member holds for its clients, in bytes.
+    client_memory_bytes: usize,
     /// How long a client waits for a reply. With `None` it waits until the member responds or exits.
     pub client_timeout: Option<Duration>,
     /// The mean latency of a disk operation, in microseconds.
@@ -55,6 +61,14 @@ pub struct Settings {
 /// The maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: usize = 48 << 10;
 
+/// The lowest limit on client memory in runs with hostile clients, in bytes. Two bursts of an attack can reach
+/// it, and it is many times the flow-control window of an ordinary client.
+const CLIENT_MEMORY_BYTES_MIN: usize = 512 << 10;
+
+/// The number of copies of the data that are added to [`CLIENT_MEMORY_BYTES_MIN`]. An ordinary client that sorts
+/// by value holds one, and must still hold far less than the largest of three hostile clients.
+const CLIENT_MEMORY_DATA_COPIES: usize = 8;
+
 /// The interval between lease checkpoints, which about half of the runs enable.
 ///
 /// It is short enough that many leases get a checkpoint. It is long enough that a checkpoint that wrongly
@@ -71,7 +85,8 @@ impl Settings {
             think_us_max: [2, 200, 2_000][rng.below(3) as usize],
             idle_periods: rng.one_in(2),
             disk_faults: false,
-            has_frontend: rng.clone().one_in(2),
+            frontends: [0, 0, 1, 2][rng.clone().below(4) as usize],
+            client_memory_bytes: 512 << 20,
             client_timeout: None,
             disk_us: [20, 100, 1_000][rng.below(3) as usize],
             stall_one_in: 10 + rng.below(200),
@@ -170,6 +185,31 @@ impl Settings {
         config.lease_checkpoint_interval =
             self.clients.is_multiple_of(2).then_some(LEASE_CHECKPOINT_INTERVAL);
         config
+    }
+
+    /// Lowers the limit on client memory so far that hostile clients reach it. `data_bytes` is the size that
+    /// the current values of all keys may have together.
+    pub fn limit_client_memory(&mut self, data_bytes: usize) {
+        self.client_memory_bytes = CLIENT_MEMORY_BYTES_MIN + CLIENT_MEMORY_DATA_COPIES * data_bytes;
+    }
+
+    /// Returns the configuration that the dispatchers of a process share. `now` is the time of its start.
+    pub fn service_config(&self, now: Instant, watch: watch::Config) -> service::Config {
+        let http = h2::Config::default();
+        service::Config {
+            grpc: grpc::Config { http, message_len_max: 2 * REQUEST_BYTES_MAX, route: service::lookup },
+            txn_ops_max: OPS_MAX,
+            range_chunk_bytes: REQUEST_BYTES_MAX as u64,
+            version: String::new(),
+            storage_version: String::new(),
+            quota_bytes: 0,
+            clock: WallClock { at: now, unix_seconds: 0 },
+            watch,
+            no_leader_timeout: Duration::from_secs(3),
+            client_cert_auth: true,
+            jwt: None,
+            client_memory: Arc::new(ClientMemory::new(self.client_memory_bytes)),
+        }
     }
 
     /// Draws the latency of one disk operation.

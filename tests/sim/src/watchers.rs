@@ -1,7 +1,7 @@
 //! Checks the events that a watcher receives against the nine guarantees of etcd's watch API.
 //!
-//! The checks use the [`Model`] and none of the engine's code. [`crate::watching`] drives the watch streams
-//! and passes their responses to this module.
+//! The checks use the [`Model`] and none of the engine's code. [`crate::watch_clients`] drives the watch
+//! streams and passes their responses to this module.
 //!
 //! - Ordered, unique and atomic: [`Watcher::on_events`] checks that revisions increase and that no revision
 //!   appears in two responses.
@@ -51,9 +51,9 @@ pub struct Watcher {
     received: Vec<WatchEvent>,
     /// The highest revision in a progress notification. All events up to it must have been received.
     progress_revision: i64,
-    /// The compaction revision when the watcher was last created or resumed. As in etcd, the watcher may miss
-    /// a change that was overwritten within that same revision.
-    pub compacted: i64,
+    /// The compaction revision when the server last created or resumed the watcher, or `None` until it has. As
+    /// in etcd, the watcher may miss a change that was overwritten within that same revision.
+    pub compacted: Option<i64>,
     /// Whether the watcher was created below the compaction revision, so that the server must cancel it.
     pub must_be_cancelled: bool,
     /// Whether the server has cancelled the watcher.
@@ -78,7 +78,7 @@ impl Watcher {
             first: next,
             received: Vec::new(),
             progress_revision: 0,
-            compacted: -1,
+            compacted: None,
             must_be_cancelled: false,
             is_cancelled: false,
         }
@@ -182,12 +182,12 @@ impl Watcher {
                     |received: &&WatchEvent| received.revision == revision && received.change == *change;
                 let Some(found) = received.next_if(same) else {
                     let overwritten = changes[index + 1..].iter().any(|later| later.key == change.key);
-                    if overwritten && revision <= self.compacted {
+                    if overwritten && self.compacted.is_none_or(|compacted| revision <= compacted) {
                         continue;
                     }
                     return Err(format!(
                         "a watcher from revision {} of {:?} missed {change:?} at revision {revision}; it \
-                         received {:?} and progress up to {}, and was last resumed after compaction {}",
+                         received {:?} and progress up to {}, and was last resumed after compaction {:?}",
                         self.first, self.keys, self.received, self.progress_revision, self.compacted
                     ));
                 };

@@ -27,7 +27,7 @@ pub struct Workload {
 }
 
 /// The maximum number of operations in a transaction. This is etcd's default for `--max-txn-ops`.
-const OPS_MAX: usize = 128;
+pub const OPS_MAX: usize = 128;
 
 impl Workload {
     /// Creates a generator with a random key count and value size.
@@ -37,6 +37,11 @@ impl Workload {
         // A run that continues from the disk of another run must not reuse its lease IDs.
         let first_lease = 1 + (rng.below(1 << 40) as i64) * 1000;
         Workload { keys, value_bytes_max, written: 0, leases: 0, first_lease, lease: 0 }
+    }
+
+    /// Returns the expected total size of the values when all keys exist, in bytes.
+    pub fn data_bytes(&self) -> usize {
+        (self.keys * self.value_bytes_max / 2) as usize
     }
 
     /// Returns the next request. Revisions in the request are chosen relative to `revision`, which should be

@@ -11,13 +11,14 @@ struct Layer {
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 9] = [
+const LAYERS: [Layer; 10] = [
     Layer { folder: "raft", may_use: &[] },
     Layer { folder: "tuning", may_use: &[] },
     Layer { folder: "engine", may_use: &["raft"] },
     Layer { folder: "net", may_use: &["engine", "raft"] },
     Layer { folder: "client", may_use: &["net"] },
     Layer { folder: "benches/load", may_use: &["net"] },
+    Layer { folder: "tests/sim", may_use: &["net", "engine", "raft"] },
     Layer { folder: "server", may_use: &["client", "net", "engine", "raft", "tuning"] },
     Layer { folder: "cli", may_use: &["server", "client", "load", "net", "engine", "raft", "tuning"] },
     Layer { folder: "bin", may_use: &["cli", "server"] },

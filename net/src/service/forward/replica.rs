@@ -247,6 +247,7 @@ impl FrontendServer {
         self.backlog.full_batches() == 0
     }
 
+    /// Returns the number of open calls.
     pub fn call_count(&self) -> usize {
         self.calls.iter().flatten().count()
     }

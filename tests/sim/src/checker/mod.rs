@@ -797,7 +797,10 @@ impl ObservedRevisions {
 
 /// Returns whether a request that failed with `error` may nevertheless have taken effect, or may still do so.
 pub fn is_outcome_unknown(error: ApiError) -> bool {
-    matches!(error, ApiError::Timeout | ApiError::TimeoutLeaderFailed | ApiError::Stopped)
+    matches!(
+        error,
+        ApiError::Timeout | ApiError::TimeoutLeaderFailed | ApiError::Stopped | ApiError::Reopening
+    )
 }
 
 /// Returns whether `error` means that the request was rejected before it reached the store. Such a request
@@ -810,6 +813,10 @@ pub fn is_rejected_before_execution(error: ApiError) -> bool {
             | ApiError::DeadlineExceeded
             | ApiError::TooManyRequests
             | ApiError::RequestTooLarge
+            | ApiError::Repairing
+            | ApiError::NotSupportedForLearner
+            | ApiError::UserEmpty
+            | ApiError::AuthOldRevision
     )
 }
 

@@ -85,6 +85,7 @@ fn run_world(mut world: World) -> Result<RunReport, String> {
 ///
 /// Returns the first violation or unexpected replica error.
 pub fn run_in(world: &mut World) -> Result<(), RunError> {
+    world.maybe_add_hostile_clients();
     world.heal_all()?;
     for _ in 0..1 + world.rng.below(FAULT_PHASES_MAX) {
         world.network.profile = NetworkProfile::random(&mut world.rng);

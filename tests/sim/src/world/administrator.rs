@@ -1,6 +1,10 @@
 //! A simulated administrator that changes users and roles while the clients run. One in three runs has one.
+//!
+//! It proposes its requests directly to the replica, with password hashes that it has chosen itself. The
+//! checker can therefore predict the stored users exactly.
 
 use engine::apply::ApplyResult;
+use engine::auth::AuthRequest;
 use engine::disk::pcg::Pcg;
 use engine::replica::CallId;
 use engine::request::Write;
@@ -22,13 +26,15 @@ pub struct Administrator {
     enabled: bool,
     /// The node that is handling the request in flight, if any.
     pending_node: Option<usize>,
+    /// Whether the administrator has ever asked for auth to be enabled.
+    pub may_have_enabled_auth: bool,
 }
 
 impl Administrator {
     /// Creates the administrator, which is enabled for one in three seeds.
     pub fn new(seed: u64) -> Administrator {
         let mut rng = Pcg::new(seed ^ 0xad31);
-        Administrator { enabled: rng.one_in(3), pending_node: None, rng }
+        Administrator { enabled: rng.one_in(3), pending_node: None, may_have_enabled_auth: false, rng }
     }
 
     /// Returns whether no request is in flight.
@@ -45,12 +51,14 @@ impl Administrator {
 impl World {
     /// Occasionally sends a random auth request to the selected node.
     pub(super) fn maybe_send_auth_request(&mut self) -> Result<(), RunError> {
-        let Administrator { rng, enabled, pending_node } = &mut self.administrator;
-        let may_send = *enabled && pending_node.is_none() && self.checker.auth.can_track_more();
+        let is_open = !self.process().is_closed();
+        let Administrator { rng, enabled, pending_node, may_have_enabled_auth } = &mut self.administrator;
+        let may_send = *enabled && is_open && pending_node.is_none() && self.checker.auth.can_track_more();
         if !may_send || !rng.one_in(REQUEST_ONE_IN) {
             return Ok(());
         }
         let request = auth_checker::random_request(rng);
+        *may_have_enabled_auth |= request == AuthRequest::Enable;
         *pending_node = Some(self.selected);
         let number = self.checker.auth.begin(request.clone());
         self.trace.record(format_args!("{} auth {number} {request:?}\n", self.now.as_micros()));

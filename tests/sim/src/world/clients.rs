@@ -1,12 +1,23 @@
 //! The simulated key-value clients: which member they use, how long they wait, and when they retry.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 
-use super::{Event, Node, Process, ProcessEvent, RunError, World};
+use engine::error::ApiError;
+use net::h2::Reason;
+
+use super::{Event, Node, Process, ReopenStage, RunError, World};
 use crate::call::{Reply, Request};
 use crate::checker::is_outcome_unknown;
+use crate::connection::{CallFailure, Connection, EndedCall, Reading};
 use crate::coverage::CoveragePoint;
-use crate::serve::CallStatus;
+use crate::service_thread::ClientId;
+use crate::{memory_checker, wire};
+
+/// The possible flow-control windows of a client's streams, in bytes. The small one makes the server stream
+/// responses that it would otherwise send at once.
+const WINDOWS: [u32; 3] = [2_000, 32_000, 32_000];
 
 /// The maximum length of a client's idle period, in microseconds. It exceeds the shortest lease TTL.
 const IDLE_US_MAX: u64 = 2_500_000;
@@ -20,6 +31,7 @@ impl World {
             let after = self.think_time();
             self.schedule(after, Event::Client(client));
         }
+        self.begin_attacks();
     }
 
     /// Draws the time that a client waits before its next call.
@@ -31,12 +43,13 @@ impl World {
     }
 
     /// Returns whether all allowed calls have been started and have ended, including calls whose clients
-    /// timed out and the administrator's request.
+    /// timed out, the administrator's request and the attacks of hostile clients.
     pub fn is_idle(&self) -> bool {
-        let idle =
-            |process: &Process| process.clients.iter().all(Option::is_none) && process.abandoned.is_empty();
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        self.calls_left == 0 && self.administrator.is_idle() && processes.all(idle)
+        self.calls_left == 0
+            && self.administrator.is_idle()
+            && self.hostile.is_idle()
+            && processes.all(|process| process.calls.is_empty())
     }
 
     /// Returns the requests in flight with their nodes, and the number of calls that have not been started.
@@ -44,8 +57,7 @@ impl World {
         let processes =
             self.nodes.iter().enumerate().filter_map(|(index, node)| Some((index, node.process.as_ref()?)));
         let calls = processes.flat_map(|(index, process)| {
-            let calls = process.clients.iter().flatten().chain(&process.abandoned);
-            calls.map(move |call| (index, self.checker.request(*call)))
+            process.calls.iter().map(move |call| (index, self.checker.request(*call)))
         });
         (calls.collect(), self.calls_left)
     }
@@ -87,16 +99,16 @@ impl World {
         let call = self.checker.begin(node, request.clone());
         let now = self.now();
         self.process().clients[client] = Some(call);
-        let status = if self.route_to_frontend(call as u64, &request) {
-            CallStatus::Waiting
-        } else {
-            let Process { calls, replica, .. } = self.process();
-            calls.begin(now, call as u64, &request, replica)?
-        };
+        self.process().calls.insert(call);
+        let thread = self.service_rng.below(1 + self.settings.frontends as u64) as usize;
+        let window = WINDOWS[self.service_rng.below(WINDOWS.len() as u64) as usize];
+        let (path, message) = wire::encode(&request);
+        self.process().threads[thread]
+            .connection(now, ClientId::Kv(client), || Connection::new(Reading::Eager, window))
+            .call(path, call, &message);
         if let Some(client_timeout) = self.settings.client_timeout {
             self.schedule(client_timeout, Event::ClientTimeout(client, call));
         }
-        self.on_call_status(call as u64, status);
         self.maybe_send_auth_request()?;
         Ok(true)
     }
@@ -116,36 +128,118 @@ impl World {
         self.schedule(after, Event::Client(client));
     }
 
-    /// Reschedules a call that has yielded, or passes the reply of a completed call to its client and to the
-    /// checker.
-    pub(super) fn on_call_status(&mut self, call: u64, status: CallStatus) {
-        match status {
-            CallStatus::Waiting => {}
-            CallStatus::Yielded => {
-                self.schedule_in_process(Duration::from_micros(3), ProcessEvent::ResumeRead(call))
+    /// Lets the clients handle what the selected node's thread `index` has sent in its last iteration, and
+    /// checks the limit on client memory.
+    pub(super) fn deliver_to_clients(&mut self, index: usize) -> Result<(), RunError> {
+        let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
+        let Process { threads, replica, inspection, stage, .. } = process.as_mut().expect("the process runs");
+        if self.hostile.is_enabled() {
+            memory_checker::check_limit(threads, index).map_err(RunError::Violation)?;
+        }
+        let thread = &mut threads[index];
+        let (published, compacted) =
+            (replica.store().published().1.revision, replica.store().published().1.compacted);
+        // A frontend thread may still pass on a response from the previous replica while the new one replays.
+        let is_serving = *stage == ReopenStage::Serving;
+        watch_clients.receive(thread, compacted.0).map_err(RunError::Violation)?;
+        let (mut replies, mut reached) = (Vec::new(), Vec::new());
+        for (client, reason) in thread.closed.drain(..) {
+            if !matches!(client, ClientId::Hostile(_)) {
+                let message = format!("an ordinary client was refused: {client:?} was closed: {reason}");
+                return Err(RunError::Violation(message));
             }
-            CallStatus::Done(mut reply) => {
-                self.trace.record(format_args!("{} call {call} {reply:?}\n", self.now.as_micros()));
-                let call = call as usize;
-                let Process { clients, abandoned, .. } = self.process();
-                if abandoned.remove(&call) {
-                    return;
+            reached.push(CoveragePoint::HostileCallRefused);
+        }
+        for (client, socket) in &mut thread.sockets {
+            while let Some(ended) = socket.client.poll_ended() {
+                match client {
+                    ClientId::Kv(_) => replies.push((ended, socket.may_be_interrupted)),
+                    ClientId::Inspector => inspection.response = Some(ended),
+                    ClientId::Hostile(_) if ended.status.is_err_and(|failure| failure.is_refusal()) => {
+                        reached.push(CoveragePoint::HostileCallRefused);
+                    }
+                    ClientId::Hostile(_) | ClientId::Watch(_) => {}
                 }
-                let client = clients.iter().position(|waiting| *waiting == Some(call));
-                let client = client.expect("a client is waiting for the call");
-                clients[client] = None;
-                self.probe_reply(&reply);
-                if has_unknown_outcome(&reply) {
-                    self.maybe_retry(client, call);
-                }
-                if let Reply::Alarm { alarms, .. } = &mut reply {
-                    self.remove_disk_full_alarms(alarms);
-                }
-                self.checker.end(call, reply);
-                let after = self.think_time();
-                self.schedule(after, Event::Client(client));
             }
         }
+        for (ended, may_be_interrupted) in replies {
+            let (call, request) = (ended.tag, self.checker.request(ended.tag));
+            if index > 0 && ended.status.is_ok() {
+                let is_read = matches!(request, Request::Op(_)) && request.as_write().is_none();
+                reached.push(if is_read {
+                    CoveragePoint::FrontendRead
+                } else {
+                    CoveragePoint::FrontendForwarded
+                });
+            }
+            let reply = self.reply_to(request, ended, may_be_interrupted)?;
+            if is_serving && reply.revision().is_some_and(|revision| revision > published.0) {
+                let message =
+                    format!("{reply:?} was sent before it was written to the published version {published}");
+                return Err(RunError::Violation(message));
+            }
+            self.on_reply(call, reply);
+        }
+        reached.into_iter().for_each(|point| self.record_coverage(point));
+        Ok(())
+    }
+
+    /// Converts the outcome of a call to a reply.
+    ///
+    /// The checker accepts some errors for any request, because they say nothing about the store. This
+    /// function returns a violation for those that the run has given the server no reason for.
+    pub(super) fn reply_to(
+        &self,
+        request: &Request,
+        EndedCall { mut messages, status, .. }: EndedCall,
+        may_be_interrupted: bool,
+    ) -> Result<Reply, RunError> {
+        let is_explained = |error| match error {
+            ApiError::Reopening => may_be_interrupted,
+            ApiError::Repairing => self.has_corrupt_node(),
+            ApiError::NotSupportedForLearner => self.membership.enabled,
+            // Enabling auth or changing a user invalidates the requests that were admitted before.
+            ApiError::UserEmpty | ApiError::AuthOldRevision => self.administrator.may_have_enabled_auth,
+            _ => true,
+        };
+        let problem = match &status {
+            Ok(()) if messages.len() == 1 => return Ok(wire::decode(request, messages.remove(0))),
+            Err(CallFailure::Api(ApiError::TooManyRequests)) if self.hostile.is_enabled() => "was refused",
+            Err(CallFailure::Api(error)) if is_explained(*error) => return Ok(Reply::Error(*error)),
+            Err(failure) if failure.is_refusal() => "was refused",
+            // This code lets a client repeat the call, so it must never end a write that has been admitted.
+            Err(CallFailure::Reset(code))
+                if *code == Reason::RefusedStream as u32 && request.as_write().is_some() =>
+            {
+                "was refused"
+            }
+            // No status can follow a message that has been sent in part.
+            Err(CallFailure::Reset(_)) if may_be_interrupted => return Ok(Reply::Error(ApiError::Reopening)),
+            _ => "got an unexpected response",
+        };
+        Err(RunError::Violation(format!(
+            "an ordinary client {problem}: {request:?} ended with {status:?} after {} messages",
+            messages.len()
+        )))
+    }
+
+    /// Passes the reply of a completed call to its client and to the checker, unless the client has given up.
+    fn on_reply(&mut self, call: usize, mut reply: Reply) {
+        self.trace.record(format_args!("{} call {call} {reply:?}\n", self.now.as_micros()));
+        let Process { clients, calls, .. } = self.process();
+        assert!(calls.remove(&call), "call {call} is not in flight");
+        let Some(client) = clients.iter().position(|waiting| *waiting == Some(call)) else { return };
+        clients[client] = None;
+        self.probe_reply(&reply);
+        if has_unknown_outcome(&reply) {
+            self.maybe_retry(client, call);
+        }
+        if let Reply::Alarm { alarms, .. } = &mut reply {
+            self.remove_disk_full_alarms(alarms);
+        }
+        self.checker.end(call, reply);
+        let after = self.think_time();
+        self.schedule(after, Event::Client(client));
     }
 
     /// Makes a client give up on a call that is still in flight. The member continues to process it.
@@ -153,7 +247,6 @@ impl World {
         let mut processes = self.nodes.iter_mut().filter_map(|node| node.process.as_mut());
         let Some(process) = processes.find(|process| process.clients[client] == Some(call)) else { return };
         process.clients[client] = None;
-        process.abandoned.insert(call);
         self.maybe_retry(client, call);
         self.schedule_next_call(client);
     }

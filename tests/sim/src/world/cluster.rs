@@ -43,7 +43,7 @@ impl World {
     /// Delivers a message to the selected node. Returns `false` if it is dropped there.
     pub(super) fn deliver(&mut self, number: u64) -> bool {
         let Some(message) = self.network.deliver(number) else { return false };
-        if !self.is_running() || !self.admits_after_rollback(&message) {
+        if !self.is_running() || self.process().is_closed() || !self.admits_after_rollback(&message) {
             return false;
         }
         self.probe_receive(&message);
@@ -206,6 +206,7 @@ impl World {
                     && process.replica.published().index == leader.last_index().0
                     && !raft.is_recovering()
                     && !process.replica.is_quarantined()
+                    && process.threads.iter().all(|thread| !thread.dispatcher.is_suspended())
                     && !process.replica.has_more_work()
             })
         };

@@ -47,7 +47,9 @@ pub struct CoverageProbes {
     candidates: BTreeMap<Term, usize>,
     /// The snapshot chunks that were sent, identified by transfer number and first sequence number.
     sent_chunks: BTreeSet<(u64, Seq)>,
-    /// Members that have started since the first chunk of a snapshot was last sent to them.
+    /// Members that have been sent the first chunk of a snapshot, and have not installed one since.
+    receiving: BTreeSet<MemberId>,
+    /// Members that were receiving a snapshot when they restarted, and have been sent no first chunk since.
     restarted: BTreeSet<MemberId>,
     /// Forwarded proposals that reached a leader, identified by term, sender and proposal number.
     forwards: BTreeSet<(Term, MemberId, u64)>,
@@ -77,9 +79,12 @@ impl CoverageProbes {
             Message::Snapshot { request_id: number, to, body: SnapshotBody::Chunk { bytes, .. }, .. } => {
                 let start = SnapshotChunk::decode(bytes).map_or(Seq(0), |chunk| chunk.start());
                 let is_repeated = !self.sent_chunks.insert((*number, start));
+                sometimes!(self.coverage, SnapshotChunkSent, true);
                 sometimes!(self.coverage, SnapshotChunkResent, is_repeated);
-                let is_restart = start == Seq(0) && self.restarted.remove(&MemberId(*to)) && is_repeated;
-                sometimes!(self.coverage, SnapshotRestarted, is_restart);
+                if start == Seq(0) {
+                    sometimes!(self.coverage, SnapshotRestarted, self.restarted.remove(&MemberId(*to)));
+                    self.receiving.insert(MemberId(*to));
+                }
             }
             Message::Hash { body: HashBody::Response(Some(_)), .. } => {
                 sometimes!(self.coverage, HashSent, !is_lost);
@@ -109,7 +114,7 @@ impl CoverageProbes {
         sometimes!(self.coverage, TermLost, raft.term() < state.term);
         sometimes!(self.coverage, LeaderLostPower, state.lost_power_as_leader);
         *state = NodeState { term: raft.term(), recovering: raft.is_recovering(), ..NodeState::default() };
-        self.restarted.insert(MemberId(FIRST_MEMBER_ID + node as u64));
+        self.restarted.extend(self.receiving.take(&MemberId(FIRST_MEMBER_ID + node as u64)));
     }
 
     /// Observes a node after one of its events, and returns whether it has just become the leader.
@@ -183,6 +188,13 @@ impl World {
             *selected,
             nodes[*selected].process.as_ref().expect("the process was just started").replica.raft(),
         );
+    }
+
+    /// Records that the selected node has received a complete snapshot.
+    pub(super) fn probe_snapshot_received(&mut self) {
+        let member = MemberId(self.nodes[self.selected].id);
+        self.coverage_probes.receiving.remove(&member);
+        self.coverage_probes.restarted.remove(&member);
     }
 
     pub(super) fn probe_send(&mut self, message: &Message, is_lost: bool) {

@@ -1,132 +1,171 @@
-//! A simulated frontend thread, which serves all watchers and half of the reads of a member.
+//! The event loop of a simulated frontend thread, which serves clients from a [`ReadView`].
 //!
-//! The thread accesses the store through a [`ReadView`]. Its iterations are events with a random delay, so it
-//! often lags behind the replica thread.
+//! Its iterations are events with a random delay, so it often lags behind the replica thread. As in the
+//! server, it runs only when a client has written to it, when the replica thread wakes it, and on a slow timer.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use engine::replica::Event;
 use engine::replica::view::ReadView;
+use engine::sched::Wakeup;
+use net::service::{Batch, ConnId, RequestBatch, ResponseBatch};
 
-use super::{Node, Process, ProcessEvent, RunError, World};
-use crate::call::Request;
+use super::{Process, ProcessEvent, RunError, World};
 use crate::coverage::CoveragePoint;
-use crate::serve::{CallStatus, CallTable};
-use crate::watching;
+use crate::scheduler_checker::SchedulerChecker;
 
-/// The state of a frontend thread. An iteration is scheduled whenever the thread has work.
+/// The maximum time between two iterations of an idle frontend thread, apart from the random delay.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The capacity of each queue between a frontend thread and the replica thread. It is smaller than in the
+/// server, so that the queues are sometimes full.
+const QUEUED_BATCHES_MAX: usize = 2;
+
+/// The state of a frontend thread, apart from its dispatcher and its connections.
 pub(super) struct Frontend {
     read_view: ReadView,
-    calls: CallTable,
-    watches: watching::WatchServer,
-    /// Reads that have not been started yet.
-    new_reads: Vec<u64>,
-    /// Reads that have used up their budget and continue in the next iteration.
-    yielded_reads: Vec<u64>,
+    /// The ID of this thread in the replica thread's dispatcher.
+    conn: ConnId,
+    /// The batches that the replica thread has not handled completely, oldest first.
+    requests: VecDeque<RequestBatch>,
+    /// The batches that this thread has not handled, oldest first.
+    responses: VecDeque<ResponseBatch>,
+    /// Whether the replica thread has asked this thread to suspend its dispatcher.
+    pub must_suspend: bool,
+    /// The view of a new replica, with which this thread must resume its dispatcher.
+    pub new_view: Option<ReadView>,
+    /// Whether the view has been replaced and the dispatcher has not resumed yet.
+    is_resuming: bool,
     /// Whether an iteration is in the event queue.
     iteration_scheduled: bool,
+    /// The simulated time of the last timer tick.
+    ticked_at: Duration,
 }
 
 impl Frontend {
-    /// Creates the frontend thread of a process that has just started.
-    pub fn new(read_view: ReadView, watches: watching::WatchServer) -> Frontend {
-        let (new_reads, yielded_reads) = (Vec::new(), Vec::new());
+    /// Creates a frontend thread of a process that has just started.
+    pub fn new(read_view: ReadView, conn: ConnId) -> Frontend {
         Frontend {
             read_view,
-            calls: CallTable::default(),
-            watches,
-            new_reads,
-            yielded_reads,
+            conn,
+            requests: VecDeque::new(),
+            responses: VecDeque::new(),
+            must_suspend: false,
+            new_view: None,
+            is_resuming: false,
             iteration_scheduled: false,
+            ticked_at: Duration::ZERO,
         }
     }
 }
 
+/// Moves batches from `poll` to `queue` while it has room. Returns whether it has moved any.
+fn fill<T>(queue: &mut VecDeque<Batch<T>>, mut poll: impl FnMut(&mut Batch<T>) -> bool) -> bool {
+    let (len_before, mut batch) = (queue.len(), Batch::default());
+    while queue.len() < QUEUED_BATCHES_MAX && poll(&mut batch) {
+        queue.push_back(std::mem::take(&mut batch));
+    }
+    queue.len() > len_before
+}
+
 impl World {
-    /// Passes every second read to the frontend thread, if there is one. Returns whether this call was
-    /// passed.
-    pub(super) fn route_to_frontend(&mut self, call: u64, request: &Request) -> bool {
-        let is_read = request.as_write().is_none() && !matches!(request, Request::Renew(_));
-        let Some(frontend) = &mut self.process().frontend else { return false };
-        let is_routed = is_read && call.is_multiple_of(2);
-        if is_routed {
-            frontend.new_reads.push(call);
-            self.wake_frontend();
-        }
-        is_routed
-    }
-
-    /// Schedules an iteration of the frontend thread after a random delay of up to 2 ms, unless one is
-    /// already scheduled.
-    pub(super) fn wake_frontend(&mut self) {
-        let Some(frontend) = &mut self.process().frontend else { return };
-        if !std::mem::replace(&mut frontend.iteration_scheduled, true) {
-            let after = [1, 30, 2_000][self.frontend_rng.below(3) as usize];
-            let after = Duration::from_micros(1 + self.frontend_rng.below(after));
-            self.schedule_in_process(after, ProcessEvent::Frontend);
-        }
-    }
-
-    /// Runs one iteration of the selected node's frontend thread.
-    pub(super) fn run_frontend_once(&mut self) -> Result<(), RunError> {
+    /// Passes the batches from the frontend threads to the replica thread's dispatcher, as far as it takes them.
+    pub(super) fn receive_requests(&mut self) -> Result<(), RunError> {
         let now = self.now();
-        let checker = &self.checker;
-        let request = |call: u64| checker.request(call as usize).clone();
-        let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
-        let Some(Process { frontend: Some(frontend), .. }) = process else { return Ok(()) };
-        let Frontend { read_view, calls, watches, new_reads, yielded_reads, iteration_scheduled } = frontend;
-        *iteration_scheduled = false;
-        let mut status = Vec::new();
-        let mut guard = read_view.pin();
-        for call in new_reads.drain(..) {
-            status.push((call, calls.begin_read(now, call, &request(call), &mut guard)?));
-        }
-        while let Some(event) = guard.poll_event() {
-            match event {
-                Event::Resume { call: watching::WATCH_LOAD_CALL } => {}
-                Event::Resume { call } => {
-                    status.push((call.0, calls.advance(call.0, &request(call.0), &mut guard)?));
+        let Process { frontends, threads, replica, .. } = self.process();
+        for Frontend { conn, requests, .. } in frontends {
+            while let Some(batch) = requests.front_mut() {
+                threads[0].dispatcher.handle_requests(now, *conn, batch, replica)?;
+                if requests.pop_front_if(|batch| batch.is_empty()).is_none() {
+                    break;
                 }
-                Event::Failed { call, error } => status.push((call.0, calls.fail(call.0, error))),
-                other => unreachable!("a read view never receives {other:?}"),
             }
         }
-        for call in yielded_reads.drain(..) {
-            status.push((call, calls.advance(call, &request(call), &mut guard)?));
+        Ok(())
+    }
+
+    /// Sends the replica thread's responses to the frontend threads, and wakes those that have work. Returns
+    /// whether the replica thread can now take requests that it has left in a queue.
+    pub(super) fn send_responses(&mut self) -> bool {
+        let mut has_requests = false;
+        for index in 0..self.process().frontends.len() {
+            let Process { frontends, threads, .. } = self.process();
+            let (Frontend { conn, requests, responses, .. }, dispatcher) =
+                (&mut frontends[index], &mut threads[0].dispatcher);
+            let has_sent = fill(responses, |batch| dispatcher.poll_responses(*conn, batch));
+            has_requests |= !requests.is_empty() && dispatcher.wants_input(*conn);
+            let thread = &mut threads[index + 1];
+            let can_send = requests.len() < QUEUED_BATCHES_MAX && thread.dispatcher.has_requests();
+            if has_sent || can_send || thread.has_input() {
+                self.wake_frontend(index);
+            }
         }
-        watch_clients.run_once(now, watches, &mut guard)?.map_err(RunError::Violation)?;
-        drop(guard);
-        read_view.set_watermark(calls.oldest_pin().into_iter().chain(watches.oldest_pin(now)).min());
-        let sent_requests = read_view.flush_requests();
-        for (call, _) in status.extract_if(.., |(_, status)| matches!(status, CallStatus::Yielded)) {
-            yielded_reads.push(call);
+        has_requests
+    }
+
+    /// Schedules an iteration of the frontend thread `index` after a random delay of up to 2 ms, unless one is
+    /// already scheduled.
+    pub(super) fn wake_frontend(&mut self, index: usize) {
+        if !std::mem::replace(&mut self.process().frontends[index].iteration_scheduled, true) {
+            let after = [1, 30, 2_000][self.service_rng.below(3) as usize];
+            let after = Duration::from_micros(1 + self.service_rng.below(after));
+            self.schedule_in_process(after, ProcessEvent::Frontend(index));
         }
-        if !yielded_reads.is_empty() || read_view.has_events() {
-            self.wake_frontend();
+    }
+
+    /// Runs the timers of the frontend threads whose tick is due.
+    pub(super) fn tick_frontends(&mut self) {
+        let (now, time) = (self.now(), self.now);
+        for index in 0..self.process().frontends.len() {
+            let Process { frontends, threads, .. } = self.process();
+            if time >= frontends[index].ticked_at + TICK_INTERVAL {
+                frontends[index].ticked_at = time;
+                threads[index + 1].handle_timeouts(now);
+                self.wake_frontend(index);
+            }
         }
-        if !status.is_empty() {
-            self.record_coverage(CoveragePoint::FrontendRead);
+    }
+
+    /// Runs one iteration of the selected node's frontend thread `index`. Returns whether the replica thread
+    /// must run next.
+    pub(super) fn run_frontend_once(&mut self, index: usize) -> Result<bool, RunError> {
+        let now = self.now();
+        let Process { frontends, threads, .. } = self.process();
+        let was_blocked = threads[0].dispatcher.has_responses(frontends[index].conn);
+        let (frontend, thread) = (&mut frontends[index], &mut threads[index + 1]);
+        frontend.iteration_scheduled = false;
+        thread.read_sockets(now, &mut frontend.read_view.pin())?;
+
+        let dispatcher = &mut thread.dispatcher;
+        frontend.responses.drain(..).for_each(|mut batch| dispatcher.handle_responses(now, &mut batch));
+        let must_suspend = std::mem::take(&mut frontend.must_suspend);
+        if must_suspend {
+            dispatcher.suspend();
+            frontend.is_resuming = false;
         }
+        if let Some(view) = frontend.new_view.take() {
+            (frontend.read_view, frontend.is_resuming) = (view, true);
+            thread.scheduler_checker = SchedulerChecker::default();
+        }
+        let view = &mut frontend.read_view;
+        if frontend.is_resuming {
+            frontend.is_resuming = !dispatcher.resume(now, &mut view.pin())?;
+        }
+        dispatcher.serve_view(now, view)?;
+        thread.write_sockets(now, &mut view.pin())?;
+        let wakeup = thread.dispatcher.finish_view_iteration(now, view);
+        thread.scheduler_checker.check(now, view.scheduler(), wakeup).map_err(RunError::Violation)?;
+        let sent_requests = view.flush_requests();
+        let has_forwarded = fill(&mut frontend.requests, |batch| thread.dispatcher.poll_requests(batch));
         if sent_requests {
             self.record_coverage(CoveragePoint::FrontendRequest);
         }
-        status.into_iter().for_each(|(call, status)| self.on_call_status(call, status));
-        if sent_requests { self.run_once() } else { Ok(()) }
-    }
-
-    /// Makes the watch clients of the frontend thread read all available messages. Returns whether nothing
-    /// remains to be delivered, or `None` if there is no frontend thread.
-    pub(super) fn drain_frontend_watchers(&mut self) -> Result<Option<bool>, RunError> {
-        let now = self.now();
-        let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
-        let Some(Process { frontend: Some(frontend), .. }) = process else { return Ok(None) };
-        let Frontend { read_view, calls, watches, .. } = frontend;
-        let drained =
-            watch_clients.drain(now, watches, &mut read_view.pin())?.map_err(RunError::Violation)?;
-        read_view.set_watermark(calls.oldest_pin().into_iter().chain(watches.oldest_pin(now)).min());
-        if read_view.flush_requests() || read_view.has_events() {
-            self.wake_frontend();
+        self.deliver_to_clients(index + 1)?;
+        match wakeup.or_now(self.process().threads[index + 1].has_input()) {
+            Wakeup::Now => self.wake_frontend(index),
+            Wakeup::At(due) => self.schedule_in_process(self.time_until(due), ProcessEvent::Frontend(index)),
+            Wakeup::Never => {}
         }
-        Ok(Some(drained))
+        Ok(sent_requests || has_forwarded || was_blocked || must_suspend)
     }
 }

@@ -1,7 +1,8 @@
 //! Inspects a member: reads its whole store through the running replica and has the checkers verify it.
 //!
 //! An inspection verifies the calls since the previous one, the users and roles, and the watchers. It then
-//! compares full range reads and `HashKV` results at several revisions with the model.
+//! compares full range reads and `HashKV` results at several revisions with the model. Finally all clients
+//! disconnect, and the member must release everything that it held for them.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
@@ -10,37 +11,67 @@ use std::time::Duration;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::mvcc::index::{self, IndexView, Root};
-use engine::mvcc::range::{Progress, RangeTask};
+use engine::mvcc::range::Progress;
 use engine::mvcc::scan::Budget;
 use engine::pager;
-use engine::replica::ReadStart;
+use engine::replica::{CallId, Event, ReadStart};
 use engine::request::KeyRange;
-use engine::response::Response;
 
 use super::{Node, Process, RunError, World};
-use crate::call::{Keys, Range, Reply};
+use crate::call::{Keys, Op, Range, Reply, Request};
+use crate::connection::{Connection, EndedCall, Reading};
 use crate::dump::{Dump, DumpError, DumpReader};
-use crate::hash;
-use crate::serve::{self, INSPECTION_CALL};
+use crate::service_thread::ClientId;
+use crate::watch_clients::serves_watchers;
+use crate::{hash, memory_checker, wire};
+
+/// The call ID under which an inspection loads data and waits for a read index.
+const INSPECTION_CALL: CallId = CallId(u64::MAX >> 1);
 
 /// The simulated time within which reclaim must have freed all obsolete data.
 const RECLAIM_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The simulated time within which watchers must receive all events when there are no faults.
+/// The simulated time within which watchers must receive all events, and the calls of disconnected clients
+/// must end, when there are no faults.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The flow-control window of the inspector's reads, in bytes.
+const READ_WINDOW: u32 = 64_000;
+
+/// The results that the inspection of a process waits for.
+#[derive(Debug, Default)]
+pub(super) struct Inspection {
+    /// Whether the [`INSPECTION_CALL`] has succeeded, or `None` while it is waiting. It fails if a delayed
+    /// message causes a leader change, for example.
+    has_succeeded: Option<bool>,
+    /// The outcome of the inspector's range read.
+    pub response: Option<EndedCall>,
+}
+
+impl Inspection {
+    /// Handles `event` if it belongs to the inspection, and returns whether it does.
+    pub fn on_event(&mut self, event: &Event) -> bool {
+        match event {
+            Event::Resume { call: INSPECTION_CALL } => self.has_succeeded = Some(true),
+            Event::Failed { call: INSPECTION_CALL, .. } => self.has_succeeded = Some(false),
+            _ => return false,
+        }
+        true
+    }
+}
 
 impl World {
     /// Loads the data for a cache miss and waits until it is in memory.
     fn fetch(&mut self, miss: &CacheMiss) -> Result<(), RunError> {
-        let Process { replica, calls, .. } = self.process();
-        calls.inspection_resumed = false;
+        let Process { replica, inspection, .. } = self.process();
+        inspection.has_succeeded = None;
         replica.fetch(miss, INSPECTION_CALL)?;
         self.wait_for_inspection_call()
     }
 
     fn wait_for_inspection_call(&mut self) -> Result<(), RunError> {
         self.run_once()?;
-        while !self.process().calls.inspection_resumed && !self.process().calls.inspection_failed {
+        while self.process().inspection.has_succeeded.is_none() {
             if !self.step_and_reselect()? {
                 return Err(RunError::Violation(
                     "the event queue is empty, but a load or read index is still pending".into(),
@@ -58,12 +89,12 @@ impl World {
             self.step_and_reselect()?;
         }
         let now = self.now();
-        let Process { replica, calls, .. } = self.process();
-        (calls.inspection_resumed, calls.inspection_failed) = (false, false);
+        let Process { replica, inspection, .. } = self.process();
+        inspection.has_succeeded = None;
         if replica.read_index(now, INSPECTION_CALL) == ReadStart::Waiting {
             self.wait_for_inspection_call()?;
         }
-        Ok(!self.process().calls.inspection_failed)
+        Ok(self.process().inspection.has_succeeded != Some(false))
     }
 
     /// Processes the next event on any node, and then selects the current node again.
@@ -102,9 +133,19 @@ impl World {
                 return Ok(());
             }
         }
-        // The frontend thread may still be delayed by the fault phase. Wait for it before the dump, because a
-        // lease could expire during the wait and make the dump outdated.
-        self.drain_watchers()?;
+        let dump = loop {
+            let dump = self.verify_dump()?;
+            // A lease may expire while the watchers and the reads take their time. That needs another dump.
+            if self.verify_watchers(&dump)? && self.verify_reads(&dump)? {
+                break dump;
+            }
+        };
+        self.check_hashes(&dump)?;
+        self.disconnect_clients()
+    }
+
+    /// Reads the whole store, and verifies the calls since the previous dump and the users and roles.
+    fn verify_dump(&mut self) -> Result<Dump, RunError> {
         let model = self.checker.model().clone();
         let mut reader = DumpReader::new(&model);
         loop {
@@ -114,25 +155,89 @@ impl World {
                 Err(DumpError::Violation(message)) => return Err(RunError::Violation(message)),
             }
         }
-        self.drain_watchers()?;
         self.checker.stats.reclaimed_records += reader.missing();
         let mut dump = reader.into_dump();
         self.remove_disk_full_alarms(&mut dump.alarms);
         self.checker.verify(&dump).map_err(RunError::Violation)?;
         let auth = self.replica().auth().clone();
         self.checker.auth.verify(&auth).map_err(RunError::Violation)?;
-        let watch_clients = &mut self.nodes[self.selected].watch_clients;
-        watch_clients.verify(self.checker.model(), dump.compacted, true).map_err(RunError::Violation)?;
         self.trace.record(format_args!("revision {} compacted {}\n", dump.revision, dump.compacted));
+        Ok(dump)
+    }
+
+    /// Returns whether the selected node has published a revision that is not in `dump`.
+    fn is_outdated(&self, dump: &Dump) -> bool {
+        self.replica().store().published().1.revision.0 != dump.revision
+    }
+
+    /// Processes events until the watchers have received everything in `dump`, and verifies them. Returns
+    /// `false` if the dump becomes outdated first.
+    fn verify_watchers(&mut self, dump: &Dump) -> Result<bool, RunError> {
+        let until = self.now + DRAIN_TIME_MAX;
+        self.nodes[self.selected].watch_clients.is_draining = true;
+        self.run_once()?;
+        while !self.is_outdated(dump) {
+            let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
+            let Process { threads, replica, .. } = process.as_mut().expect("the process runs");
+            let is_quiet = threads.iter_mut().all(|thread| {
+                let (counts, _) = thread.dispatcher.watch_counts();
+                counts.unsynced == 0 && counts.queued == 0 && !thread.has_input()
+            });
+            if is_quiet || self.now > until {
+                // Events may still be waiting for a disk read, so a failure is final only at the time limit.
+                let mut verified = watch_clients.clone();
+                match verified.verify(self.checker.model(), dump.compacted, serves_watchers(replica)) {
+                    Ok(()) if is_quiet => {
+                        *watch_clients = verified;
+                        return Ok(true);
+                    }
+                    result if self.now > until => {
+                        let late = "watchers did not receive all their events in time";
+                        return Err(RunError::Violation(result.err().unwrap_or(late.into())));
+                    }
+                    _ => {}
+                }
+            }
+            self.step_and_reselect()?;
+        }
+        Ok(false)
+    }
+
+    /// Compares reads of all keys at five revisions with the model. Returns `false` if `dump` becomes
+    /// outdated first.
+    fn verify_reads(&mut self, dump: &Dump) -> Result<bool, RunError> {
         let oldest = dump.compacted.max(1);
         let mut revisions = vec![0, oldest, dump.revision];
         revisions.extend((0..2).map(|_| oldest + self.rng.below((dump.revision - oldest + 1) as u64) as i64));
         for revision in revisions {
-            let range = Range::new(Keys::all(), revision);
+            let range = Range { serializable: true, ..Range::new(Keys::all(), revision) };
             let reply = self.read(&range)?;
+            if self.is_outdated(dump) {
+                return Ok(false);
+            }
             self.checker.check_range(&range, &reply).map_err(RunError::Violation)?;
         }
-        self.check_hashes(&dump)
+        Ok(true)
+    }
+
+    /// Closes all connections to the selected node, and checks that it then holds nothing for its clients.
+    /// The watch clients reconnect afterwards.
+    fn disconnect_clients(&mut self) -> Result<(), RunError> {
+        let until = self.now + DRAIN_TIME_MAX;
+        self.nodes[self.selected].watch_clients.is_away = true;
+        for thread in &mut self.process().threads {
+            let clients: Vec<ClientId> = thread.sockets.keys().copied().collect();
+            clients.into_iter().for_each(|client| thread.disconnect(client));
+        }
+        (0..self.settings.frontends).for_each(|index| self.wake_frontend(index));
+        self.run_once()?;
+        while let Err(message) = memory_checker::check_released(&self.process().threads) {
+            if self.now > until || !self.step_and_reselect()? {
+                return Err(RunError::Violation(message));
+            }
+        }
+        self.nodes[self.selected].watch_clients.resume_activity();
+        Ok(())
     }
 
     /// Compares the hash of the last compaction and the hashes at three revisions with those of the model.
@@ -155,32 +260,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// Processes events until every watcher has received all its events.
-    fn drain_watchers(&mut self) -> Result<(), RunError> {
-        let until = self.now + DRAIN_TIME_MAX;
-        loop {
-            let now = self.now();
-            let drained = match self.drain_frontend_watchers()? {
-                Some(drained) => drained,
-                None => {
-                    let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
-                    let Process { watches, replica, .. } = process.as_mut().expect("the process runs");
-                    let watches = watches
-                        .as_mut()
-                        .expect("without a frontend thread, the replica thread serves watchers");
-                    watch_clients.drain(now, watches, replica)?.map_err(RunError::Violation)?
-                }
-            };
-            if drained {
-                return Ok(());
-            }
-            self.run_once()?;
-            if self.now > until || !self.step_and_reselect()? {
-                return Err(RunError::Violation("watchers did not receive all their events in time".into()));
-            }
-        }
     }
 
     /// Computes the `HashKV` result at `revision`, waiting for data to be loaded where necessary.
@@ -207,12 +286,12 @@ impl World {
     pub fn wait_for_reclaim(&mut self) -> Result<(), RunError> {
         self.run_until_idle()?;
         let until = self.now + RECLAIM_TIME_MAX;
+        self.nodes[self.selected].watch_clients.is_draining = true;
         loop {
             let compacted = self.replica().store().published().1.compacted;
             if compacted.0 <= self.checker.model().revision() && self.replica().is_reclaimed(compacted) {
-                return Ok(());
+                return self.disconnect_clients();
             }
-            self.drain_watchers()?;
             if self.now > until || !self.step_and_reselect()? {
                 let reclaimed = self.replica().store().reclaim_state();
                 return Err(RunError::Violation(format!(
@@ -222,34 +301,41 @@ impl World {
         }
     }
 
-    /// Executes a range read, waiting for data to be loaded where necessary.
+    /// Sends a range request to the replica thread, and processes events until the response has arrived.
     fn read(&mut self, range: &Range) -> Result<Reply, RunError> {
-        let mut task: Option<RangeTask> = None;
-        let mut response = None;
+        let (now, until) = (self.now(), self.now + DRAIN_TIME_MAX);
+        let request = Request::Op(Op::Range(range.clone()));
+        let (path, message) = wire::encode(&request);
+        self.process().threads[0]
+            .connection(now, ClientId::Inspector, || Connection::new(Reading::Eager, READ_WINDOW))
+            .call(path, 0, &message);
+        self.run_once()?;
         loop {
-            let replica = self.replica();
-            let mut step = || -> Result<Option<Reply>, CacheMiss> {
-                if task.is_none() {
-                    match RangeTask::new(&replica.view(), &range.to_engine())? {
-                        Ok(new_task) => task = Some(new_task),
-                        Err(error) => return Ok(Some(Reply::Error(error))),
-                    }
-                }
-                let task = task.as_mut().expect("the task was just created");
-                if response.is_none() {
-                    match task.advance(&replica.view(), &mut Budget(u32::MAX))? {
-                        Progress::Done(done) => response = Some(Response::Range(done)),
-                        Progress::More => return Ok(None),
-                    }
-                }
-                serve::copy(response.as_ref().expect("the read has completed"), replica).map(Some)
-            };
-            match step() {
-                Ok(Some(reply)) => return Ok(reply),
-                Ok(None) => {}
-                Err(miss) => self.fetch(&miss)?,
+            if let Some(ended) = self.process().inspection.response.take() {
+                return self.reply_to(&request, ended, false);
+            }
+            if self.now > until || !self.step_and_reselect()? {
+                return Err(RunError::Violation(format!("{range:?} got no response")));
             }
         }
+    }
+
+    /// Checks that a linearizable read would have to wait if the selected node has committed entries that it has
+    /// not published. Serving it early has a visible effect only in a short period after a restart, which the
+    /// clients rarely hit.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the read could start.
+    pub fn check_read_index(&mut self) -> Result<(), RunError> {
+        let (now, replica) = (self.now(), &mut self.process().replica);
+        let (published, committed) = (replica.published().index, replica.raft().commit_index().0);
+        if published < committed && replica.read_index(now, CallId::DETACHED) == ReadStart::Ready {
+            let message =
+                format!("stale reply: a read may start at index {published}, but {committed} is committed");
+            return Err(RunError::Violation(message));
+        }
+        Ok(())
     }
 
     /// Pins the current version of the index, processes `events` events, and checks that the pinned version

@@ -18,7 +18,7 @@ use super::{Node, RunError, World};
 use crate::call::FIRST_MEMBER_ID;
 use crate::checker::is_outcome_unknown;
 use crate::clock::Clock;
-use crate::watching::WatchClients;
+use crate::watch_clients::WatchClients;
 
 /// The first call ID of membership changes.
 const FIRST_CALL: u64 = 1 << 61;

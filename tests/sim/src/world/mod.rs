@@ -1,4 +1,5 @@
-//! The event loop of the simulator, which runs real replicas on simulated disks, clocks and a network.
+//! The event loop of the simulator, which runs real replicas and dispatchers on simulated disks, clocks and a
+//! network.
 //!
 //! A [`World`] holds the state of one run and executes it on one thread. It takes events from a queue in
 //! order of simulated time, and drives each replica as the server's event loop would. Disk operations
@@ -14,7 +15,9 @@
 //! The submodules add methods to [`World`]:
 //!
 //! - `clients` and `administrator` send key-value requests and auth requests.
-//! - `frontend` simulates a member's frontend thread.
+//! - `attacks` runs the hostile clients.
+//! - `replica_thread` and `frontend` are the event loops of a member's threads.
+//! - `reopen` replaces a member's replica when it has received a Raft snapshot.
 //! - `cluster` delivers messages and runs the recovery phase (see [`crate::cluster`]).
 //! - [`members`] handles membership changes.
 //! - `disks` injects disk faults into cluster members.
@@ -28,6 +31,7 @@
 //! deliberate bug that the simulator must detect. It is always false in normal builds (see `raft::seeded`).
 
 mod administrator;
+mod attacks;
 mod clients;
 mod cluster;
 mod coverage_probes;
@@ -36,6 +40,8 @@ mod disks;
 mod frontend;
 mod inspect;
 pub mod members;
+mod reopen;
+mod replica_thread;
 mod store_damage;
 
 use std::cmp::Reverse;
@@ -45,9 +51,10 @@ use std::time::{Duration, Instant};
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, FileName, Op, Owner, Token};
+use engine::replica::view::ReadView;
 use engine::replica::{self, CheckpointJob, Fatal, Replica, Work};
 use engine::seeded::{self, Bug};
-use engine::types::Revision;
+use net::service::PasswordJob;
 use raft::MemberId;
 
 use crate::call::{FIRST_MEMBER_ID, Request};
@@ -57,13 +64,16 @@ use crate::compaction_hashes::CompactionHashChecker;
 use crate::consensus::ConsensusChecker;
 use crate::leader_stickiness::StickinessChecker;
 use crate::network::Network;
-use crate::serve::{CallTable, INSPECTION_CALL};
+use crate::service_thread::ServiceThread;
 use crate::settings::Settings;
 use crate::trace::Trace;
-use crate::watching::{self, WatchClients};
+use crate::watch_clients::WatchClients;
 use crate::workload::Workload;
 use administrator::Administrator;
+use attacks::HostileClients;
 use frontend::Frontend;
+use inspect::Inspection;
+use reopen::ReopenStage;
 
 /// An error that ends a run, unless an injected fault explains it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,6 +98,8 @@ enum Event {
     Client(usize),
     /// The timeout of a call expires. The fields are the client and the call.
     ClientTimeout(usize, usize),
+    /// The hostile client with this index continues its attack.
+    Hostile(usize),
     /// The message with this delivery number arrives.
     Message(u64),
 }
@@ -108,26 +120,35 @@ enum ProcessEvent {
     Iteration,
     /// The replica's timer fires.
     Timer,
-    /// The read with this call ID continues with a new budget.
-    ResumeRead(u64),
-    /// The frontend thread runs one iteration.
-    Frontend,
+    /// The frontend thread with this index runs one iteration.
+    Frontend(usize),
+    /// The running password job completes.
+    Password,
+    /// The data directory has been opened again to install a snapshot.
+    Reopen,
 }
 
 /// The in-memory state of a running server process.
 struct Process {
     replica: Replica,
-    calls: CallTable,
-    /// The watch streams, or `None` if the frontend thread serves them.
-    watches: Option<watching::WatchServer>,
-    frontend: Option<Frontend>,
+    /// The replica thread, followed by the frontend threads.
+    threads: Vec<ServiceThread>,
+    /// The other state of the frontend threads. The one at index `i` belongs to `threads[i + 1]`.
+    frontends: Vec<Frontend>,
+    stage: ReopenStage,
+    /// The highest log index whose effects clients may have seen before the replica was last closed.
+    served_index: u64,
+    /// The views of a new replica that have been created for the frontend threads so far.
+    new_views: Vec<ReadView>,
+    inspection: Inspection,
+    password_job: Option<PasswordJob>,
     checkpoint_job: Option<CheckpointJob>,
     /// For each client, the call that it is waiting for on this process.
     clients: Vec<Option<usize>>,
-    /// Calls that are still in flight although their clients have timed out.
-    abandoned: BTreeSet<usize>,
-    /// Whether a `ProcessEvent::Iteration` is in the queue.
-    iteration_scheduled: bool,
+    /// The calls in flight, including those whose clients have timed out.
+    calls: BTreeSet<usize>,
+    /// The simulated time of the earliest `ProcessEvent::Iteration` in the queue.
+    next_iteration: Option<Duration>,
     /// The time for which the timer is scheduled.
     timer: Option<Instant>,
 }
@@ -198,8 +219,9 @@ pub struct World {
     pub trace: Trace,
     /// The main random number generator. Changing the order of its draws changes the run of every seed.
     pub rng: Pcg,
-    /// A separate generator for the scheduling of frontend threads.
-    frontend_rng: Pcg,
+    /// A separate generator for the threads, windows and budgets with which clients are served.
+    service_rng: Pcg,
+    hostile: HostileClients,
     administrator: Administrator,
     /// The numbers of the disk operations that wrote WAL blocks.
     pub wal_writes: Vec<u64>,
@@ -262,7 +284,8 @@ impl World {
             checker,
             trace: Trace::default(),
             rng,
-            frontend_rng: Pcg::new(seed ^ 0xe15e),
+            service_rng: Pcg::new(seed ^ 0xe15e),
+            hostile: HostileClients::new(seed),
             administrator: Administrator::new(seed),
             wal_writes: Vec::new(),
             workload,
@@ -324,6 +347,12 @@ impl World {
         self.origin + self.nodes[self.selected].clock.local_time(self.now)
     }
 
+    /// Returns the simulated time until the selected node's clock reads `due`, which is at least 1 µs.
+    fn time_until(&self, due: Instant) -> Duration {
+        let local = due.saturating_duration_since(self.now());
+        self.nodes[self.selected].clock.simulated_duration(local).max(Duration::from_micros(1))
+    }
+
     fn schedule(&mut self, after: Duration, event: Event) {
         self.scheduled += 1;
         self.events.push(Reverse((self.now + after, self.scheduled, event)));
@@ -347,7 +376,41 @@ impl World {
     /// Panics if a process is already running on the node.
     pub fn open(&mut self) -> Result<(), RunError> {
         assert!(!self.is_running(), "a process is already running on this node");
-        let mut config = self.settings.replica_config();
+        let mut replica = self.open_replica(false)?;
+        let now = self.now();
+        let node = &mut self.nodes[self.selected];
+        let config = self.settings.service_config(now, node.watch_clients.config);
+        let (mut threads, mut frontends) = (vec![ServiceThread::new(config.clone())], Vec::new());
+        for _ in 0..self.settings.frontends {
+            let read_view = replica.add_read_view()?.expect("a new replica has no apply in progress");
+            frontends.push(Frontend::new(read_view, threads[0].dispatcher.accept_frontend()));
+            threads.push_mut(ServiceThread::new(config.clone())).dispatcher.start_forwarding();
+        }
+        node.incarnation += 1;
+        node.watch_clients.resume_activity();
+        node.process = Some(Process {
+            replica,
+            threads,
+            frontends,
+            stage: ReopenStage::Serving,
+            served_index: 0,
+            new_views: Vec::new(),
+            inspection: Inspection::default(),
+            password_job: None,
+            checkpoint_job: None,
+            clients: vec![None; self.settings.clients],
+            calls: BTreeSet::new(),
+            next_iteration: None,
+            timer: None,
+        });
+        self.on_replica_opened()?;
+        self.schedule_in_process(Duration::ZERO, ProcessEvent::Timer);
+        self.run_once()
+    }
+
+    /// Opens the data directory of the selected node. `has_served` is whether this process has used it before.
+    fn open_replica(&mut self, has_served: bool) -> Result<Replica, RunError> {
+        let mut config = replica::Config { has_served, ..self.settings.replica_config() };
         self.configure_member(&mut config);
         config.has_lost_data |= self.data_loss.is_unopened(self.selected);
         let node = &self.nodes[self.selected];
@@ -365,38 +428,23 @@ impl World {
         }
         self.trace.record(format_args!("open: {} replayed, {:?}\n", opened.replayed, opened.warnings));
         self.data_loss.on_opened(self.selected);
-        let clients = vec![None; self.settings.clients];
-        let mut replica = opened.replica;
-        let has_frontend = self.settings.has_frontend;
-        let node = &mut self.nodes[self.selected];
-        node.incarnation += 1;
-        let (watches, frontend) = if replica.is_quarantined() {
-            (None, None)
-        } else if has_frontend {
-            let mut read_view = replica.add_read_view()?.expect("a new replica has no apply in progress");
-            let watches = node.watch_clients.connect(now, &read_view.pin());
-            (None, Some(Frontend::new(read_view, watches)))
-        } else {
-            (Some(node.watch_clients.connect(now, &replica)), None)
-        };
-        node.process = Some(Process {
-            watches,
-            frontend,
-            replica,
-            calls: CallTable::default(),
-            checkpoint_job: None,
-            clients,
-            abandoned: BTreeSet::new(),
-            iteration_scheduled: false,
-            timer: None,
-        });
+        Ok(opened.replica)
+    }
+
+    /// Tells the checkers that the selected node has a new replica.
+    fn on_replica_opened(&mut self) -> Result<(), RunError> {
         let World { consensus, nodes, selected, .. } = self;
         let raft = nodes[*selected].process.as_ref().expect("the process was just started").replica.raft();
         consensus.on_start(*selected, raft).map_err(RunError::Violation)?;
         self.stickiness.on_start(self.selected);
         self.probe_start();
-        self.schedule_in_process(Duration::ZERO, ProcessEvent::Timer);
-        self.run_once()
+        Ok(())
+    }
+
+    /// Tells the administrator and the checkers that the selected node's replica is gone.
+    fn on_replica_dropped(&mut self) {
+        self.administrator.on_exit(self.selected);
+        self.hashes.on_exit(self.selected);
     }
 
     /// Returns whether a process is running on the selected node.
@@ -430,10 +478,15 @@ impl World {
                 }
                 match process_event {
                     ProcessEvent::Disk(token) => self.complete(token)?,
-                    ProcessEvent::Iteration => self.process().iteration_scheduled = false,
+                    ProcessEvent::Iteration => self.process().next_iteration = None,
                     ProcessEvent::Timer => self.on_timer(),
-                    ProcessEvent::ResumeRead(call) => self.resume_read(call)?,
-                    ProcessEvent::Frontend => self.run_frontend_once()?,
+                    ProcessEvent::Frontend(index) => {
+                        if !self.run_frontend_once(index)? {
+                            return Ok(true);
+                        }
+                    }
+                    ProcessEvent::Password => self.complete_password_job()?,
+                    ProcessEvent::Reopen => self.reopen_replica()?,
                 }
             }
             Event::Client(client) => {
@@ -444,6 +497,11 @@ impl World {
             Event::ClientTimeout(client, call) => {
                 self.on_client_timeout(client, call);
                 return Ok(true);
+            }
+            Event::Hostile(client) => {
+                if !self.continue_attack(client) {
+                    return Ok(true);
+                }
             }
             Event::Message(number) => {
                 let Some(to) = self.network.receiver(number) else { return Ok(true) };
@@ -473,14 +531,6 @@ impl World {
             self.schedule(until - self.now, event);
         }
         is_postponed
-    }
-
-    fn resume_read(&mut self, call: u64) -> Result<(), RunError> {
-        let request = self.checker.request(call as usize).clone();
-        let Process { calls, replica, .. } = self.process();
-        let status = calls.advance(call, &request, replica)?;
-        self.on_call_status(call, status);
-        Ok(())
     }
 
     /// Processes events until all calls have been started and have ended.
@@ -532,87 +582,6 @@ impl World {
     /// Panics if no process is running on the node.
     pub fn replica(&self) -> &Replica {
         &self.nodes[self.selected].process.as_ref().expect("the process runs").replica
-    }
-
-    fn on_timer(&mut self) {
-        let now = self.now();
-        let process = self.process();
-        if process.timer.take().is_some_and(|timer| timer > now) {
-            // An earlier timer was scheduled in the meantime and has replaced this one.
-            return;
-        }
-        let next = process.replica.handle_timeout(now);
-        let after = self.nodes[self.selected].clock.simulated_duration(next.saturating_duration_since(now));
-        self.schedule_in_process(after.max(Duration::from_micros(1)), ProcessEvent::Timer);
-    }
-
-    /// Runs one event-loop iteration of the selected node after it has received an input.
-    ///
-    /// This advances the replica and the watchers, starts disk work, dispatches the replica's events and
-    /// sends its messages. It then checks the invariants that must hold after every event.
-    fn run_once(&mut self) -> Result<(), RunError> {
-        let now = self.now();
-        // Pin the last verified revision, so that no record is reclaimed before a dump has contained it.
-        let verified = Revision(self.checker.model().revision());
-        let process = self.process();
-        let watched = process.watches.as_mut().and_then(|watches| watches.oldest_pin(now));
-        let pins = [process.calls.oldest_pin(), watched, Some(verified)];
-        process.replica.set_oldest_pin(pins.into_iter().flatten().min());
-        process.replica.advance(now)?;
-        let published = self.replica().store().published().1.revision;
-        self.checker.observe_revision(published.0);
-        let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
-        let Process { watches, replica, .. } = process.as_mut().expect("the process runs");
-        if let Some(watches) = watches {
-            watch_clients.run_once(now, watches, replica)?.map_err(RunError::Violation)?;
-        } else {
-            // Wake the frontend thread after every iteration, as if it had subscribed to all publications.
-            self.wake_frontend();
-        }
-        self.start_work()?;
-        while let Some(event) = self.process().replica.poll_event() {
-            if matches!(event, replica::Event::Resume { call: watching::WATCH_LOAD_CALL }) {
-                continue;
-            }
-            if let replica::Event::Applied { call, result: response, .. } = &event
-                && (self.on_change_response(*call, response) || self.on_auth_response(*call, response)?)
-            {
-                continue;
-            }
-            let checker = &self.checker;
-            let process = self.nodes[self.selected].process.as_mut().expect("the process runs");
-            let request = |call: u64| checker.request(call as usize).clone();
-            let (call, status) = process.calls.on_event(now, event, request, &mut process.replica)?;
-            if call != INSPECTION_CALL.0 {
-                self.on_call_status(call, status);
-            }
-        }
-        // Handling the events may have requested more work.
-        self.start_work()?;
-        self.send_messages()?;
-        let World { consensus, hashes, nodes, selected, .. } = self;
-        let replica = &nodes[*selected].process.as_ref().expect("the process runs").replica;
-        let committed = consensus.check(*selected, replica.raft()).map_err(RunError::Violation)?;
-        consensus
-            .check_configuration(*selected, replica.conf_index(), replica.raft())
-            .map_err(RunError::Violation)?;
-        hashes.check(*selected, replica).map_err(RunError::Violation)?;
-        if let Some(before) = committed {
-            self.check_majority(&before).map_err(RunError::Violation)?;
-        }
-        self.check_stickiness().map_err(RunError::Violation)?;
-        self.probe_event();
-        if self.replica().needs_reopen() {
-            self.nodes[self.selected].disk.kill(&mut self.rng);
-            self.end_process("restarts to install a snapshot");
-            self.checker.stats.snapshots_installed += 1;
-            return self.open();
-        }
-        if self.process().replica.has_more_work() && !self.process().iteration_scheduled {
-            self.process().iteration_scheduled = true;
-            self.schedule_in_process(Duration::from_micros(5), ProcessEvent::Iteration);
-        }
-        Ok(())
     }
 
     fn start_work(&mut self) -> Result<(), RunError> {
@@ -732,9 +701,9 @@ impl World {
         self.probe_exit(how == "power cut");
         let process = self.nodes[self.selected].process.take();
         self.checker.crash(self.selected);
-        self.administrator.on_exit(self.selected);
-        self.hashes.on_exit(self.selected);
+        self.on_replica_dropped();
         if self.nodes.len() == 1 {
+            self.hostile.stop();
             self.events.clear();
             self.calls_left = 0;
             return;

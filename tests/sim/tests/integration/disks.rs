@@ -132,8 +132,7 @@ fn leadership_is_stable_when_all_disks_are_full() {
 #[test]
 fn snapshot_transfer_restarts_when_the_receiver_restarts() {
     let mut restarted_transfers = 0;
-    // The transfer takes place somewhere within this range of events.
-    for events in 5..55 {
+    for events in 0..50 {
         let mut world = cluster::without_faults(3);
         world.settings_mut().retain_no_entries();
         world.settings_mut().checkpoint_every_entry();
@@ -148,6 +147,9 @@ fn snapshot_transfer_restarts_when_the_receiver_restarts() {
         world.select_node(node);
         world.open().unwrap();
         // Kill the receiver at some point of the transfer, and restart it.
+        let chunks_sent = |world: &World| world.coverage().count(CoveragePoint::SnapshotChunkSent);
+        let chunks_before = chunks_sent(&world);
+        world.run_until(|world| chunks_sent(world) > chunks_before).unwrap();
         for _ in 0..events {
             world.step().unwrap();
         }

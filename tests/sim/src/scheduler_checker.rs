@@ -1,0 +1,56 @@
+//! Checks that every event-loop iteration stays within its budget, and that no class of work starves.
+//!
+//! Both checks use the figures that the tasks report to the [`Scheduler`] of their thread.
+
+use std::time::{Duration, Instant};
+
+use engine::sched::{BYTES_PER_UNIT, Class, Scheduler, Wakeup};
+
+/// The units by which indivisible pieces of work, such as a history chunk or a message, may take a class beyond
+/// its budget in one iteration. They cover 1 MiB.
+const INDIVISIBLE_UNITS_MAX: u64 = (1 << 20) / BYTES_PER_UNIT as u64;
+
+/// The longest time for which a class with a backlog may get no work done. The class with the lowest rate needs
+/// less than half of it to repay [`INDIVISIBLE_UNITS_MAX`].
+const WAIT_MAX: Duration = Duration::from_millis(15);
+
+/// Observes the scheduler of one thread.
+#[derive(Clone, Debug, Default)]
+pub struct SchedulerChecker {
+    /// For each class that has a backlog, the time since which it has done no work.
+    waiting_since: [Option<Instant>; Class::ALL.len()],
+}
+
+impl SchedulerChecker {
+    /// Checks the iteration that began at `now` and has just ended with `wakeup`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if a class has exceeded its budget, or if it has a backlog and has done no work for
+    /// 15 ms or would not be woken within that time.
+    pub fn check(&mut self, now: Instant, scheduler: &mut Scheduler, wakeup: Wakeup) -> Result<(), String> {
+        for (class, waiting_since) in Class::ALL.into_iter().zip(&mut self.waiting_since) {
+            let (used, used_max, work) =
+                (scheduler.used(class), scheduler.used_max(class), scheduler.take_work(class));
+            if used > used_max || work > u64::from(used_max) + INDIVISIBLE_UNITS_MAX {
+                return Err(format!(
+                    "an iteration exceeded its budget: {class:?} may use {used_max} units, but used {used}, \
+                     and {work} including indivisible work"
+                ));
+            }
+            if !scheduler.has_backlog(class) {
+                *waiting_since = None;
+                continue;
+            }
+            let since = waiting_since.filter(|_| work == 0).unwrap_or(now);
+            *waiting_since = Some(since);
+            if now > since + WAIT_MAX || wakeup > Wakeup::At(now + WAIT_MAX) {
+                return Err(format!(
+                    "a class is starving: {class:?} has a backlog and has done no work for {:?}: {scheduler:?}",
+                    now - since
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! The event loop of a simulated replica thread, and its timer.
+//!
+//! An iteration runs the steps that [`net::service`] defines for the server's event loop. The simulator does the
+//! I/O between them, and then checks its invariants.
+//!
+//! Applied changes are *published* when they become visible to readers, as a new version of the store.
+
+use std::time::{Duration, Instant};
+
+use engine::replica;
+use engine::sched::Wakeup;
+use engine::types::Revision;
+
+use super::{Node, Process, ProcessEvent, RunError, World};
+use crate::service_thread::ServiceThread;
+
+/// The time between two timer ticks while the replica is closed.
+const CLOSED_TICK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The simulated time that hashing a password takes, as it would with etcd's default cost.
+const PASSWORD_TIME: Duration = Duration::from_millis(100);
+
+/// The cost with which passwords are really hashed, which is the lowest that bcrypt allows.
+const BCRYPT_COST: u32 = 4;
+
+impl World {
+    /// Runs the timers of the selected node's replica and connections, and schedules the next tick.
+    pub(super) fn on_timer(&mut self) {
+        let now = self.now();
+        let process = self.process();
+        if process.timer.take().is_some_and(|timer| timer > now) {
+            // An earlier timer was scheduled in the meantime and has replaced this one.
+            return;
+        }
+        process.threads[0].handle_timeouts(now);
+        let next = if process.is_closed() {
+            now + CLOSED_TICK_INTERVAL
+        } else {
+            process.replica.handle_timeout(now)
+        };
+        self.tick_frontends();
+        self.schedule_in_process(self.time_until(next), ProcessEvent::Timer);
+    }
+
+    /// Runs one iteration of the selected node's replica thread after it has received an input, in the order
+    /// of the server's event loop. It then checks the invariants that must hold after every event.
+    pub(super) fn run_once(&mut self) -> Result<(), RunError> {
+        let now = self.now();
+        let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
+        let process = process.as_mut().expect("the process runs");
+        let is_open = !process.is_closed();
+        watch_clients.act(now, &mut process.threads, &process.replica);
+        process.threads[0].read_sockets(now, &mut process.replica)?;
+        self.receive_requests()?;
+        if is_open {
+            self.run_replica(now)?;
+        } else {
+            let Process { threads, replica, .. } = self.process();
+            threads[0].dispatcher.serve_closed(now, replica)?;
+        }
+        self.start_password_job();
+        let Process { threads, replica, .. } = self.process();
+        threads[0].write_sockets(now, replica)?;
+        self.deliver_to_clients(0)?;
+        if is_open {
+            self.start_work()?;
+            self.send_messages()?;
+            self.check_replica()?;
+        }
+
+        let Process { threads, replica, .. } = self.process();
+        let ServiceThread { dispatcher, scheduler_checker, .. } = &mut threads[0];
+        let wakeup = match is_open {
+            true => dispatcher.finish_replica_iteration(replica),
+            false => dispatcher.finish_iteration(replica.scheduler()),
+        };
+        scheduler_checker.check(now, replica.scheduler(), wakeup).map_err(RunError::Violation)?;
+        let has_changed_stage = self.advance_reopen()?;
+        let has_requests = self.send_responses();
+        let has_input = self.process().threads[0].has_input();
+        self.schedule_iteration(wakeup.or_now(has_changed_stage || has_requests || has_input));
+        Ok(())
+    }
+
+    /// Schedules the replica thread's next iteration, unless an earlier one is in the queue.
+    fn schedule_iteration(&mut self, wakeup: Wakeup) {
+        let after = match wakeup {
+            Wakeup::Now => Duration::from_micros(5),
+            Wakeup::At(due) => self.time_until(due),
+            Wakeup::Never => return,
+        };
+        let due = self.now + after;
+        if self.process().next_iteration.is_none_or(|earliest| due < earliest) {
+            self.process().next_iteration = Some(due);
+            self.schedule_in_process(after, ProcessEvent::Iteration);
+        }
+    }
+
+    /// Advances the replica, the scans and the watchers, and dispatches the replica's events.
+    fn run_replica(&mut self, now: Instant) -> Result<(), RunError> {
+        let verified = Revision(self.checker.model().revision());
+        let Process { threads, replica, .. } = self.process();
+        // Pin the last verified revision, so that no record is reclaimed before a dump has contained it.
+        let pin = threads[0].dispatcher.pin_revision(verified);
+        threads[0].dispatcher.advance_replica(now, replica)?;
+        drop(pin);
+        let published = replica.store().published().1.revision;
+        self.checker.observe_revision(published.0);
+
+        // The dispatcher would discard the events of the calls that bypass it, so take those out first.
+        let mut events = Vec::new();
+        while let Some(event) = self.process().replica.poll_event() {
+            let is_handled = match &event {
+                replica::Event::Applied { call, result, .. } => {
+                    self.on_change_response(*call, result) || self.on_auth_response(*call, result)?
+                }
+                _ => self.process().inspection.on_event(&event),
+            };
+            events.extend((!is_handled).then_some(event));
+        }
+        let Process { threads, replica, .. } = self.process();
+        threads[0].dispatcher.serve_replica(now, replica)?;
+        events.into_iter().try_for_each(|event| threads[0].dispatcher.on_event(now, event, replica))?;
+        while let Some(frontend) = self.process().replica.poll_view_wakeup() {
+            self.wake_frontend(frontend);
+        }
+        Ok(())
+    }
+
+    /// Checks the invariants of consensus on the selected node, and looks for coverage points.
+    fn check_replica(&mut self) -> Result<(), RunError> {
+        let World { consensus, hashes, nodes, selected, .. } = self;
+        let replica = &nodes[*selected].process.as_ref().expect("the process runs").replica;
+        let committed = consensus.check(*selected, replica.raft()).map_err(RunError::Violation)?;
+        consensus
+            .check_configuration(*selected, replica.conf_index(), replica.raft())
+            .map_err(RunError::Violation)?;
+        hashes.check(*selected, replica).map_err(RunError::Violation)?;
+        if let Some(before) = committed {
+            self.check_majority(&before).map_err(RunError::Violation)?;
+        }
+        self.check_stickiness().map_err(RunError::Violation)?;
+        self.probe_event();
+        Ok(())
+    }
+
+    /// Starts the next password job whose call is still open, unless one is running.
+    fn start_password_job(&mut self) {
+        let Process { threads, password_job: running @ None, .. } = self.process() else { return };
+        let dispatcher = &mut threads[0].dispatcher;
+        while let Some(job) = dispatcher.poll_password() {
+            if dispatcher.is_password_job_needed(&job) {
+                *running = Some(job);
+                return self.schedule_in_process(PASSWORD_TIME, ProcessEvent::Password);
+            }
+        }
+    }
+
+    /// Runs the password job whose simulated time has passed, and continues its call.
+    pub(super) fn complete_password_job(&mut self) -> Result<(), RunError> {
+        let now = self.now();
+        let Process { threads, password_job, replica, .. } = self.process();
+        let result = password_job.take().expect("a password job is running").run(BCRYPT_COST, [0; 16]);
+        Ok(threads[0].dispatcher.on_password(now, result, replica)?)
+    }
+}
