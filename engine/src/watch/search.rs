@@ -57,18 +57,19 @@ pub fn next<'a, R: ReadPages>(
     gaps: GapPolicy,
     budget: &mut Budget,
 ) -> Result<SearchResult<'a>, CacheMiss> {
-    let mut at = at;
+    let (start, mut at) = (at, at);
     while at <= limit {
-        let found = match keys {
-            Keys::One(key) => match next_of_key(view, key, at, gaps, budget)? {
-                SearchResult::Found(record) if record.seq() > limit => return Ok(SearchResult::End),
-                SearchResult::Found(record) => record,
-                other => return Ok(other),
-            },
-            Keys::Range(..) => match next_in_range(view.history, keys, (at, limit), gaps, budget)? {
-                SearchResult::Found(record) => record,
-                other => return Ok(other),
-            },
+        let result = match keys {
+            Keys::One(key) => next_of_key(view, key, at, gaps, budget),
+            Keys::Range(..) => next_in_range(view.history, keys, (at, limit), gaps, budget),
+        };
+        let found = match result {
+            Ok(SearchResult::Found(record)) if record.seq() > limit => return Ok(SearchResult::End),
+            Ok(SearchResult::Found(record)) => record,
+            // Report the filtered records first. A retry that had to pass them again would never finish if they
+            // do not all fit in the cache.
+            Err(_) if at > start => return Ok(SearchResult::Stopped(at)),
+            other => return other,
         };
         if filter.keeps(&found) {
             return Ok(SearchResult::Found(found));
