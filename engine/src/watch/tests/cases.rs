@@ -401,6 +401,33 @@ fn search_for_the_next_event_of_a_key_finishes_when_the_chain_is_larger_than_the
     }
 }
 
+/// The cache holds a single load here.
+#[test]
+fn search_finishes_when_the_events_that_it_filters_out_are_larger_than_the_cache() {
+    let mut world = World::with_chunks(0, 100, 0, 0, 64 << 10);
+    for _ in 0..100 {
+        world.run(&Write::Put(Put { key: b"k", value: &[7; 8 << 10], ..Put::default() })).unwrap();
+    }
+    let keys = Keys::new(KeyRange::new(b"k", b"l"));
+    let filter = Filter { no_put: true, ..Filter::default() };
+    let (mut at, mut loads) = (Seq(1), 0);
+    loop {
+        let (view, budget) = (world.store.view(), &mut Budget(1000));
+        match search::next(&view, &keys, filter, (at, Seq(100)), search::GapPolicy::Skip, budget) {
+            Ok(search::SearchResult::End) => break,
+            Ok(search::SearchResult::Stopped(stopped)) => at = stopped,
+            Ok(other) => panic!("{other:?}"),
+            Err(miss) => {
+                loads += 1;
+                assert!(loads <= 100, "the search makes no progress at {at}");
+                world.store.history_mut().evict_cold_records();
+                world.load(miss);
+            }
+        }
+    }
+    assert!(loads > 2, "the search needed only {loads} loads");
+}
+
 #[test]
 fn progress_and_cancel_requests_do_not_visit_the_other_watchers_of_the_stream() {
     let mut world = World::in_memory();
