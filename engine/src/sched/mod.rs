@@ -167,10 +167,11 @@ impl Scheduler {
     }
 
     /// Records work of `task` whose size was not known in advance or that cannot be divided, such as a chunk,
-    /// a message or a load. The task must have had a grant when it began that work.
+    /// a message or a load.
     ///
     /// The part that exceeds the grant does not count towards this iteration. A limited class repays it
-    /// before it runs again.
+    /// before it runs again. Work that could not wait while its class was paused is not repaid, because a
+    /// steady supply of such work would pause the other tasks of the class for ever.
     pub fn charge_bytes(&mut self, task: Task, bytes: usize) {
         let units = u32::try_from(bytes.div_ceil(BYTES_PER_UNIT)).unwrap_or(u32::MAX);
         self.record(task, units, units.min(self.available(task)));
@@ -280,7 +281,9 @@ impl Scheduler {
         let (state, task_used) =
             (&mut self.classes[task.class() as usize], &mut self.task_used[task as usize]);
         let unused_assist = (-*task_used).max(0) as u64;
-        state.tokens.spend(u64::from(units).saturating_sub(unused_assist));
+        if state.granted > 0 {
+            state.tokens.spend(u64::from(units).saturating_sub(unused_assist));
+        }
         state.used = state.used.saturating_add(counted);
         state.unreported += u64::from(units);
         *task_used += i64::from(counted);

@@ -88,6 +88,20 @@ fn limited_class_waits_for_a_pending_write_and_continues_when_it_completes() {
 }
 
 #[test]
+fn work_that_is_done_without_a_grant_does_not_starve_its_class() {
+    let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    let mut slices = 0;
+    for iteration in 0..2000 {
+        scheduler.begin(start + Duration::from_micros(500) * iteration, 1);
+        slices += u32::from(scheduler.run(Task::Scan, |budget| std::mem::take(&mut budget.0)) > 0);
+        // The event loop sends to one socket that has become writable in every iteration.
+        scheduler.charge_bytes(Task::Stream, 256 << 10);
+        scheduler.set_backlog(Task::Scan, true);
+    }
+    assert!(slices > 500, "the scan ran only {slices} times");
+}
+
+#[test]
 fn bulk_work_keeps_half_of_a_saturated_thread_however_long_the_iterations_are() {
     for millis in [1, 2, 5] {
         let shares =
