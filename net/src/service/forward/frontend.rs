@@ -201,7 +201,7 @@ impl Dispatcher {
         }
         entry.uncredited_bytes += data.len();
         if entry.uncredited_bytes >= WINDOW_BYTES / 2 {
-            // Once the client has taken these bytes, `fill_call` grants credit for them.
+            // Once the client has taken these bytes, `fill_responses` grants credit for them.
             server.want_writable(id);
         }
     }

@@ -234,9 +234,11 @@ impl Dispatcher {
             let call_key = self.watches.call_keys[&stream];
             if let Some(connection) = self.conns.get_mut(call_key.conn.0) {
                 connection.server.want_writable(call_key.call);
-                // A stream that cannot send is never filled, but its queue grows.
+                // A stream that cannot send is never filled, but its queue grows. If the socket is full, the
+                // connection is not flushed either, so nothing else would update the total.
                 if let Some(CallState::Watch(call)) = self.calls.get(call_key) {
                     connection.server.charge(call_key.call, self.watches.retained_bytes(call));
+                    self.memory.update(connection);
                 }
             }
             self.mark_dirty(call_key.conn);

@@ -63,6 +63,22 @@ fn watchers_are_charged_to_their_client() {
 }
 
 #[test]
+fn watch_queue_counts_towards_the_total_while_the_socket_is_full() {
+    let mut node = Node::new();
+    let (watching, writing) = (node.connect(WINDOW), node.connect(WINDOW));
+    let stream = node.open_stream(watching, WATCH, &[]);
+    for _ in 0..200 {
+        node.send_message(watching, stream, &create_watcher());
+        node.run_until_idle();
+    }
+    node.fill_socket(watching);
+    let before = node.dispatcher.accounted_bytes();
+    node.call::<pb::PutResponse>(writing, PUT, &put("a", "1")).unwrap();
+    let after = node.dispatcher.accounted_bytes();
+    assert!(after > before + 1000, "the total went from {before} to {after} bytes");
+}
+
+#[test]
 fn queued_passwords_are_charged_to_their_client() {
     check_offender(|node, client| {
         let user =

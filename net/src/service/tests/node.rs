@@ -107,6 +107,8 @@ struct Client {
     streams: BTreeMap<u32, ReceivedStream>,
     /// Whether the client replenishes the flow-control windows as it receives data.
     sends_window_updates: bool,
+    /// Whether the connection is never flushed, as in the server while its socket is full.
+    is_socket_full: bool,
     closed: bool,
 }
 
@@ -213,6 +215,7 @@ impl Node {
             unread: Vec::new(),
             streams: BTreeMap::new(),
             sends_window_updates: true,
+            is_socket_full: false,
             closed: false,
         });
         self.clients.len() - 1
@@ -369,6 +372,11 @@ impl Node {
     /// Sets whether a client replenishes its flow-control windows as it receives data.
     pub fn set_window_updates(&mut self, client: usize, sends_window_updates: bool) {
         self.clients[client].sends_window_updates = sends_window_updates;
+    }
+
+    /// Stops flushing a client's connection.
+    pub fn fill_socket(&mut self, client: usize) {
+        self.clients[client].is_socket_full = true;
     }
 
     /// Increases the flow-control windows of the connection and of one of its streams.
@@ -571,6 +579,9 @@ impl Node {
     /// Delivers a connection's output to its client, and feeds the client's replies back. Returns `false` if
     /// there was no output.
     fn flush(&mut self, client: usize) -> bool {
+        if self.clients[client].is_socket_full {
+            return false;
+        }
         let mut progressed = false;
         loop {
             let conn = self.clients[client].conn;
