@@ -8,7 +8,7 @@ use crate::auth::tests::enabled;
 use crate::auth::{Auth, Principal};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
-use crate::mvcc::range::Progress;
+use crate::mvcc::range::{Progress, RangeTask};
 use crate::mvcc::scan::Budget;
 use crate::request::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put,
@@ -198,7 +198,7 @@ fn sorted_range_reports_its_memory_and_holds_only_what_its_limit_needs() {
                 PendingRead::Txn(task) => task.held_bytes(),
             });
         }
-        held_max
+        held_max - size_of::<RangeTask>()
     };
     for in_txn in [false, true] {
         assert!((200 * 100..200 * 300).contains(&held_max(0, in_txn)));
