@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use crate::mvcc::scan::Budget;
 use crate::seeded::{self, Bug};
 pub use bucket::TokenBucket;
-pub use policy::{BYTES_PER_UNIT, Class, Policy, Share, Task, WriteLoad};
+pub use policy::{BYTES_PER_UNIT, Class, Policy, QUANTUM, Share, Task, WriteLoad};
 
 /// The load is light while at most this many writes are pending.
 const LIGHT_WRITES_MAX: usize = 4;
@@ -72,6 +72,8 @@ struct ClassState {
     used: u32,
     /// The tasks that have reported a backlog, one bit each.
     backlog: u16,
+    /// The number of calls that the tasks have reported as waiting for a turn.
+    waiting_calls: usize,
     /// The units used since the last call of [`Scheduler::take_work`].
     unreported: u64,
 }
@@ -116,6 +118,7 @@ impl Scheduler {
             let (share, threshold) = (self.share(class), self.threshold(class));
             let state = &mut self.classes[class as usize];
             let waiting = std::mem::take(&mut state.backlog).count_ones();
+            let waiting_calls = std::mem::take(&mut state.waiting_calls);
             state.granted = if share.is_limited {
                 let capacity = (2 * YIELD_MS * share.units_per_ms).max(share.max);
                 state.tokens.refill(u64::from(share.units_per_ms) * 1000, elapsed, capacity.into());
@@ -125,7 +128,10 @@ impl Scheduler {
                 // The thread has been busy since the previous iteration. The longer the other work took, the
                 // more this class gets, so that a saturated thread does not starve it.
                 let earned = u128::from(share.units_per_ms) * elapsed.as_micros() / 1000;
-                earned.clamp(share.min.into(), share.max.into()) as u32
+                // A fixed share would let the queue grow until it holds nearly all clients. A turn for every
+                // call spreads the delay of an overloaded thread over all kinds of requests.
+                let turns = waiting_calls as u128 * u128::from(QUANTUM);
+                earned.max(turns).clamp(share.min.into(), share.max.into()) as u32
             } else {
                 share.min
             };
@@ -199,6 +205,13 @@ impl Scheduler {
     pub fn set_backlog(&mut self, task: Task, has_backlog: bool) {
         let backlog = &mut self.classes[task.class() as usize].backlog;
         *backlog = *backlog & !(1 << task as u16) | u16::from(has_backlog) << task as u16;
+    }
+
+    /// Reports that `calls` calls wait for a turn in `task`, which is a backlog unless the number is 0. It may
+    /// be called once per task and iteration.
+    pub fn set_waiting_calls(&mut self, task: Task, calls: usize) {
+        self.classes[task.class() as usize].waiting_calls += calls;
+        self.set_backlog(task, calls > 0);
     }
 
     /// Returns when the first class that has a backlog can continue.

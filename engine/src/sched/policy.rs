@@ -3,6 +3,10 @@
 /// The number of bytes that can be encoded and sent, or read from the page cache, for one unit of work.
 pub const BYTES_PER_UNIT: usize = 64;
 
+/// The units of work that one scan or one sending call may use before the next one runs. They cover 1,024
+/// keys or 64 KiB of output.
+pub const QUANTUM: u32 = 1024;
+
 /// A group of tasks that have one share of the event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
@@ -125,7 +129,7 @@ pub struct Share {
     /// The rate that the class is guaranteed while it has a backlog, as far as `max` allows.
     pub units_per_ms: u32,
     /// Whether the rate is also a limit. If so, the class skips iterations and lets the thread sleep.
-    /// Otherwise it gets `min` in every iteration.
+    /// Otherwise it gets at least `min` in every iteration, and one [`QUANTUM`] for each waiting call.
     pub is_limited: bool,
 }
 

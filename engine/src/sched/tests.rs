@@ -101,6 +101,21 @@ fn work_that_is_done_without_a_grant_does_not_starve_its_class() {
     assert!(slices > 500, "the scan ran only {slices} times");
 }
 
+/// Regression test: under saturation, 235 of 280 clients waited for list pages while the others ran unhindered.
+#[test]
+fn every_waiting_call_gets_a_turn_up_to_the_maximum_of_its_class() {
+    let (now, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    scheduler.begin(now, 500);
+    for (calls, units) in [(1, 4096), (20, 20 * QUANTUM), (999, 65536), (0, 4096)] {
+        scheduler.set_waiting_calls(Task::Stream, calls);
+        scheduler.begin(now, 500);
+        assert_eq!(scheduler.grant(Task::Stream), Budget(units), "{calls} calls");
+    }
+    scheduler.set_waiting_calls(Task::Stream, 999);
+    scheduler.begin(now + HEAVY_DURATION, 1);
+    assert_eq!(scheduler.grant(Task::Stream), Budget(1024), "a lone writer is still protected");
+}
+
 #[test]
 fn bulk_work_keeps_half_of_a_saturated_thread_however_long_the_iterations_are() {
     for millis in [1, 2, 5] {

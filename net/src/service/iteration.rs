@@ -104,7 +104,7 @@ impl Dispatcher {
     /// Reports the dispatcher's backlog to the scheduler, and returns when the dispatcher or the scheduler
     /// needs the next iteration.
     pub fn finish_iteration(&mut self, scheduler: &mut Scheduler) -> Wakeup {
-        scheduler.set_backlog(Task::Scan, !self.scans.is_empty());
+        scheduler.set_waiting_calls(Task::Scan, self.scans.len());
         scheduler.set_backlog(Task::WatchMatch, self.watches.has_more && !self.is_suspended);
         self.send_queues.report_backlog(scheduler);
         scheduler.next_wakeup().or_now(self.has_dirty() || self.local.has_pending_work())

@@ -19,7 +19,7 @@ use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
-use engine::sched::{BYTES_PER_UNIT, Task};
+use engine::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 use engine::snapshot::bbolt::leases::LeaseCopy;
 use engine::types::Revision;
 
@@ -27,7 +27,7 @@ use super::dispatch::HandlerResult;
 use super::handlers::lease::{LeaseKeyScan, LeaseListScan};
 use super::pins::Pin;
 use super::transport::Transport;
-use super::turns::{QUANTUM, SYSTEM_CALL_BYTES, TURN_UNITS};
+use super::turns::{SYSTEM_CALL_BYTES, TURN_UNITS};
 use super::{CallKey, CallState, Dispatcher, PendingCall};
 use crate::api::maintenance;
 use crate::api::snapshot::Snapshot;

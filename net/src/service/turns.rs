@@ -11,15 +11,11 @@ use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
-use engine::sched::{BYTES_PER_UNIT, Scheduler, Task};
+use engine::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
 
 use super::response::ResponseBody;
 use super::transport::Transport;
 use super::{CallKey, CallState, ConnId, Dispatcher, PendingCall};
-
-/// The units of work that one scan or one sending call may use before the next one runs. They cover 1,024
-/// keys or 64 KiB of output.
-pub(super) const QUANTUM: u32 = 1024;
 
 /// The fixed cost of a turn, in units.
 pub(super) const TURN_UNITS: u32 = 16;
@@ -46,7 +42,7 @@ impl SendQueues {
 
     pub fn report_backlog(&self, scheduler: &mut Scheduler) {
         for (task, queue) in TASKS.into_iter().zip(&self.queues) {
-            scheduler.set_backlog(task, !queue.is_empty());
+            scheduler.set_waiting_calls(task, queue.len());
         }
     }
 }

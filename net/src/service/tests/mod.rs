@@ -583,7 +583,7 @@ fn responses_blocked_by_flow_control_are_not_buffered() {
 
 #[test]
 fn streamed_response_stays_within_its_byte_budget_per_iteration() {
-    const QUANTUM_BYTES: usize = super::turns::QUANTUM as usize * BYTES_PER_UNIT;
+    const QUANTUM_BYTES: usize = engine::sched::QUANTUM as usize * BYTES_PER_UNIT;
     let mut node = Node::new();
     let client = node.connect(1 << 20);
     node.open_connection_window(client);
