@@ -1,6 +1,7 @@
 //! Fills the store before a scenario starts. The last argument of each function is the scenario's scale.
 
 use bytes::Bytes;
+use engine::sched::Class;
 use net::pb::etcdserverpb::{self as pb, request_op::Request};
 use prost::Message;
 
@@ -21,6 +22,11 @@ pub fn empty() -> Node {
         let bytes = config.wal.min_segment_bytes();
         (config.wal.segment_bytes_first, config.wal.segment_bytes) = (bytes, bytes);
         config.wal.preallocated_bytes_min = 0;
+        // Charges are sampled between iterations. With a larger grant, many scans could grow and finish within
+        // one iteration, and only their heap would be seen.
+        for share in &mut config.scheduling.shares[Class::Bulk as usize] {
+            share.max = share.min;
+        }
     })
 }
 

@@ -495,7 +495,8 @@ fn reclaim_is_rate_limited_but_finishes_while_a_write_is_stuck() {
 
 #[test]
 fn small_requests_and_watchers_overtake_large_responses_which_take_turns() {
-    let mut node = Node::with(|config| config.scheduling = config.scheduling.with_smaller_grants(16));
+    // An iteration has room for one turn of a list.
+    let mut node = Node::with(|config| config.scheduling = config.scheduling.with_smaller_grants(64));
     let client = node.connect(WINDOW);
     fill(&mut node, client, 500, 1000);
     let readers = [(); 3].map(|()| node.connect(1 << 20));
