@@ -107,20 +107,22 @@ run_go() {
 }
 
 etcdctl_tools="etcd and etcdctl (run tests/borrowed/get-etcd.sh)"
-has_etcdctl() { needs "$bin"/etcd{36,37}/etcdctl "$bin/etcd36/etcd"; }
+has_etcdctl() { needs "$bin"/etcd{36,37}/{etcd,etcdctl}; }
 run_etcdctl() {
   local version reference
   for version in 36 37; do
-    start "$bin/etcd36/etcd" "reference$version"
+    start "$bin/etcd$version/etcd" "reference$version"
     reference=$endpoint
-    start "$subject" "subject$version"
+    ETCD_KONTIKI_ETCD_VERSION=3.${version#3} start "$subject" "subject$version"
     bash "$here/etcdctl.sh" "$reference" "$endpoint" "$bin/etcd$version/etcdctl"
   done
 }
 
 members_tools=$etcdctl_tools
 has_members() { has_etcdctl; }
-run_members() { bash "$here/members.sh" "$bin/etcd36/etcd" "$subject" "$bin/etcd36/etcdctl"; }
+run_members() {
+  ETCD_KONTIKI_ETCD_VERSION=3.6 bash "$here/members.sh" "$bin/etcd36/etcd" "$subject" "$bin/etcd36/etcdctl"
+}
 
 python_tools="Python 3.9 or newer with venv (apt-get install python3-venv)"
 has_python() { python3 -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }

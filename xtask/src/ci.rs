@@ -123,7 +123,7 @@ fn rust_checks() -> Vec<Step> {
 /// Returns the CI checks that start the server as a process. They need Go to build etcd.
 fn process_checks() -> Vec<Step> {
     let mut steps = vec![
-        script("borrowed/get-etcd.sh", &["etcd36"]),
+        script("borrowed/get-etcd.sh", &["etcd37"]),
         built("differential", &["cases"]),
         built("differential", &["generated", "--cases", "3000"]),
         built("differential", &["--threads", "3", "--auth", "--only", "watch/4/", "--cases", "1000"]),
@@ -135,7 +135,8 @@ fn process_checks() -> Vec<Step> {
 
 fn nightly_checks() -> Vec<Step> {
     // Comparing etcd with itself shows that the differential test reports no false differences.
-    let mut steps = vec![built("differential", &["cases", "--subject", "tests/borrowed/bin/etcd36/etcd"])];
+    let mut steps = vec![built("differential", &["cases", "--subject", "tests/borrowed/bin/etcd37/etcd"])];
+    steps.push(built("differential", &["--etcd-3.6"]));
     steps.push(built("differential", &["timing"]));
     steps.extend([built("sim", &["--cluster", "0..300"]), built("sim", &["--faults"])]);
     steps.extend(process_matrix(&NIGHTLY_DEFAULT_BACKEND, &NIGHTLY_EACH_BACKEND, &NIGHTLY_FRONTEND_THREAD));

@@ -202,8 +202,8 @@ impl Args {
             OtherServer::Etcd => etcd()?,
             OtherServer::EtcdNoFsync => etcd()?.with_flag(NO_FSYNC, "--unsafe-no-fsync"),
             OtherServer::Etcd36 => {
-                let remedy = "run tests/borrowed/get-etcd.sh, or set ETCD_DIR";
-                let etcd_36 = Contender::with_etcd_api(ETCD_36, &Binary::etcd()?.path, remedy)?;
+                let remedy = "run tests/borrowed/get-etcd.sh, or set ETCD36_DIR";
+                let etcd_36 = Contender::with_etcd_api(ETCD_36, &Binary::etcd_3_6()?.path, remedy)?;
                 Contender { basic_only: true, ..etcd_36 }
             }
             OtherServer::Redis => Contender::redis()?,

@@ -61,7 +61,7 @@ pub(super) fn run(args: &ExportArgs) -> Result<String, ExportToolError> {
         return Err(ExportToolError::UnsuitableOutput(args.file.clone()));
     }
     let mut temporary = tempfile::Builder::new().suffix(".part").tempfile_in(&parent).map_err(write_error)?;
-    let storage_version = server::version::CLUSTER.into();
+    let storage_version = server::version::SNAPSHOT_FILE_VERSION.into();
     let options = ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce };
     let exported =
         export(config, &mut disk, &options, Instant::now(), &mut temporary, &mut progress_printer());

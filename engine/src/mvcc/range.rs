@@ -16,7 +16,7 @@ use crate::mvcc::store::StoreState;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Range, RangeEnd, SortOrder, SortTarget};
-use crate::response::{KvList, Kvs, RangeResponse};
+use crate::response::{KvFields, KvList, Kvs, RangeResponse};
 use crate::types::{Revision, Seq};
 
 /// Maximum number of keys for which an unsorted response keeps a list of records.
@@ -72,12 +72,12 @@ impl Plan {
 /// The versions that the scan has found so far.
 #[derive(Debug, Default)]
 struct Matches {
-    seqs: Vec<Seq>,
-    /// Collects the versions of a sorted response until they are moved to `seqs`.
+    /// The versions to return. Beyond [`LIST_MAX`], those of an unsorted response only add to its size.
+    list: KvList,
+    /// Collects the versions of a sorted response until they are moved to `list`.
     sorted: Option<Sorter>,
     /// Number of versions that passed the filter and were fetched.
     kept: u64,
-    encoded_len: u64,
     /// Number of existing keys scanned, regardless of the filter and the limit.
     counted: i64,
 }
@@ -139,13 +139,12 @@ pub fn read_one<R: ReadPages>(
         }
         Some(entry) => view.version_at(key, &entry, view.at(revision)?)?,
     };
-    let mut list = KvList { keys_only: range.keys_only, ..KvList::default() };
+    let mut list = KvList::for_range(range.keys_only);
     if let Some(found) = found
         && !range.count_only
         && range.filter.matches(found.modified.0, found.created.0)
     {
-        list.seqs.push(found.seq);
-        list.encoded_len = found.encoded_len(range.keys_only);
+        list.push_pair(found.seq, found.pair_len(range.keys_only, range.target));
     }
     let count = i64::from(found.is_some());
     Ok(Ok(RangeResponse {
@@ -210,7 +209,7 @@ impl RangeTask {
         let scan = KeyScan::new(range.keys, at, range.filter);
         let count = Count::new(view, range.keys, at)?;
         let sorted = plan.is_sorted().then(|| Sorter::new(plan.order == SortOrder::Descend, plan.limit));
-        let matches = Matches { sorted, ..Matches::default() };
+        let matches = Matches { list: KvList::for_range(range.keys_only), sorted, ..Matches::default() };
         Ok(Ok(RangeTask { plan, header_revision: state.revision, count, scan, is_scanned: false, matches }))
     }
 
@@ -225,9 +224,9 @@ impl RangeTask {
     /// An unsorted range lists at most about [`LIST_MAX`] records. A sorted range holds as many as its limit
     /// allows, and a copy of their values if it sorts by value. The caller must bound this memory.
     pub fn held_bytes(&self) -> usize {
-        let Matches { seqs, sorted, .. } = &self.matches;
+        let Matches { list, sorted, .. } = &self.matches;
         let sorted = sorted.as_ref().map_or(0, Sorter::held_bytes);
-        size_of::<RangeTask>() + self.scan.held_bytes() + seqs.capacity() * size_of::<Seq>() + sorted
+        size_of::<RangeTask>() + self.scan.held_bytes() + list.held_bytes() + sorted
     }
 
     /// Continues the request until the response is complete or the budget is used up.
@@ -284,12 +283,11 @@ impl RangeTask {
             Kvs::Scan(Box::new(LazyKvList {
                 scan: self.scan.rewound(),
                 remaining: pairs,
-                encoded_len: matches.encoded_len,
-                keys_only: plan.keys_only,
+                encoded_len: matches.list.encoded_len,
+                fields: matches.list.fields,
             }))
         } else {
-            let (seqs, encoded_len) = (matches.seqs, matches.encoded_len);
-            Kvs::List(KvList { seqs, encoded_len, keys_only: plan.keys_only })
+            Kvs::List(matches.list)
         };
         RangeResponse { revision: self.header_revision, read_at: self.pinned(), kvs, more, count }
     }
@@ -306,8 +304,8 @@ pub struct LazyKvList {
     pub remaining: u64,
     /// Encoded size of all pairs, in bytes; see [`KvList::encoded_len`].
     pub encoded_len: u64,
-    /// Whether values are omitted; see [`KvList::keys_only`].
-    pub keys_only: bool,
+    /// The fields of each pair that are sent.
+    pub fields: KvFields,
 }
 
 impl LazyKvList {
@@ -351,30 +349,25 @@ impl Matches {
         found: &KeyVersion,
         budget: &mut Budget,
     ) -> Result<(), CacheMiss> {
-        let encoded_len = found.encoded_len(plan.keys_only);
+        let len = found.pair_len(plan.keys_only, plan.target);
         if let Some(sorted) = &mut self.sorted {
             let key = sort_key(view, plan.target, self.kept, found, budget)?;
-            sorted.add(key, found.seq, encoded_len, budget);
+            sorted.add(key, found.seq, len, budget);
         } else if plan.limit.is_none_or(|limit| self.kept < limit) {
             // One key beyond the limit is fetched only to set `more`, so it is not listed.
-            self.encoded_len += encoded_len;
-            if self.seqs.len() as u64 <= LIST_MAX {
-                self.seqs.push(found.seq);
+            self.list.count_pair(len);
+            if self.list.seqs.len() as u64 <= LIST_MAX {
+                self.list.seqs.push(found.seq);
             }
         }
         self.kept += 1;
         Ok(())
     }
 
-    /// Moves the sorted versions, if there are any, to `seqs`. Returns `false` if the budget ran out first.
+    /// Moves the sorted versions, if there are any, to `list`. Returns `false` if the budget ran out first.
     fn list_sorted(&mut self, budget: &mut Budget) -> bool {
-        let Matches { sorted, seqs, encoded_len, .. } = self;
-        sorted.as_mut().is_none_or(|sorted| {
-            sorted.drain(budget, |seq, len| {
-                seqs.push(seq);
-                *encoded_len += len;
-            })
-        })
+        let Matches { sorted, list, .. } = self;
+        sorted.as_mut().is_none_or(|sorted| sorted.drain(budget, |seq, len| list.push_pair(seq, len)))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::mvcc::range::{LIST_MAX, Progress, RangeTask};
 use crate::mvcc::scan::{Budget, KeyScan};
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
-use crate::request::{Filter, Range};
+use crate::request::{Filter, Range, SortTarget};
 use crate::response::KvList;
 use crate::types::Revision;
 
@@ -28,6 +28,8 @@ pub struct RangeStream {
     /// Maximum number of keys in all chunks together.
     limit: u64,
     keys_only: bool,
+    /// The sort target, which only decides whether leases may be omitted.
+    target: SortTarget,
     /// Target size of a chunk, in bytes.
     target_len: u64,
     /// Maximum number of keys in the next chunk.
@@ -96,9 +98,10 @@ impl RangeStream {
             scan: KeyScan::new(range.keys, at, Filter::default()),
             limit,
             keys_only: range.keys_only,
+            target: range.target,
             target_len,
             chunk_keys: FIRST_CHUNK_KEYS,
-            next: KvList::default(),
+            next: KvList::for_range(range.keys_only),
             stage: Stage::Counting,
         }))
     }
@@ -140,7 +143,7 @@ impl RangeStream {
         if key_count > 0 && !self.gather(key_count, view, budget)? {
             return Ok(Progress::More);
         }
-        let kvs = KvList { keys_only: self.keys_only, ..std::mem::take(&mut self.next) };
+        let kvs = std::mem::replace(&mut self.next, KvList::for_range(self.keys_only));
         assert_eq!(kvs.seqs.len() as u64, key_count, "the scan found fewer keys than were counted");
         self.chunk_keys = self.next_size(kvs.encoded_len);
         self.stage = match remaining - key_count {
@@ -159,10 +162,9 @@ impl RangeStream {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
-        let (next, keys_only) = (&mut self.next, self.keys_only);
+        let (next, keys_only, target) = (&mut self.next, self.keys_only, self.target);
         self.scan.advance(view, budget, |found, _, _| {
-            next.seqs.push(found.seq);
-            next.encoded_len += found.encoded_len(keys_only);
+            next.push_pair(found.seq, found.pair_len(keys_only, target));
             Ok((next.seqs.len() as u64) < key_count)
         })
     }

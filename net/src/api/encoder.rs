@@ -18,7 +18,7 @@
 
 use engine::mvcc::range::LazyKvList;
 use engine::mvcc::range_stream::RangeChunk;
-use engine::response::{KvList, Response};
+use engine::response::{KvFields, KvList, Response};
 use engine::types::Seq;
 
 use super::header::HeaderIds;
@@ -55,7 +55,7 @@ pub(super) struct RecordList {
     seqs_done: usize,
     /// Bytes of the current record that have been written.
     record_done: usize,
-    keys_only: bool,
+    fields: KvFields,
     /// The index scan that produces further batches, if the list was too long to collect in advance.
     scan: Option<Box<LazyKvList>>,
     /// Bytes of the list that have not been written yet.
@@ -218,14 +218,14 @@ impl RecordList {
     /// Creates a list whose records are encoded as field `number` and are followed by `bytes_after` bytes of
     /// the skeleton.
     pub(super) fn collected(bytes_after: usize, number: u32, list: KvList) -> RecordList {
-        let KvList { seqs, encoded_len, keys_only } = list;
+        let KvList { seqs, encoded_len, fields } = list;
         RecordList {
             bytes_after,
             number,
             seqs,
             seqs_done: 0,
             record_done: 0,
-            keys_only,
+            fields,
             scan: None,
             remaining: encoded_len,
         }
@@ -233,15 +233,15 @@ impl RecordList {
 
     /// Creates a list whose records are produced in batches by an index scan.
     pub(super) fn scan(bytes_after: usize, number: u32, scan: Box<LazyKvList>) -> RecordList {
-        let LazyKvList { encoded_len, keys_only, .. } = *scan;
+        let LazyKvList { encoded_len, fields, .. } = *scan;
         let record_list =
-            RecordList::collected(bytes_after, number, KvList { seqs: Vec::new(), encoded_len, keys_only });
+            RecordList::collected(bytes_after, number, KvList { seqs: Vec::new(), encoded_len, fields });
         RecordList { scan: Some(scan), ..record_list }
     }
 
     /// Writes the rest of the current record, or as much of it as fits before `out` is `end` bytes long.
     fn write_record(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>, end: usize) -> Option<FillStatus> {
-        let (before, after) = record.parts(self.keys_only);
+        let (before, after) = record.parts(self.fields);
         let prefix = Prefix::new(self.number, (before.len() + after.len()) as u64);
         let slices = [prefix.bytes(), before, after];
         let copied = copy(&slices, self.record_done, out, end);
@@ -417,7 +417,7 @@ mod tests {
     fn encoder_requests_another_batch_after_an_empty_one() {
         let mut store = Store::default();
         store.records.insert(1, b"\x0a\x01k".to_vec());
-        store.scanned = KvList { seqs: vec![Seq(1)], encoded_len: 5, keys_only: false };
+        store.scanned = KvList { seqs: vec![Seq(1)], encoded_len: 5, fields: KvFields::All };
         let kvs = store.scanned_list();
         let revision = Revision(1);
         let response =
@@ -439,7 +439,7 @@ mod tests {
     fn record_longer_than_the_index_reported_panics() {
         let mut store = Store::default();
         store.records.insert(1, b"\x0a\x02kk".to_vec());
-        let kvs = Kvs::List(KvList { seqs: vec![Seq(1)], encoded_len: 5, keys_only: false });
+        let kvs = Kvs::List(KvList { seqs: vec![Seq(1)], encoded_len: 5, fields: KvFields::All });
         let revision = Revision(1);
         let response =
             Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 1 });

@@ -225,7 +225,7 @@ fn head_and_list(
             out.truncate(start);
             return false;
         };
-        let (before, after) = record.parts(list.keys_only);
+        let (before, after) = record.parts(list.fields);
         put_len_prefix(out, number, (before.len() + after.len()) as u64);
         out.extend_from_slice(before);
         out.extend_from_slice(after);
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
     use crate::api::encoder::{Encoder, FillStatus};
     use crate::api::testing::{HEADER_IDS, Store, any_draft};
-    use engine::response::PutResponse;
+    use engine::response::{KvFields, PutResponse};
     use engine::types::{Revision, Seq};
     use proptest::prelude::*;
 
@@ -276,7 +276,8 @@ mod tests {
 
     #[test]
     fn encode_small_declines_long_lists_and_values() {
-        let list = KvList { seqs: vec![Seq(1)], encoded_len: SMALL_RESPONSE_BYTES_MAX + 1, keys_only: false };
+        let list =
+            KvList { seqs: vec![Seq(1)], encoded_len: SMALL_RESPONSE_BYTES_MAX + 1, fields: KvFields::All };
         let response =
             Response::DeleteRange(DeleteResponse { revision: Revision(2), deleted: 1, prev: list });
         assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));

@@ -3,27 +3,27 @@
 //! Such calls are rare, so they use the prost types. An `Alarm` request is proposed like a write, and its
 //! response is encoded with those of other applied requests, by [`encoder`](super::encoder).
 
-use engine::error::ApiError;
+use engine::error::{ApiError, Code};
 use engine::mvcc::hash::KvHash;
 use engine::request::{Alarm, AlarmAction, AlarmKind};
 use prost::Message;
 
 use super::RpcError;
 use super::header::Header;
+use super::version::EtcdVersion;
 use crate::pb;
 use crate::pb::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, DefragmentResponse, DowngradeInfo, HashKvRequest, HashKvResponse,
-    HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusResponse, alarm_request,
+    AlarmMember, AlarmRequest, AlarmType, DefragmentResponse, DowngradeInfo, DowngradeRequest,
+    DowngradeResponse, HashKvRequest, HashKvResponse, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
+    StatusResponse, alarm_request, downgrade_request::DowngradeAction,
 };
 use crate::pb::wire::Malformed;
 
 /// The state of this member that `Status` reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusInfo {
-    /// The etcd version reported to clients, such as `3.6.16`.
-    pub version: String,
-    /// The storage version reported to clients, such as `3.6.0`.
-    pub storage_version: String,
+    /// The etcd version that the member presents.
+    pub version: EtcdVersion,
     /// Size of the stored data in bytes, including obsolete records that have not been reclaimed yet.
     pub db_size: i64,
     /// Size of the stored data in bytes, excluding obsolete records.
@@ -42,19 +42,13 @@ pub struct StatusInfo {
     pub is_learner: bool,
     /// The active alarms as pairs of member ID and kind, in ascending order.
     pub alarms: Vec<(u64, AlarmKind)>,
-    /// The target version of a downgrade in progress, such as `3.5.0`.
-    pub downgrade_target: Option<String>,
 }
 
 /// Encodes a `Status` response.
 pub fn status(header: Header, info: &StatusInfo) -> Vec<u8> {
-    let downgrade_info = DowngradeInfo {
-        enabled: info.downgrade_target.is_some(),
-        target_version: info.downgrade_target.clone().unwrap_or_default(),
-    };
     StatusResponse {
         header: header.message(),
-        version: info.version.clone(),
+        version: info.version.release().to_owned(),
         db_size: info.db_size,
         leader: info.leader,
         raft_index: info.raft_index,
@@ -63,21 +57,22 @@ pub fn status(header: Header, info: &StatusInfo) -> Vec<u8> {
         errors: status_errors(info),
         db_size_in_use: info.db_size_in_use,
         is_learner: info.is_learner,
-        storage_version: info.storage_version.clone(),
+        storage_version: info.version.cluster().to_owned(),
         db_size_quota: info.db_size_quota,
-        downgrade_info: Some(downgrade_info),
+        downgrade_info: Some(DowngradeInfo::default()),
     }
     .encode_to_vec()
 }
 
-/// Builds the `errors` field. Alarms are formatted like Go's protobuf text format, including the trailing
-/// space.
+/// Builds the `errors` field. Alarms are formatted like Go's protobuf text format, which ends with a space in
+/// etcd 3.6.
 fn status_errors(info: &StatusInfo) -> Vec<String> {
+    let end = if info.version == EtcdVersion::V3_6 { " " } else { "" };
     let no_leader = (info.leader == 0).then(|| ApiError::NoLeader.text().to_string());
     let alarms = info.alarms.iter().map(|&(member, kind)| {
         let alarm = AlarmMember { member_id: member, alarm: kind as i32 };
         let member = if member == 0 { String::new() } else { format!("memberID:{member} ") };
-        format!("{member}alarm:{} ", alarm.alarm().as_str_name())
+        format!("{member}alarm:{}{end}", alarm.alarm().as_str_name())
     });
     no_leader.into_iter().chain(alarms).collect()
 }
@@ -144,11 +139,62 @@ pub fn move_leader() -> Vec<u8> {
     MoveLeaderResponse { header: None }.encode_to_vec()
 }
 
+/// Responds to a `Downgrade` request for a member that presents `version`.
+///
+/// Kontiki has no downgrade job, because its data does not depend on the etcd version. The target is validated
+/// as in etcd, and cancelling succeeds because there is never anything to cancel.
+///
+/// # Errors
+///
+/// Returns etcd's error for a malformed message, an unknown action or an invalid target. A valid request to
+/// enable a downgrade fails with `FAILED_PRECONDITION` and a message that says what to do instead.
+pub fn downgrade(header: Header, message: &[u8], version: EtcdVersion) -> Result<Vec<u8>, RpcError> {
+    let request: DowngradeRequest = pb::decode(message)?;
+    match DowngradeAction::try_from(request.action) {
+        Ok(DowngradeAction::Validate) => check_downgrade_target(&request.version, version)?,
+        Ok(DowngradeAction::Enable) => {
+            check_downgrade_target(&request.version, version)?;
+            let advice = match version {
+                EtcdVersion::V3_7 => {
+                    "kontiki: a downgrade cannot be enabled and is not needed; \
+                     to behave as etcd 3.6, restart each member with --kontiki-etcd-version=3.6"
+                }
+                EtcdVersion::V3_6 => {
+                    "kontiki: a downgrade cannot be enabled; \
+                     3.6 is the oldest version that --kontiki-etcd-version can select"
+                }
+            };
+            return Err(RpcError::new(Code::FailedPrecondition, advice));
+        }
+        Ok(DowngradeAction::Cancel) => {}
+        Err(_) => return Err(RpcError::new(Code::Unknown, "etcdserver: unknown method")),
+    }
+    Ok(DowngradeResponse { header: header.message(), version: version.name().to_owned() }.encode_to_vec())
+}
+
+/// Checks that `target` names the minor version before `version`. Its patch number does not matter.
+fn check_downgrade_target(target: &str, version: EtcdVersion) -> Result<(), RpcError> {
+    let text = match major_and_minor(target) {
+        Some(target) if target == version.downgrade_target() => return Ok(()),
+        Some(_) => "etcdserver: invalid downgrade target version",
+        None => "etcdserver: wrong downgrade target version format",
+    };
+    Err(RpcError::new(Code::InvalidArgument, text))
+}
+
+/// Parses `MAJOR.MINOR`, or `MAJOR.MINOR.PATCH` with an optional pre-release or build suffix.
+fn major_and_minor(version: &str) -> Option<(u64, u64)> {
+    let mut parts = version.splitn(3, '.');
+    let numbers = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let patch = parts.next().unwrap_or("0").split(['-', '+']).next()?;
+    patch.parse::<u64>().is_ok().then_some(numbers)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::header::HeaderIds;
-    use engine::error::Code;
+    use crate::api::version::EtcdVersion::{V3_6, V3_7};
     use engine::types::Revision;
 
     const HEADER_IDS: HeaderIds = HeaderIds { cluster_id: 10, member_id: 20, raft_term: 2 };
@@ -176,16 +222,18 @@ mod tests {
 
     #[test]
     fn status_formats_its_errors_as_etcd_does() {
-        let check = |leader, alarms: &[(u64, AlarmKind)], expected: &[&str]| {
-            let info = StatusInfo { leader, alarms: alarms.to_vec(), ..StatusInfo::default() };
+        let check = |version, leader, alarms: &[(u64, AlarmKind)], expected: &[&str]| {
+            let info = StatusInfo { version, leader, alarms: alarms.to_vec(), ..StatusInfo::default() };
             let message: StatusResponse = pb::decode(&status(HEADER_IDS.at(Revision(1)), &info)).unwrap();
             assert_eq!(message.errors, expected);
             assert_eq!(message.downgrade_info, Some(DowngradeInfo::default()));
         };
-        check(7, &[], &[]);
-        check(0, &[], &["etcdserver: no leader"]);
-        check(7, &[(12, AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE "]);
+        check(V3_7, 7, &[], &[]);
+        check(V3_7, 0, &[], &["etcdserver: no leader"]);
+        check(V3_7, 7, &[(12, AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE"]);
+        check(V3_6, 7, &[(12, AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE "]);
         check(
+            V3_6,
             0,
             &[(0, AlarmKind::NoSpace), (12, AlarmKind::Corrupt)],
             &["etcdserver: no leader", "alarm:NOSPACE ", "memberID:12 alarm:CORRUPT "],
@@ -198,8 +246,7 @@ mod tests {
         let member_id = 13_049_071_153_751_544_597;
         let ids = HeaderIds { cluster_id: 6_001_611_773_266_757_492, member_id, raft_term: 2 };
         let info = StatusInfo {
-            version: "3.6.16".into(),
-            storage_version: "3.6.0".into(),
+            version: V3_6,
             db_size: 20480,
             db_size_in_use: 16384,
             db_size_quota: 2 << 30,
@@ -216,6 +263,16 @@ mod tests {
             "80a0012095a6a181bda2e78bb501280430023804488080015a05332e362e306080808080086a00",
         ];
         assert_eq!(hex, expected.concat());
+    }
+
+    #[test]
+    fn enabling_a_valid_downgrade_fails_and_names_the_flag() {
+        for (version, target) in [(V3_7, "3.6"), (V3_6, "3.5.9")] {
+            let request = DowngradeRequest { action: DowngradeAction::Enable as i32, version: target.into() };
+            let error = downgrade(Header::default(), &request.encode_to_vec(), version).unwrap_err();
+            assert_eq!(error.code, Code::FailedPrecondition);
+            assert!(error.message.contains("--kontiki-etcd-version"), "{error:?}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //!
 //! - [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`] and [`health`]
 //!   contain the messages of each service.
-//! - [`header`] builds the `ResponseHeader`.
+//! - [`header`] builds the `ResponseHeader`, and [`version`] lists the etcd versions that a member can present.
 //! - [`encoder`] encodes responses of any size incrementally, following a layout computed by `plan`. It reads
 //!   stored key-value pairs through [`records`].
 
@@ -29,6 +29,7 @@ mod plan;
 pub mod records;
 pub mod route;
 pub mod snapshot;
+pub mod version;
 pub mod watch;
 
 /// The error with which a call fails: the status code and message of its gRPC trailers.

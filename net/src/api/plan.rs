@@ -7,7 +7,8 @@
 use engine::mvcc::range_stream::RangeChunk;
 use engine::request::AlarmKind;
 use engine::response::{
-    DeleteResponse, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,
+    DeleteResponse, KvFields, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response,
+    TxnResponse,
 };
 
 use super::encoder::RecordList;
@@ -127,7 +128,7 @@ impl Planner {
     fn put(&mut self, header: Header, response: PutResponse) {
         if let Some(PrevKv { seq, wire_len }) = response.prev {
             let encoded_len = len_field_len(u64::from(wire_len));
-            self.list(field::PUT_PREV_KV, KvList { seqs: vec![seq], encoded_len, keys_only: false });
+            self.list(field::PUT_PREV_KV, KvList { seqs: vec![seq], encoded_len, fields: KvFields::All });
         }
         self.header(header);
     }

@@ -3,6 +3,7 @@
 //! A *record* is one version of a key, stored as an encoded `mvccpb.KeyValue` and identified by a sequence
 //! number ([`Seq`]). Responses copy these bytes without decoding them.
 
+use engine::response::KvFields;
 use engine::types::Seq;
 
 use crate::pb::wire::Fields;
@@ -36,9 +37,14 @@ pub struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
-    /// Returns two slices whose concatenation is the message, without its value if `keys_only` is set.
-    pub(super) fn parts(self, keys_only: bool) -> (&'a [u8], &'a [u8]) {
-        if keys_only { without_value(self.wire) } else { (self.wire, &[]) }
+    /// Returns two slices whose concatenation is the message with only the given `fields`.
+    pub(super) fn parts(self, fields: KvFields) -> (&'a [u8], &'a [u8]) {
+        match fields {
+            KvFields::All => (self.wire, &[]),
+            KvFields::WithoutValue { .. } => without_value(self.wire),
+            // The lease is the only field that follows the value.
+            KvFields::WithoutValueAndLease => (without_value(self.wire).0, &[]),
+        }
     }
 }
 
@@ -54,9 +60,13 @@ fn without_value(wire: &[u8]) -> (&[u8], &[u8]) {
         if tag.number == VALUE_FIELD {
             return (&wire[..before], &wire[field_end..]);
         }
+        // An empty value is not encoded.
+        if tag.number > VALUE_FIELD {
+            break;
+        }
         before = field_end;
     }
-    (wire, &[])
+    wire.split_at(before)
 }
 
 #[cfg(test)]
@@ -66,13 +76,16 @@ mod tests {
     use prost::Message;
 
     #[test]
-    fn keys_only_drops_the_value_and_nothing_else() {
+    fn parts_contain_exactly_the_requested_fields() {
         let check = |kv: KeyValue| {
             let wire = kv.encode_to_vec();
-            let (before, after) = RecordRef { wire: &wire }.parts(true);
+            let (before, after) = RecordRef { wire: &wire }.parts(KvFields::WithoutValue { lease_len: 0 });
             let expected = KeyValue { value: Default::default(), ..kv.clone() }.encode_to_vec();
             assert_eq!([before, after].concat(), expected, "{kv:?}");
-            assert_eq!(RecordRef { wire: &wire }.parts(false), (&wire[..], &[][..]));
+            let (before, after) = RecordRef { wire: &wire }.parts(KvFields::WithoutValueAndLease);
+            let expected = KeyValue { value: Default::default(), lease: 0, ..kv.clone() }.encode_to_vec();
+            assert_eq!([before, after].concat(), expected, "{kv:?}");
+            assert_eq!(RecordRef { wire: &wire }.parts(KvFields::All), (&wire[..], &[][..]));
         };
         let full = KeyValue {
             key: "key".into(),

@@ -14,6 +14,7 @@ use engine::snapshot::bbolt::image::Image;
 use engine::types::Revision;
 use prost::Message;
 
+use super::version::EtcdVersion;
 use crate::pb;
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::pb::wire::Malformed;
@@ -37,7 +38,7 @@ pub fn decode(message: &[u8]) -> Result<(), Malformed> {
 #[derive(Debug)]
 pub struct Snapshot {
     image: Image,
-    version: String,
+    version: EtcdVersion,
     /// Bytes of the image that have not been sent yet.
     remaining: u64,
     /// Whether the final message has been produced.
@@ -57,9 +58,8 @@ pub enum SnapshotStep {
 
 impl Snapshot {
     /// Creates a snapshot of the store up to `revision`. `metadata` must describe the store at that same
-    /// revision.
-    pub fn new(metadata: SnapshotMetadata, revision: Revision) -> Snapshot {
-        let version = metadata.storage_version.clone();
+    /// revision. The messages report the storage version of `version`, whatever the file declares.
+    pub fn new(metadata: SnapshotMetadata, revision: Revision, version: EtcdVersion) -> Snapshot {
         Snapshot { image: Image::new(metadata, revision), version, remaining: 0, finished: false }
     }
 
@@ -131,7 +131,7 @@ impl Snapshot {
             header: None,
             remaining_bytes: self.remaining,
             blob: blob.into(),
-            version: self.version.clone(),
+            version: self.version.cluster().to_owned(),
         }
         .encode_to_vec()
     }

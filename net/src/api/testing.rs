@@ -9,7 +9,8 @@ use engine::mvcc::scan::KeyScan;
 use engine::mvcc::view::ReadPoint;
 use engine::request::{AlarmKind, Filter, KeyRange};
 use engine::response::{
-    DeleteResponse, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,
+    DeleteResponse, KvFields, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response,
+    TxnResponse,
 };
 use engine::types::{Revision, Seq};
 use proptest::collection::vec;
@@ -52,7 +53,7 @@ impl Store {
             scan: KeyScan::new(KeyRange::new(b"k", b""), at, Filter::default()),
             remaining: self.scanned.seqs.len() as u64,
             encoded_len: self.scanned.encoded_len,
-            keys_only: self.scanned.keys_only,
+            fields: self.scanned.fields,
         }))
     }
 
@@ -80,7 +81,8 @@ impl Store {
                 })
                 .collect();
         let encoded_len = expected.iter().map(|kv| len_field_len(kv.encoded_len() as u64)).sum();
-        (KvList { seqs, encoded_len, keys_only }, expected)
+        let fields = if keys_only { KvFields::WithoutValue { lease_len: 0 } } else { KvFields::All };
+        (KvList { seqs, encoded_len, fields }, expected)
     }
 }
 

@@ -69,12 +69,14 @@ pub trait Probe {
 /// The versions that `/version` reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// The etcd version that this server reports as its own, such as `3.6.16`.
+    /// The etcd version that this server reports as its own, such as `3.7.2`.
     pub server: String,
-    /// The cluster version, such as `3.6.0`, or `None` if it has not been decided yet.
+    /// The cluster version, such as `3.7.0`, or `None` if it has not been decided yet.
     pub cluster: Option<String>,
-    /// The storage version, such as `3.6.0`, or `None` if it is not known yet.
+    /// The storage version, such as `3.7.0`, or `None` if it is not known yet.
     pub storage: Option<String>,
+    /// Kontiki's own version. etcd has no such field, and its clients ignore it.
+    pub kontiki: &'static str,
 }
 
 /// This member's view of the cluster.
@@ -231,10 +233,12 @@ pub(super) fn method_not_allowed() -> Response {
 }
 
 pub(super) fn version(probe: &impl Probe) -> Response {
-    let Versions { server, cluster, storage } = probe.versions();
+    let Versions { server, cluster, storage, kontiki } = probe.versions();
     let cluster = cluster.as_deref().unwrap_or("not_decided");
     let storage = storage.as_deref().unwrap_or("unknown");
-    let body = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#);
+    let body = format!(
+        r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}","kontiki":"{kontiki}"}}"#
+    );
     Response::new(200, body).with("content-type", "application/json")
 }
 
@@ -355,7 +359,12 @@ pub(crate) mod tests {
         }
 
         fn versions(&self) -> Versions {
-            Versions { server: "3.6.16".into(), cluster: self.cluster.clone(), storage: self.cluster.clone() }
+            Versions {
+                server: "3.6.16".into(),
+                cluster: self.cluster.clone(),
+                storage: self.cluster.clone(),
+                kontiki: "1.2.3",
+            }
         }
 
         fn cluster(&self) -> Cluster {
@@ -407,7 +416,7 @@ pub(crate) mod tests {
             let (response, read) = finish(reply, Ok(()));
             assert_eq!((response.status, response.body.as_str(), read), (status, body, reads), "{target}");
         };
-        let versions = r#"{"etcdserver":"3.6.16","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
+        let versions = r#"{"etcdserver":"3.6.16","etcdcluster":"3.6.0","storage":"3.6.0","kontiki":"1.2.3"}"#;
         check("/version", 200, versions, false);
         check("/version?x", 200, versions, false);
         check("/health", 200, HEALTHY, true);
@@ -510,7 +519,8 @@ pub(crate) mod tests {
         check(&stopped, Ok(()), "/livez", 503, "[-]serializable_read failed: etcdserver: server stopped\n\n");
 
         let undecided = FakeProbe { cluster: None, ..FakeProbe::default() };
-        let versions = r#"{"etcdserver":"3.6.16","etcdcluster":"not_decided","storage":"unknown"}"#;
+        let versions =
+            r#"{"etcdserver":"3.6.16","etcdcluster":"not_decided","storage":"unknown","kontiki":"1.2.3"}"#;
         check(&undecided, Ok(()), "/version", 200, versions);
     }
 

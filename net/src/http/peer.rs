@@ -73,7 +73,7 @@ fn members(probe: &impl Probe) -> Response {
         .with("x-etcd-cluster-id", format!("{:x}", cluster.id))
 }
 
-/// Reports that no downgrade is in progress. Kontiki does not support downgrades.
+/// Reports that no downgrade is in progress. Kontiki never has a downgrade job.
 fn downgrade_enabled(probe: &impl Probe) -> Response {
     Response::new(200, "false".to_owned())
         .with("content-type", "text/plain")

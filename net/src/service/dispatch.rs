@@ -64,36 +64,6 @@ impl From<ApiError> for HandlerResult {
     }
 }
 
-/// Returns whether Kontiki implements a method. Calls of other methods fail as if the method did not exist.
-pub fn is_implemented(method: Method) -> bool {
-    matches!(
-        method,
-        Method::Kv(_)
-            | Method::LeaseGrant
-            | Method::LeaseRevoke
-            | Method::LeaseKeepAlive
-            | Method::LeaseTimeToLive
-            | Method::LeaseLeases
-            | Method::Watch
-            | Method::MemberAdd
-            | Method::MemberRemove
-            | Method::MemberUpdate
-            | Method::MemberList
-            | Method::MemberPromote
-            | Method::Alarm
-            | Method::Status
-            | Method::Defragment
-            | Method::Hash
-            | Method::HashKV
-            | Method::Snapshot
-            | Method::MoveLeader
-            | Method::HealthCheck
-            | Method::HealthList
-            | Method::HealthWatch
-    ) || auth::is_auth(method)
-        || is_concurrency_method(method)
-}
-
 impl Dispatcher {
     /// Applies the checks that precede every handler: the restrictions on learners, the client API version,
     /// and the client's request for a leader. Also counts the call under its client API version.
@@ -243,6 +213,8 @@ impl Dispatcher {
             )),
             Method::Status => HandlerResult::Message(maintenance::status(header, &self.status_info(replica))),
             Method::Defragment => self.defragment(call_key, replica),
+            Method::Downgrade => maintenance::downgrade(header, message, self.config.etcd_version)
+                .map_or_else(HandlerResult::Error, HandlerResult::Message),
             Method::HashKV => self.hash_kv(call_key, message, replica),
             Method::Snapshot => self.snapshot(call_key, message),
             Method::Hash => HandlerResult::Message(maintenance::hash(header, store_hash(replica))),

@@ -86,6 +86,7 @@ use slotmap::SlotMap;
 
 use crate::api::header::HeaderIds;
 use crate::api::route::{self, RpcKind};
+use crate::api::version::EtcdVersion;
 use crate::api::{RpcError, maintenance};
 use crate::grpc;
 use crate::h2::ConnectionError;
@@ -152,10 +153,8 @@ pub struct Config {
     pub txn_ops_max: usize,
     /// Target size in bytes of each message of a `RangeStream` response (`--max-request-bytes`).
     pub range_chunk_bytes: u64,
-    /// The etcd version reported to clients, such as `3.6.16`.
-    pub version: String,
-    /// The storage version reported to clients, such as `3.6.0`.
-    pub storage_version: String,
+    /// The etcd version that the member reports and behaves as.
+    pub etcd_version: EtcdVersion,
     /// The storage quota in bytes, or 0 if there is none.
     pub quota_bytes: i64,
     /// The latest reading of the wall clock.
@@ -469,6 +468,11 @@ impl Dispatcher {
     /// Updates the wall clock reading, which picks up any adjustment of the system clock.
     pub fn set_clock(&mut self, clock: WallClock) {
         self.config.clock = clock;
+    }
+
+    /// Returns the etcd version that the member reports and behaves as.
+    pub fn etcd_version(&self) -> EtcdVersion {
+        self.config.etcd_version
     }
 
     /// Returns the storage quota in bytes, or 0 if there is none.
@@ -789,11 +793,10 @@ impl Dispatcher {
     }
 }
 
-/// Resolves a service and method name for the gRPC layer. A method that is in the route table but is not
-/// implemented is reported as unknown.
+/// Resolves a service and method name for the gRPC layer.
 pub fn lookup(service: &str, method: &str) -> grpc::Lookup {
     match route::find_parts(service, method) {
-        Some((row, route)) if dispatch::is_implemented(route.method) => {
+        Some((row, route)) => {
             let row = u16::try_from(row).expect("the route table has fewer than 65,536 rows");
             let kind = match route.kind {
                 RpcKind::Unary | RpcKind::ServerStream => grpc::MethodKind::OneMessage,
@@ -801,7 +804,6 @@ pub fn lookup(service: &str, method: &str) -> grpc::Lookup {
             };
             grpc::Lookup::Method(grpc::MethodId(row), kind)
         }
-        Some(_) => grpc::Lookup::UnknownMethod,
         None if route::has_service(service) => grpc::Lookup::UnknownMethod,
         None => grpc::Lookup::UnknownService,
     }

@@ -19,8 +19,6 @@ use crate::store::{self, LEASE, long_key, op};
 /// Both buffers may grow while it does so.
 pub const SNAPSHOT_SCRATCH_BYTES: usize = 4 * store::LARGE_VALUE_BYTES;
 
-const UNIMPLEMENTED: u32 = 12;
-
 /// Returns a scenario that makes `count(scale)` calls of `route` at once and reads no response.
 fn unread<M: Message>(
     route: &'static Route,
@@ -125,7 +123,11 @@ fn scenarios_of(route: &'static Route) -> Vec<Scenario> {
                 .on(store::large_value)
                 .with_scratch(SNAPSHOT_SCRATCH_BYTES),
         ],
-        Downgrade => vec![small_responses().ending_with(UNIMPLEMENTED)],
+        Downgrade => {
+            let cancel = pb::downgrade_request::DowngradeAction::Cancel as i32;
+            let request = move |_| pb::DowngradeRequest { action: cancel, ..Default::default() };
+            vec![unread(route, "small responses", MANY, request)]
+        }
         Authenticate => {
             let request =
                 |scale| pb::AuthenticateRequest { name: "root".into(), password: "p".repeat(scale << 11) };
@@ -346,15 +348,14 @@ fn contender_scenarios(route: &'static Route) -> Vec<Scenario> {
 
 /// Returns a scenario whose requests stop just after a size at which their buffers have doubled.
 fn incomplete_requests(route: &'static Route) -> Scenario {
-    let scenario = Scenario::new(format!("{}: incomplete requests", route.name()), |probe, scale| {
+    Scenario::new(format!("{}: incomplete requests", route.name()), |probe, scale| {
         let start = [&net::grpc::frame::prefix(false, 1 << 20)[..], &vec![0; scale << 13]].concat();
         for _ in 0..8 {
             let stream = probe.open(route.path, &[]);
             probe.send_bytes(stream, &start, false);
         }
         probe.run();
-    });
-    if route.method == Method::Downgrade { scenario.ending_with(UNIMPLEMENTED) } else { scenario }
+    })
 }
 
 /// Returns a scenario that leaves a connection with the unused slots of many streams.

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::error::{ClusterInfoError, InvalidUrl, PeerRequestError};
 use crate::telemetry::logging::Logger;
-use crate::version;
+use crate::version::EtcdVersion;
 
 /// A function that sends a GET request for a path to a peer URL, with a timeout, and blocks for the response.
 pub type HttpGet<'a> = &'a dyn Fn(&Url, &str, Duration) -> Result<HttpResponse, PeerRequestError>;
@@ -102,7 +102,9 @@ impl PeerClient<'_> {
         let mut found_compatible = false;
         for member in others {
             let Some(text) = self.cluster_version(member) else { continue };
-            let newest = parse_version(version::CLUSTER).expect("our own cluster version is well formed");
+            // Members may present different etcd versions, so the one that this member presents is irrelevant.
+            let newest =
+                parse_version(EtcdVersion::NEWEST.cluster()).expect("our own cluster version is well formed");
             match parse_version(&text) {
                 Some(version) if version < CLUSTER_VERSION_MIN || version > newest => {
                     let id = format!("{:x}", member.id);

@@ -168,8 +168,9 @@ fn joining_member_gets_its_id_from_the_running_cluster() {
     // The new member needs this list to respond to its peers before the leader has sent it the membership.
     let others: Vec<_> = others.iter().map(|other| (other.id, other.peer_urls.join(" "))).collect();
     assert_eq!(others, [(17, "http://10.0.0.1:1".to_owned())]);
+    assert!(join(members, &VERSION.replace("3.6.0", "3.7.0")).is_ok());
     assert_eq!(
-        join(members, &VERSION.replace("3.6.0", "3.7.0")),
+        join(members, &VERSION.replace("3.6.0", "3.8.0")),
         Err("incompatible with current running cluster".into())
     );
     assert_eq!(join(members, "{}"), Err("incompatible with current running cluster".into()));

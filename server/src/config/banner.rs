@@ -26,7 +26,7 @@ impl Config {
         let gates: Vec<String> =
             self.feature_gates.iter().map(|(gate, on)| format!("{}={on}", gate.name)).collect();
         let fields: &[(&str, &dyn Value)] = &[
-            ("etcd-version", &version::ETCD),
+            ("etcd-version", &self.etcd_version.release()),
             ("kontiki-version", &version::KONTIKI),
             ("member-initialized", &member_initialized),
             ("name", &self.name),

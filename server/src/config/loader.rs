@@ -13,6 +13,7 @@ use super::settings::{
 };
 use super::{check, security, support};
 use crate::telemetry::logging::{self, Level};
+use crate::version::EtcdVersion;
 
 /// The quota when `--quota-backend-bytes` is 0, as in etcd.
 const QUOTA_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
@@ -174,6 +175,8 @@ fn build(
         .zip(optional(duration("grpc-keepalive-timeout")))
         .unwrap_or((KEEPALIVE_DEFAULT.interval, KEEPALIVE_DEFAULT.timeout));
     let (tls, peer_tls, client_tls) = security::tls_settings(values, &data_dir, deferred_logs)?;
+    let etcd_version = EtcdVersion::from_name(values.text("kontiki-etcd-version"))
+        .expect("the flag accepts only the names of versions");
     Ok(Config {
         tls,
         cipher_suites: values.list("cipher-suites"),
@@ -251,8 +254,10 @@ fn build(
         bcrypt_cost: check::bcrypt_cost(values, deferred_logs),
         auth_token_ttl: optional(Duration::from_secs(values.uint("auth-token-ttl")))
             .map_or(TOKEN_TTL_DEFAULT, |ttl| ttl.min(TOKEN_TTL_MAX)),
+        etcd_version,
         feature_gates: flags::GATES
             .iter()
+            .filter(|gate| gate.since <= etcd_version)
             .map(|gate| (*gate, flags::gate_enabled(&gates, gate.name)))
             .collect(),
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),

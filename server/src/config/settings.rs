@@ -13,6 +13,7 @@ use tuning::profile::{IoBackendKind, LogMode};
 use super::flags::{DeferredLog, Gate, StartupError};
 use super::security::TlsInfo;
 use crate::telemetry::logging::{self, Logger};
+use crate::version::EtcdVersion;
 
 /// The text of etcd's log message that lists the command-line arguments.
 pub(super) const RUNNING: &str = "Running: ";
@@ -130,7 +131,9 @@ pub struct Config {
     pub bcrypt_cost: u32,
     /// The time after which an unused authentication token expires.
     pub auth_token_ttl: Duration,
-    /// Every feature gate, sorted by name, with whether it is enabled.
+    /// The etcd version that the member reports and behaves as.
+    pub etcd_version: EtcdVersion,
+    /// Every feature gate of that version, sorted by name, with whether it is enabled.
     pub feature_gates: Vec<(Gate, bool)>,
     /// Whether to skip syncing to disk, so that a crash can lose acknowledged writes.
     pub unsafe_no_fsync: bool,

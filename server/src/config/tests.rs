@@ -417,6 +417,11 @@ fn flag_values_are_converted_to_settings() {
     check("--warning-unary-request-duration=0s", |c| c.warning_unary_request_duration.as_millis() == 300);
     check("--wal-dir=/w", |c| c.wal_dir.as_deref() == Some("/w".as_ref()));
     check("--kontiki-log-mode=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
+    check("--kontiki-etcd-version=3.7", |c| c.is_gate_enabled("FastLeaseKeepAlive"));
+    check("--kontiki-etcd-version=3.6", |c| {
+        c.etcd_version.release() == "3.6.16"
+            && c.feature_gates.iter().all(|(gate, _)| gate.name != "PriorityRequest")
+    });
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
     check("--kontiki-client-memory-bytes=9", |c| c.client_memory_bytes == 9);
     check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
@@ -456,7 +461,7 @@ fn startup_message_contains_the_settings() {
     let text = std::fs::read_to_string(file.path()).unwrap();
     // etcd's own tests search for these fields.
     for part in [
-        "\"msg\":\"starting an etcd server\",\"etcd-version\":\"3.6.16\"",
+        "\"msg\":\"starting an etcd server\",\"etcd-version\":\"3.7.2\"",
         "\"snapshot-catchup-entries\":1000",
         "\"v2-deprecation\":\"write-only\"",
         "\"heartbeat-interval\":\"100ms\",\"election-timeout\":\"1s\"",

@@ -59,10 +59,12 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
     }
 
     fn versions(&self) -> Versions {
+        let etcd = self.server.host.handler.connections().context.state.borrow().dispatcher.etcd_version();
         Versions {
-            server: version::ETCD.into(),
-            cluster: Some(version::CLUSTER.into()),
-            storage: Some(version::CLUSTER.into()),
+            server: etcd.release().into(),
+            cluster: Some(etcd.cluster().into()),
+            storage: Some(etcd.cluster().into()),
+            kontiki: version::KONTIKI,
         }
     }
 

@@ -64,7 +64,7 @@ pub(super) async fn serve(
         log,
         runtime,
         jwt: credentials.jwt,
-        metrics: Arc::new(Metrics::new(identity.member_id, gates)),
+        metrics: Arc::new(Metrics::new(identity.member_id, config.etcd_version, gates)),
         damage: Arc::new(DamageHandler::new(
             config.data_dir.clone(),
             Box::new(move || blocking_io.disk()),

@@ -15,7 +15,6 @@ use crate::config::{AllowList, Config};
 use crate::datadir::Identity;
 use crate::runtime::{random, wall_clock};
 use crate::transport::TransportConfig;
-use crate::version;
 
 /// The history cache may use at most the memory available to the process divided by this. Data that it evicts
 /// stays in the kernel's page cache for as long as memory is free.
@@ -86,8 +85,7 @@ pub(super) fn dispatcher_config(
         },
         txn_ops_max: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
         range_chunk_bytes: config.max_request_bytes,
-        version: version::ETCD.into(),
-        storage_version: version::CLUSTER.into(),
+        etcd_version: config.etcd_version,
         quota_bytes: config.quota_backend_bytes.map_or(0, |bytes| bytes as i64),
         clock: wall_clock(),
         watch: engine::watch::Config {
@@ -120,6 +118,7 @@ pub(super) fn transport_config(
         member_id: identity.member_id,
         peer_urls: url_strings(&config.initial_advertise_peer_urls),
         initial_members: [identity.initial_members.clone(), existing_members].concat(),
+        etcd_version: config.etcd_version,
         ack_timeout: 2 * config.election_timeout,
     }
 }

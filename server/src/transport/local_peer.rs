@@ -5,12 +5,13 @@ use std::cell::RefCell;
 use engine::replica::handshake::PeerState;
 use net::peer::{HandshakeError, Hello, Lane};
 
-use crate::version;
+use crate::version::EtcdVersion;
 
 /// The cluster ID, member ID and peer URLs that this member presents to other members.
 pub(super) struct LocalPeer {
     pub cluster_id: u64,
     pub member_id: u64,
+    pub etcd_version: EtcdVersion,
     pub peer_urls: RefCell<Vec<String>>,
 }
 
@@ -22,7 +23,7 @@ impl LocalPeer {
             from: self.member_id,
             to,
             lane,
-            version: version::ETCD.to_owned(),
+            version: self.etcd_version.release().to_owned(),
             state,
             peer_urls: self.peer_urls.borrow().clone(),
         }

@@ -42,7 +42,7 @@ use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
 use crate::telemetry::rate_limit::{OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
 use crate::tls::TlsConnector;
-use crate::version;
+use crate::version::EtcdVersion;
 use dns_cache::DnsCache;
 use inbound::{HELLO_TIMEOUT, InboundConns, PeerReceiver};
 use local_peer::LocalPeer;
@@ -69,6 +69,8 @@ pub(crate) struct TransportConfig {
     pub initial_members: Vec<Member>,
     /// A connection is closed if data that it has sent stays unacknowledged for this long.
     pub ack_timeout: Duration,
+    /// The etcd version that this member reports in the handshake.
+    pub etcd_version: EtcdVersion,
 }
 
 /// The parts of the replica thread that the transport uses.
@@ -125,9 +127,11 @@ impl Lanes {
 impl<P: PeerSink> Transport<P> {
     /// Creates the transport. The first call of [`Transport::update_peers`] opens the connections.
     pub fn new(config: TransportConfig, deps: TransportDeps<P>) -> Transport<P> {
-        let TransportConfig { cluster_id, member_id, peer_urls, initial_members, ack_timeout } = config;
+        let TransportConfig { cluster_id, member_id, peer_urls, initial_members, ack_timeout, etcd_version } =
+            config;
         let TransportDeps { runtime, log, metrics, read_buffer, tls, sink } = deps;
-        let local = Rc::new(LocalPeer { cluster_id, member_id, peer_urls: RefCell::new(peer_urls) });
+        let local =
+            Rc::new(LocalPeer { cluster_id, member_id, etcd_version, peer_urls: RefCell::new(peer_urls) });
         let others = initial_members.into_iter().filter(|member| member.id != member_id);
         Transport {
             receiver: PeerReceiver {
@@ -243,7 +247,8 @@ impl<P: PeerSink> Transport<P> {
         let disconnected = self.disconnected.notified();
         self.record_peer(&hello);
         self.sink.on_handshake(hello.from, &hello.state);
-        conn.reply(HelloResponse::Accepted { version: version::ETCD.to_owned(), supported_version }).await?;
+        let version = self.local.etcd_version.release().to_owned();
+        conn.reply(HelloResponse::Accepted { version, supported_version }).await?;
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
             // the one that handles the disk's interrupts, so pinning would make them compete for it.

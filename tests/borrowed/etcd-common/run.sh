@@ -38,6 +38,8 @@ mkdir "$scratch/bin"
 ln -s "$subject" "$scratch/bin/etcd"
 ln -s "$bin/etcd36/etcdctl" "$bin/etcd36/etcdutl" "$scratch/bin"
 export TMPDIR="$scratch"
+# The suite is that of etcd 3.6, and expects its version numbers and behaviour.
+if [ "$side" = kontiki ]; then export ETCD_KONTIKI_ETCD_VERSION=3.6; fi
 
 isolated=(unshare --net)
 if [ "$(id -u)" != 0 ]; then isolated+=(--map-root-user); fi

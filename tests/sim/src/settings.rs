@@ -13,6 +13,7 @@ use engine::replica::Config;
 use engine::replica::maintenance::corruption_check::CheckSchedule;
 use engine::sched::{Class, Policy};
 use engine::{pager, wal, watch};
+use net::api::version::EtcdVersion;
 use net::service::{self, ClientMemory, WallClock};
 use net::{grpc, h2};
 
@@ -200,8 +201,8 @@ impl Settings {
             grpc: grpc::Config { http, message_len_max: 2 * REQUEST_BYTES_MAX, route: service::lookup },
             txn_ops_max: OPS_MAX,
             range_chunk_bytes: REQUEST_BYTES_MAX as u64,
-            version: String::new(),
-            storage_version: String::new(),
+            // This version reports the leases in keys-only ranges, so the model can check them there too.
+            etcd_version: EtcdVersion::V3_6,
             quota_bytes: 0,
             clock: WallClock { at: now, unix_seconds: 0 },
             watch,

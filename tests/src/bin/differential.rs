@@ -17,7 +17,11 @@ struct Options {
     /// The tests to run
     #[arg(value_name = "MODE", default_values = ["cases", "generated"])]
     modes: Vec<Mode>,
-    /// The etcd program to compare with [default: etcd in $ETCD_DIR or tests/borrowed/bin/etcd36]
+    /// Compare with etcd 3.6 instead of 3.7, and start the subject with --kontiki-etcd-version=3.6
+    #[arg(long = "etcd-3.6")]
+    etcd_3_6: bool,
+    /// The etcd program to compare with [default: etcd in $ETCD_DIR or tests/borrowed/bin/etcd37; with
+    /// --etcd-3.6, in $ETCD36_DIR or tests/borrowed/bin/etcd36]
     #[arg(long, value_name = "PATH")]
     reference: Option<PathBuf>,
     /// The server under test [default: $KONTIKI_BIN or the newer of target/{release,debug}/kontiki]
@@ -67,10 +71,12 @@ fn main() -> ExitCode {
 fn run(options: &Options) -> Result<bool, Box<dyn std::error::Error>> {
     let from_flag =
         |name, path: &Option<PathBuf>| path.as_ref().map(|path| Binary::at(name, path, "check the path"));
-    let reference = from_flag("reference", &options.reference).unwrap_or_else(Binary::etcd)?;
+    let etcd = if options.etcd_3_6 { Binary::etcd_3_6 } else { Binary::etcd };
+    let reference = from_flag("reference", &options.reference).unwrap_or_else(etcd)?;
     let mut subject = from_flag("subject", &options.subject).unwrap_or_else(Binary::subject)?;
     subject.flags.extend(options.threads.map(|threads| format!("--kontiki-executors={threads}")));
-    let servers = Servers { reference, subject, auth: options.auth };
+    subject.flags.extend(options.etcd_3_6.then(|| "--kontiki-etcd-version=3.6".to_owned()));
+    let servers = Servers { reference, subject, auth: options.auth, is_etcd_3_6: options.etcd_3_6 };
     let only = options.only.as_deref();
     let mut passed = true;
     for (mode, suite) in [(Mode::Cases, Suite::Standard), (Mode::Timing, Suite::Timing)] {

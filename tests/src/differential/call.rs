@@ -98,6 +98,7 @@ calls! {
     Status: pb::StatusRequest => pb::StatusResponse = "/etcdserverpb.Maintenance/Status",
     HashKv: pb::HashKvRequest => pb::HashKvResponse = "/etcdserverpb.Maintenance/HashKV",
     Defragment: pb::DefragmentRequest => pb::DefragmentResponse = "/etcdserverpb.Maintenance/Defragment",
+    Downgrade: pb::DowngradeRequest => pb::DowngradeResponse = "/etcdserverpb.Maintenance/Downgrade",
     MoveLeader: pb::MoveLeaderRequest => pb::MoveLeaderResponse = "/etcdserverpb.Maintenance/MoveLeader",
     MemberAdd: pb::MemberAddRequest => pb::MemberAddResponse = "/etcdserverpb.Cluster/MemberAdd",
     MemberRemove: pb::MemberRemoveRequest => pb::MemberRemoveResponse = "/etcdserverpb.Cluster/MemberRemove",
@@ -266,6 +267,7 @@ impl Outcome {
             Reply::Status(r) => &r.header,
             Reply::HashKv(r) => &r.header,
             Reply::Defragment(r) => &r.header,
+            Reply::Downgrade(r) => &r.header,
             Reply::MoveLeader(r) => &r.header,
             Reply::MemberAdd(r) => &r.header,
             Reply::MemberRemove(r) => &r.header,
@@ -434,6 +436,7 @@ impl Normalizer {
             Reply::Status(r) => self.normalize_status(r),
             Reply::HashKv(r) => self.normalize_header(&mut r.header),
             Reply::Defragment(r) => self.normalize_header(&mut r.header),
+            Reply::Downgrade(r) => self.normalize_header(&mut r.header),
             Reply::MoveLeader(r) => self.normalize_header(&mut r.header),
             Reply::MemberAdd(r) => {
                 self.normalize_header(&mut r.header);
@@ -517,7 +520,9 @@ impl Normalizer {
         for index in [&mut response.raft_index, &mut response.raft_applied_index] {
             *index = (*index).min(1);
         }
-        response.errors = response.errors.iter().map(|text| self.normalize_text(text)).collect();
+        // Some builds of etcd 3.7 put two spaces between the fields of an alarm.
+        response.errors =
+            response.errors.iter().map(|text| self.normalize_text(text).replace("  ", " ")).collect();
         response.errors.sort();
     }
 

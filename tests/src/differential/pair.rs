@@ -47,6 +47,8 @@ pub struct Servers {
     pub subject: Binary,
     /// Whether authentication is enabled before the first call, and requests carry a token.
     pub auth: bool,
+    /// Whether the servers behave as etcd 3.6 instead of 3.7.
+    pub is_etcd_3_6: bool,
 }
 
 /// One server of a pair, with its connection.
@@ -217,6 +219,7 @@ pub struct Pair {
     step: usize,
     findings: Vec<Finding>,
     checks_timing: bool,
+    is_etcd_3_6: bool,
 }
 
 impl Pair {
@@ -231,7 +234,14 @@ impl Pair {
         if servers.auth {
             sides.iter_mut().try_for_each(Side::enable_auth)?;
         }
-        Ok(Pair { sides, rows: Vec::new(), step: 0, findings: Vec::new(), checks_timing: false })
+        Ok(Pair {
+            sides,
+            rows: Vec::new(),
+            step: 0,
+            findings: Vec::new(),
+            checks_timing: false,
+            is_etcd_3_6: servers.is_etcd_3_6,
+        })
     }
 
     /// Enables the checks whose result depends on the speed of the machine, including the exact comparison of
@@ -239,6 +249,32 @@ impl Pair {
     pub fn enable_timing_checks(&mut self) {
         self.checks_timing = true;
         self.sides.iter_mut().for_each(|side| side.normalizer.exact_ttls = true);
+    }
+
+    /// Returns whether the servers behave as etcd 3.6 instead of 3.7.
+    pub fn is_etcd_3_6(&self) -> bool {
+        self.is_etcd_3_6
+    }
+
+    /// Returns a function that removes the decoder's own wording from the error for a malformed message, if it is
+    /// not comparable. Kontiki uses the wording of etcd 3.6, and etcd 3.7 has another protobuf decoder.
+    pub fn decoder_text_filter(&self) -> impl Fn(&mut String) + use<> {
+        let prefixes =
+            ["grpc: error unmarshalling request: ", "grpc: failed to unmarshal the received message: "];
+        let is_comparable = self.is_etcd_3_6;
+        move |text| {
+            if !is_comparable && let Some(prefix) = prefixes.iter().find(|prefix| text.starts_with(*prefix)) {
+                text.truncate(prefix.len());
+            }
+        }
+    }
+
+    /// Works like [`Pair::raw`] for a request whose message is malformed. See [`Pair::decoder_text_filter`].
+    pub fn malformed(&mut self, request: &Request) {
+        let filter = self.decoder_text_filter();
+        let _ = self.raw_with(request, |outcome| {
+            outcome.blocks.iter_mut().flatten().for_each(|(_, value)| filter(value))
+        });
     }
 
     /// Returns whether a case may run checks whose result depends on the speed of the machine.

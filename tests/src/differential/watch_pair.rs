@@ -132,9 +132,12 @@ impl<'a> WatchPair<'a> {
 
     /// Waits for both streams to end, and compares their statuses and frame sequences.
     pub fn expect_end(self) {
+        let filter = self.pair.decoder_text_filter();
         let ends = self.streams.into_iter().map(|stream| match stream.end() {
             Ok(raw) if raw.end == StreamEnd::Stream => {
-                format!("{:?} after {}", raw.status(), raw.shape)
+                let mut status = raw.status();
+                status.iter_mut().for_each(|status| filter(&mut status.message));
+                format!("{status:?} after {}", raw.shape)
             }
             Ok(raw) => format!("{:?}", raw.end),
             Err(error) => error.to_string(),

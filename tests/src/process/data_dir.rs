@@ -6,7 +6,6 @@ use std::path::Path;
 
 use crate::harness::client::Client;
 use crate::harness::requests::get;
-use crate::harness::scratch::workspace;
 use crate::harness::server::{Binary, Server, Site};
 
 use super::power::disk_model::read_tree;
@@ -16,14 +15,14 @@ use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 const WAL_DIRS: [Option<&str>; 6] =
     [None, Some("../wal"), Some("wal"), Some("."), Some("member"), Some("member/wal")];
 
-/// Runs every scenario with each location of the WAL, against etcd 3.6 and, if it is built, etcd 3.7.
+/// Runs every scenario with each location of the WAL, against etcd 3.7 and, if it is built, etcd 3.6.
 ///
 /// # Errors
 ///
 /// Returns the failure of the first scenario that does not pass.
 pub fn run(binary: &Binary) -> CheckResult {
     let mut etcds = vec![Binary::etcd()?];
-    etcds.extend(Binary::at("etcd 3.7", &workspace().join("tests/borrowed/bin/etcd37/etcd"), "").ok());
+    etcds.extend(Binary::etcd_3_6().ok());
     for wal_dir in WAL_DIRS {
         check_location(binary, &etcds, wal_dir)
             .inspect_err(|_| println!("data-dir: failed with the WAL in {wal_dir:?}"))?;

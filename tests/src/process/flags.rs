@@ -26,9 +26,9 @@ const fn exit_case(args: &'static [&'static str], code: i32, expected_text: &'st
     ExitCase { args, env: &[], code, expected_text }
 }
 
-/// The exit codes and texts are those of etcd 3.6.16.
+/// The exit codes and texts are those of etcd 3.7.2.
 const EXIT_CASES: &[ExitCase] = &[
-    exit_case(&["--version"], 0, "etcd Version: 3.6."),
+    exit_case(&["--version"], 0, "etcd Version: 3.7."),
     exit_case(&["--help"], 0, "--unsafe-no-fsync"),
     exit_case(&["-h"], 0, "--data-dir"),
     exit_case(&["--nope"], 2, "flag provided but not defined: -nope"),

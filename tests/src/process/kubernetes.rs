@@ -75,7 +75,7 @@ fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
             probes.get(path)?.expect(path, 200, expected_text)?;
             slowest_probe = slowest_probe.max(started.elapsed());
         }
-        Endpoint::Tcp(host).get("/version")?.expect("/version", 200, r#""etcdserver":"3.6."#)?;
+        Endpoint::Tcp(host).get("/version")?.expect("/version", 200, r#""etcdserver":"3.7."#)?;
         for address in [host, server.client()] {
             let put = Client::open(address)?.put(b"/registry/health", run_name.as_bytes())?;
             ensure(put.is_ok(), || format!("put through {address} failed in the {run_name} run: {put:?}"))?;

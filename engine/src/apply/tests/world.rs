@@ -25,7 +25,7 @@ use crate::mvcc::store::{Store, StoreState};
 use crate::mvcc::view::View;
 use crate::request::{Range, Txn, Write};
 use crate::response::{
-    DeleteResponse, KvList, Kvs, OpResponse, PutResponse, RangeResponse, Response, TxnResponse,
+    DeleteResponse, KvFields, KvList, Kvs, OpResponse, PutResponse, RangeResponse, Response, TxnResponse,
 };
 use crate::types::{LeaseId, Seq};
 
@@ -287,7 +287,7 @@ impl World {
         let list = match kvs {
             Kvs::List(list) => list,
             Kvs::Scan(mut scan) => {
-                let (encoded_len, keys_only, pairs) = (scan.encoded_len, scan.keys_only, scan.remaining);
+                let (encoded_len, fields, pairs) = (scan.encoded_len, scan.fields, scan.remaining);
                 let mut seqs = Vec::new();
                 while (seqs.len() as u64) < pairs {
                     let (mut budget, max) = (self.budget(), 1 + self.random.below(9));
@@ -301,14 +301,15 @@ impl World {
                 }
                 assert_eq!(scan.remaining, 0);
                 assert_eq!(scan.next(&self.store.view(), 9, &mut Budget(9)), Ok(Vec::new()));
-                KvList { seqs, encoded_len, keys_only }
+                KvList { seqs, encoded_len, fields }
             }
         };
         ResolvedResponse::Range { revision: revision.0, kvs: self.resolve_list(&list), more, count }
     }
 
     fn resolve_list(&mut self, list: &KvList) -> Vec<Kv> {
-        let resolved: Vec<(Kv, u64)> = list.seqs.iter().map(|&seq| self.kv(seq, list.keys_only)).collect();
+        let keys_only = list.fields != KvFields::All;
+        let resolved: Vec<(Kv, u64)> = list.seqs.iter().map(|&seq| self.kv(seq, keys_only)).collect();
         let encoded_len: u64 = resolved.iter().map(|(_, len)| len).sum();
         assert_eq!(list.encoded_len, encoded_len, "declared and actual length of {list:?}");
         resolved.into_iter().map(|(kv, _)| kv).collect()

@@ -20,6 +20,7 @@ use crate::api::RpcError;
 use crate::api::auth::{self, OwnedAuthRequest};
 use crate::api::route::Method;
 use crate::jwt::Jwt;
+use crate::service::authn::Caller;
 use crate::service::dispatch::HandlerResult;
 use crate::service::{CallContext, CallKey, CallState, Dispatcher, PendingCall};
 use crate::slot_key::Key;
@@ -125,6 +126,12 @@ impl Dispatcher {
             Err(error) => return error.into(),
         };
         match &request.password {
+            // The member proposes the request in its own name, so that every member applies the entry in the
+            // same way, whichever version it presents.
+            None if method == Method::AuthStatus && self.config.etcd_version.has_public_auth_status() => {
+                let context = CallContext { now, call_key, caller: Caller::Member };
+                self.propose(&context, &Write::Auth(request.request()), message.len(), replica)
+            }
             None => self.propose(context, &Write::Auth(request.request()), message.len(), replica),
             Some(password) if password.len() > PASSWORD_LEN_MAX && method != Method::Authenticate => {
                 let text = "bcrypt: password length exceeds 72 bytes";

@@ -16,6 +16,7 @@ use engine::types::Revision;
 
 use crate::api::route::Method;
 use crate::api::snapshot::{self, Snapshot};
+use crate::api::version::SNAPSHOT_FILE_VERSION;
 use crate::api::{RpcError, maintenance};
 use crate::service::dispatch::HandlerResult;
 use crate::service::scan::ScanKind;
@@ -43,8 +44,7 @@ impl Dispatcher {
         let raft = replica.raft();
         let db_size = replica.db_size() as i64;
         maintenance::StatusInfo {
-            version: self.config.version.clone(),
-            storage_version: self.config.storage_version.clone(),
+            version: self.config.etcd_version,
             db_size,
             db_size_in_use: replica.db_size_in_use() as i64,
             db_size_quota: self.config.quota_bytes,
@@ -54,7 +54,6 @@ impl Dispatcher {
             raft_applied_index: raft.applied_index().0,
             is_learner: replica.is_learner(),
             alarms: replica.store().alarms().collect(),
-            downgrade_target: None,
         }
     }
 
@@ -112,9 +111,9 @@ impl Dispatcher {
             members: replica.members().members().cloned().collect(),
             leases,
             auth: replica.auth().clone(),
-            storage_version: self.config.storage_version.clone(),
+            storage_version: SNAPSHOT_FILE_VERSION.to_owned(),
         };
-        let snapshot = Box::new(Snapshot::new(metadata, state.revision));
+        let snapshot = Box::new(Snapshot::new(metadata, state.revision, self.config.etcd_version));
         self.start_scan(call_key, snapshot.pinned_revision(), ScanKind::SnapshotSize(snapshot));
     }
 

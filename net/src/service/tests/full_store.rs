@@ -80,7 +80,7 @@ pub fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
     let mut left = image.len();
     for chunk in chunks {
         left -= chunk.blob.len();
-        assert_eq!((chunk.remaining_bytes, &chunk.version[..], &chunk.header), (left as u64, "3.6.0", &None));
+        assert_eq!((chunk.remaining_bytes, &chunk.version[..], &chunk.header), (left as u64, "3.7.0", &None));
         assert!(chunk.blob.len() == 32 << 10 || left == 0);
     }
     assert_eq!((left, last.blob.len(), last.remaining_bytes), (0, 32, 0));

@@ -17,6 +17,7 @@ use engine::replica::{self, Replica, Work, open};
 use engine::sched::{Class, Scheduler, Wakeup};
 use prost::Message;
 
+use crate::api::version::EtcdVersion;
 use crate::grpc;
 use crate::h2::frame::{self, Frame, flag, kind};
 use crate::h2::{self};
@@ -28,6 +29,8 @@ use crate::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher, RequestBa
 const OUTPUT_LEN_MAX: usize = 512 << 10;
 
 thread_local! {
+    /// The etcd version that the members which this thread opens present.
+    pub static ETCD_VERSION: Cell<EtcdVersion> = const { Cell::new(EtcdVersion::NEWEST) };
     /// Whether the nodes created by this test thread serve their clients from a frontend thread.
     pub static ON_FRONTEND: Cell<bool> = const { Cell::new(false) };
     /// Whether the nodes created by this test thread issue JWTs instead of simple tokens.
@@ -164,8 +167,7 @@ impl Node {
                 grpc,
                 txn_ops_max: 128,
                 range_chunk_bytes: 20_000,
-                version: "3.6.16".into(),
-                storage_version: "3.6.0".into(),
+                etcd_version: ETCD_VERSION.get(),
                 quota_bytes: 2 << 30,
                 clock: service::WallClock { at: now, unix_seconds: 1_800_000_000 },
                 watch: engine::watch::Config::default(),

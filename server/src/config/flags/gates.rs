@@ -1,6 +1,6 @@
 //! Feature gates, which are set with `--feature-gates A=true,B=false`.
 //!
-//! The list contains the gates of etcd 3.6 (`server/features`), plus `AllAlpha` and `AllBeta`, which set all
+//! The list contains the gates of etcd 3.7 (`server/features`), plus `AllAlpha` and `AllBeta`, which set all
 //! gates of one stage. Kontiki implements `CompactHashCheck`, `InitialCorruptCheck` and `LeaseCheckpoint`.
 //! The other gates have no effect, and are accepted so that existing manifests keep working.
 
@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 
 use super::error::ValueError;
 use super::strconv::parse_bool;
+use crate::version::EtcdVersion::{self, V3_6, V3_7};
 
-/// A feature gate of etcd 3.6.
+/// A feature gate of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gate {
     /// The name used in `--feature-gates`.
@@ -18,6 +19,8 @@ pub struct Gate {
     pub stage: Stage,
     /// Whether the gate is enabled by default.
     pub default: bool,
+    /// The oldest etcd version that reports the gate. It is accepted with any version.
+    pub since: EtcdVersion,
 }
 
 /// The maturity of a feature.
@@ -44,15 +47,17 @@ const ALL_BETA: &str = "AllBeta";
 
 /// All feature gates, sorted by name.
 pub const GATES: &[Gate] = &[
-    Gate { name: ALL_ALPHA, stage: Stage::Alpha, default: false },
-    Gate { name: ALL_BETA, stage: Stage::Beta, default: false },
-    Gate { name: "CompactHashCheck", stage: Stage::Alpha, default: false },
-    Gate { name: "InitialCorruptCheck", stage: Stage::Alpha, default: false },
-    Gate { name: "LeaseCheckpoint", stage: Stage::Alpha, default: false },
-    Gate { name: "LeaseCheckpointPersist", stage: Stage::Alpha, default: false },
-    Gate { name: "SetMemberLocalAddr", stage: Stage::Alpha, default: false },
-    Gate { name: "StopGRPCServiceOnDefrag", stage: Stage::Alpha, default: false },
-    Gate { name: "TxnModeWriteWithSharedBuffer", stage: Stage::Beta, default: true },
+    Gate { name: ALL_ALPHA, stage: Stage::Alpha, default: false, since: V3_6 },
+    Gate { name: ALL_BETA, stage: Stage::Beta, default: false, since: V3_6 },
+    Gate { name: "CompactHashCheck", stage: Stage::Alpha, default: false, since: V3_6 },
+    Gate { name: "FastLeaseKeepAlive", stage: Stage::Beta, default: true, since: V3_7 },
+    Gate { name: "InitialCorruptCheck", stage: Stage::Alpha, default: false, since: V3_6 },
+    Gate { name: "LeaseCheckpoint", stage: Stage::Alpha, default: false, since: V3_6 },
+    Gate { name: "LeaseCheckpointPersist", stage: Stage::Alpha, default: false, since: V3_6 },
+    Gate { name: "PriorityRequest", stage: Stage::Alpha, default: false, since: V3_7 },
+    Gate { name: "SetMemberLocalAddr", stage: Stage::Alpha, default: false, since: V3_6 },
+    Gate { name: "StopGRPCServiceOnDefrag", stage: Stage::Alpha, default: false, since: V3_6 },
+    Gate { name: "TxnModeWriteWithSharedBuffer", stage: Stage::Beta, default: true, since: V3_6 },
 ];
 
 /// Parses a list of the form `Gate=bool,...`.
@@ -99,6 +104,7 @@ mod tests {
             ("", None),
             ("AllAlpha=true,,InitialCorruptCheck=F", None),
             (" LeaseCheckpoint = 1 ", None),
+            ("FastLeaseKeepAlive=false,PriorityRequest=true", None),
             ("Foo=true", Some("unrecognized feature gate: Foo")),
             ("Foo", Some("missing bool value for Foo")),
             (

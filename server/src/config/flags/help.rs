@@ -123,7 +123,7 @@ mod tests {
     fn flag_reference() -> String {
         let mut page = format!(
             "# Server flags\n\n<!-- This page is generated. To update it, run: {UPDATE_COMMAND} -->\n\n\
-             `kontiki` accepts the flags of etcd 3.6, plus a few of its own that begin with `--kontiki-`.\n\
+             `kontiki` accepts the flags of etcd 3.6 and 3.7, plus a few of its own that begin with `--kontiki-`.\n\
              For the subcommands, see [Commands](cli.md).\n\n{INTRODUCTION}"
         );
         for (title, flags) in documented_sections() {

@@ -5,6 +5,7 @@ use std::io;
 use super::outcome::{EarlyExit, StartupError};
 use super::values::FlagValues;
 use super::{args, environment, file, help, table};
+use crate::version::{self, EtcdVersion};
 
 /// The arguments and the environment that the process was started with.
 pub struct Invocation<'a> {
@@ -43,7 +44,7 @@ pub fn read(invocation: &Invocation<'_>) -> Outcome {
         Err(error) => return Outcome::EarlyExit(help::usage_error(error)),
     }
     if values.bool("version") {
-        let stdout = crate::version::text();
+        let stdout = version::text(version_to_print(&values, invocation.env));
         return Outcome::EarlyExit(EarlyExit { stdout, stderr: String::new(), code: 0 });
     }
     let path = match values.text("config-file") {
@@ -60,4 +61,12 @@ pub fn read(invocation: &Invocation<'_>) -> Outcome {
         Ok(values) => Outcome::Serve(values),
         Err(failure) => Outcome::Failed(failure),
     }
+}
+
+/// Returns the etcd version that `--version` prints. As in etcd, no error in the environment or in the
+/// configuration file may prevent that, so only the one relevant variable is read.
+fn version_to_print(values: &FlagValues, env: &[(String, String)]) -> EtcdVersion {
+    const FLAG: &str = "kontiki-etcd-version";
+    let variable = environment::value(env, &table::env_var_name(FLAG)).filter(|_| !values.is_set(FLAG));
+    EtcdVersion::from_name(variable.unwrap_or(values.text(FLAG))).unwrap_or_default()
 }

@@ -381,7 +381,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Defragment at startup if that would free at least this many megabytes."),
         define("max-learners", Int, "1", Supported,
             "Maximum number of learners in the cluster."),
-        define("downgrade-check-time", Duration, "5s", NoEffect("Kontiki does not support downgrades"),
+        define("downgrade-check-time", Duration, "5s", NoEffect("Kontiki never has a downgrade in progress"),
             "Interval between checks of the status of a downgrade."),
         define("snapshot-catchup-entries", Uint, "5000", Supported,
             "Maximum number of Raft entries that are kept so that a lagging follower can catch up without \
@@ -395,6 +395,9 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Do not sync writes to disk. A crash may lose acknowledged writes."),
     ]),
     ("Kontiki", &[
+        define("kontiki-etcd-version", OneOf(&["3.6", "3.7"]), "3.7", Supported,
+            "Version of etcd that the member reports and behaves as: 3.7 or 3.6. It does not affect the \
+             stored data, so it can be changed at any restart."),
         define("kontiki-driver", OneOf(&["auto", "io_uring", "epoll", "portable"]), "auto", Supported,
             "I/O backend for sockets and the WAL: io_uring, epoll or auto. The epoll backend is slower, \
              but works where io_uring is not available; portable is another name for it. The value auto \

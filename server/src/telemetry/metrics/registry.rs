@@ -12,7 +12,7 @@ use prometheus::{
 use super::process::ProcessStats;
 use super::series::{OptionalCounter, OptionalGauge, set_total};
 use crate::telemetry::status::ReplicaStatus;
-use crate::version;
+use crate::version::{self, EtcdVersion};
 
 /// The upper bounds of a histogram's buckets. All are copied from etcd.
 #[derive(Clone, Copy, Debug)]
@@ -376,12 +376,15 @@ const SCRAPE_CODES: [&str; 3] = ["200", "500", "503"];
 impl Metrics {
     /// Creates the registry and sets the metrics that never change. Each item of `feature_gates` is the name
     /// of a gate, its stage, and whether it is enabled.
-    pub fn new<'a>(member_id: u64, feature_gates: impl Iterator<Item = (&'a str, &'a str, bool)>) -> Metrics {
+    pub fn new<'a>(
+        member_id: u64,
+        etcd: EtcdVersion,
+        feature_gates: impl Iterator<Item = (&'a str, &'a str, bool)>,
+    ) -> Metrics {
         let metrics = Metrics::default();
-        let major_minor = version::CLUSTER.rsplit_once('.').map_or(version::CLUSTER, |(prefix, _)| prefix);
         metrics.server_id.with_label_values(&[format!("{member_id:x}")]).set(1.0);
-        metrics.server_version.with_label_values(&[version::ETCD]).set(1.0);
-        metrics.cluster_version.with_label_values(&[major_minor]).set(1.0);
+        metrics.server_version.with_label_values(&[etcd.release()]).set(1.0);
+        metrics.cluster_version.with_label_values(&[etcd.name()]).set(1.0);
         metrics.build_info.with_label_values(&[version::KONTIKI]).set(1.0);
         for (name, stage, is_enabled) in feature_gates {
             metrics.feature_enabled.with_label_values(&[name, stage]).set(f64::from(u8::from(is_enabled)));

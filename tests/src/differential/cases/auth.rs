@@ -10,9 +10,9 @@ use crate::harness::proto::etcdserverpb::{
     AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest,
     AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
     AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
-    AuthenticateRequest, DefragmentRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest,
-    PutRequest, StatusRequest,
+    AuthenticateRequest, DefragmentRequest, DeleteRangeRequest, DowngradeRequest, LeaseGrantRequest,
+    LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest,
+    MemberListRequest, PutRequest, StatusRequest,
 };
 
 use super::super::pair::Pair;
@@ -138,11 +138,16 @@ pub const CASES: &[Case] = &[
                 "auth: authentication failed, password was given for no password user",
             );
             p.succeeds(log_in("bob", ""));
-            p.fails(AuthStatusRequest {}, INVALID_ARGUMENT, EMPTY_USER);
+            if p.is_etcd_3_6() {
+                p.fails(AuthStatusRequest {}, INVALID_ARGUMENT, EMPTY_USER);
+            } else {
+                p.succeeds(AuthStatusRequest {});
+            }
             p.fails(AuthEnableRequest {}, INVALID_ARGUMENT, EMPTY_USER);
             p.set_user(Some("never-authenticated"));
             p.fails(get("b"), UNAUTHENTICATED, BAD_TOKEN);
             p.fails(put("b", "1"), UNAUTHENTICATED, BAD_TOKEN);
+            p.fails(AuthStatusRequest {}, UNAUTHENTICATED, BAD_TOKEN);
             p.succeeds(log_in("root", "secret"));
             p.succeeds(log_in("ann", "pass"));
             p.set_user(Some("root"));
@@ -226,6 +231,7 @@ fn compare_permissions(p: &mut Pair, user: Option<&str>) {
     p.call(AlarmRequest::default());
     p.call(AlarmRequest { action: 2, ..AlarmRequest::default() });
     p.call(DefragmentRequest {});
+    p.call(DowngradeRequest::default());
     p.call(hash_kv(0));
     p.call(MemberListRequest { linearizable: true });
     p.call(MemberAddRequest { peer_ur_ls: vec![], is_learner: true });

@@ -128,7 +128,7 @@ pub const CASES: &[Case] = &[
             let outcome = p.raw(&keep_alive_stream(&[71, 72, 71, -5, 71]));
             p.expect(outcome.is_ok(), "a stream of five keep-alive requests completes");
             let _ = p.raw(&keep_alive_stream(&[]));
-            let _ = p.raw(&keep_alive_stream(&[71]).with_body(frame_message(b"\x08", false)));
+            p.malformed(&keep_alive_stream(&[71]).with_body(frame_message(b"\x08", false)));
             p.succeeds(revoke(71));
             p.succeeds(keep_alive(71));
         },

@@ -67,6 +67,17 @@ pub const CASES: &[Case] = &[
             p.succeeds(MoveLeaderRequest { target_id: OWN_ID });
         },
     },
+    // This case must precede the next one, because a restart of etcd 3.7 can carry out a member update that it
+    // had rejected.
+    Case {
+        rows: &["cluster/2/persisted"],
+        run: |p| {
+            p.succeeds(add(&[UNUSED_URL], true));
+            p.restart();
+            p.succeeds(MemberListRequest { linearizable: true });
+            p.succeeds(MemberRemoveRequest { id: ADDED_ID });
+        },
+    },
     Case {
         rows: &["cluster/2/learner"],
         run: |p| {
@@ -89,15 +100,6 @@ pub const CASES: &[Case] = &[
             p.fails(MemberPromoteRequest { id: ADDED_ID }, NOT_FOUND, UNKNOWN_MEMBER);
             p.fails(update(ADDED_ID, &[UNUSED_URL]), NOT_FOUND, UNKNOWN_MEMBER);
             p.succeeds(MemberListRequest { linearizable: false });
-        },
-    },
-    Case {
-        rows: &["cluster/2/persisted"],
-        run: |p| {
-            p.succeeds(add(&[UNUSED_URL], true));
-            p.restart();
-            p.succeeds(MemberListRequest { linearizable: true });
-            p.succeeds(MemberRemoveRequest { id: ADDED_ID });
         },
     },
     // This case must be last: it adds a second voter that never starts, so the cluster loses its quorum.

@@ -26,6 +26,7 @@ mod range;
 mod shape;
 mod time;
 mod txn;
+mod version;
 mod watch;
 mod wire;
 
@@ -59,6 +60,7 @@ const GROUPS: &[Group] = &[
     Group { name: "hash, fresh store", flags: &[], cases: hash::CASES },
     Group { name: "request shape", flags: &[], cases: shape::CASES },
     Group { name: "headers", flags: &[], cases: header::CASES },
+    Group { name: "versions", flags: &[], cases: version::CASES },
     Group { name: "alarms", flags: &[], cases: alarm::CASES },
     Group { name: "quota", flags: &["--quota-backend-bytes=1000000"], cases: alarm::QUOTA },
     Group { name: "leases", flags: &[], cases: lease::CASES },

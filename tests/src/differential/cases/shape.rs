@@ -71,13 +71,12 @@ pub const CASES: &[Case] = &[
         },
     },
     Case {
-        rows: &["protos/unknown-fields", "protos/range-stream"],
+        rows: &["protos/unknown-fields"],
         run: |p| {
             // Append field 99 with the varint value 1, as a client with a newer schema might.
             let mut body = Call::from(get("new")).encode();
             body.extend([0x98, 0x06, 1]);
             let _ = p.raw(&Request::grpc("/etcdserverpb.KV/Range", &body));
-            let _ = p.raw(&Request::grpc("/etcdserverpb.KV/RangeStream", &body));
         },
     },
 ];

@@ -282,7 +282,9 @@ pub const CASES: &[Case] = &[
     Case {
         rows: &["watch/1/malformed"],
         run: |p| {
-            for bytes in [&b"\x0a\x05"[..], b"\x08\x01", b"\x0a\x02\x0a\x05"] {
+            // etcd 3.7 skips a field that has the wrong wire type. Kontiki rejects it, as etcd 3.6 does.
+            let wrong_wire_type = p.is_etcd_3_6().then_some(&b"\x08\x01"[..]);
+            for bytes in [&b"\x0a\x05"[..], b"\x0a\x02\x0a\x05"].into_iter().chain(wrong_wire_type) {
                 let mut w = WatchPair::open(p);
                 w.create(watch_key("wz"));
                 w.send_bytes(bytes);

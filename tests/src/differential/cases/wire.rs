@@ -230,7 +230,7 @@ pub const CASES: &[Case] = &[
             for path in
                 [PUT, "/etcdserverpb.KV/Range", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn"]
             {
-                let _ = p.raw(&Request::grpc(path, &[0x0a, 0x05, b'a']));
+                p.malformed(&Request::grpc(path, &[0x0a, 0x05, b'a']));
             }
         },
     },

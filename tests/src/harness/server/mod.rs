@@ -42,18 +42,33 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Returns real etcd: the program `etcd` in `ETCD_DIR` if set, and in `tests/borrowed/bin/etcd36`
+    /// Returns etcd 3.7: the program `etcd` in `ETCD_DIR` if set, and in `tests/borrowed/bin/etcd37`
     /// otherwise.
     ///
     /// # Errors
     ///
     /// Returns [`StartError::Missing`] if the file does not exist.
     pub fn etcd() -> Result<Binary, StartError> {
-        let dir = match std::env::var_os("ETCD_DIR") {
+        Binary::etcd_in("ETCD_DIR", "etcd37")
+    }
+
+    /// Returns etcd 3.6: the program `etcd` in `ETCD36_DIR` if set, and in `tests/borrowed/bin/etcd36`
+    /// otherwise.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError::Missing`] if the file does not exist.
+    pub fn etcd_3_6() -> Result<Binary, StartError> {
+        Binary::etcd_in("ETCD36_DIR", "etcd36")
+    }
+
+    fn etcd_in(variable: &str, release: &str) -> Result<Binary, StartError> {
+        let dir = match std::env::var_os(variable) {
             Some(dir) => PathBuf::from(dir),
-            None => workspace().join("tests/borrowed/bin/etcd36"),
+            None => workspace().join("tests/borrowed/bin").join(release),
         };
-        Binary::at("etcd", &dir.join("etcd"), "run tests/borrowed/get-etcd.sh, or set ETCD_DIR")
+        let hint = format!("run tests/borrowed/get-etcd.sh {release}, or set {variable}");
+        Binary::at("etcd", &dir.join("etcd"), &hint)
     }
 
     /// Returns the server under test: `KONTIKI_BIN` if set, and otherwise the more recently built of
