@@ -43,6 +43,9 @@ Examples:
   kontiki --version                         Print the version.
   kontiki help utl snapshot restore         Show the help of a command.";
 
+/// The subcommands of etcd that start a proxy instead of a server.
+const ETCD_PROXIES: [&str; 2] = ["gateway", "grpc-proxy"];
+
 /// Kontiki is a drop-in replacement for the etcd v3 server. Without a command, it starts the server.
 #[derive(Debug, Parser)]
 #[command(
@@ -83,6 +86,14 @@ enum Command {
 /// The first element of `args` is the program name. The status is 0 on success, 1 if the command fails, and
 /// 2 for a usage error. Results and help go to standard output, and errors go to standard error.
 pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
+    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    if let Some(name) = args.get(1).and_then(|name| name.to_str()).filter(|name| ETCD_PROXIES.contains(name))
+    {
+        return report_error(format_args!(
+            "Kontiki does not include {name}. It is one of etcd's own programs, and works in front of \
+             Kontiki. Run `etcd {name}` with the same arguments."
+        ));
+    }
     match parse(args) {
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),

@@ -40,6 +40,16 @@ fn contexts(flag: &Flag) -> &'static [&'static str] {
     }
 }
 
+#[test]
+fn proxy_commands_point_to_etcd() {
+    for name in ["gateway", "grpc-proxy"] {
+        let output = Command::new(KONTIKI).args([name, "start", "--endpoints=a:1"]).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains(&format!("Run `etcd {name}`")), "{stderr}");
+    }
+}
+
 fn check(name: &str, value: &str, context: &str) {
     let argument = format!("--{name}={value}");
     let server = match Server::start(Command::new(KONTIKI), &[&argument, context]) {
