@@ -46,8 +46,16 @@ pub(crate) async fn connect(
         .map_err(|_| Error::InvalidAddress(endpoint.address.clone()))?;
     let socket = open_socket(endpoint, timeout).await?;
     let handshake = connector.with_alpn(alpn).connect(server_name, socket);
-    let stream = with_timeout(timeout, async { Ok(handshake.await?) }).await?;
+    let stream = with_timeout(timeout, async { Ok(handshake.await.map_err(describe_tls_error)?) }).await?;
     Ok(Stream(Box::new(stream)))
+}
+
+/// Replaces the text of a TLS error, which may be debug output, with the one that the server would log.
+fn describe_tls_error(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(cause) => io::Error::new(error.kind(), net::gocompat::tls_errors::describe(cause)),
+        None => error,
+    }
 }
 
 async fn open_socket(endpoint: &Endpoint, timeout: Duration) -> Result<Box<dyn Socket>, Error> {

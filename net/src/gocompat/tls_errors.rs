@@ -28,6 +28,9 @@ pub fn describe(error: &Error) -> String {
         ) => {
             "tls: no cipher suite supported by both client and server".to_owned()
         }
+        Error::PeerIncompatible(PeerIncompatible::NoSignatureSchemesInCommon) => {
+            "tls: peer doesn't support any of the certificate's signature algorithms".to_owned()
+        }
         Error::NoApplicationProtocol => "tls: client requested unsupported application protocols".to_owned(),
         Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_name(*alert)),
         Error::InvalidCertificate(CertificateError::Other(other)) => {
@@ -73,6 +76,16 @@ fn certificate(error: &CertificateError) -> String {
         CertificateError::Expired | CertificateError::NotValidYet => TIME.to_owned(),
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "certificate specifies an incompatible key usage".to_owned()
+        }
+        CertificateError::BadEncoding => "malformed certificate".to_owned(),
+        CertificateError::BadSignature => {
+            "invalid signature, or an RSA key with fewer than 2048 or more than 8192 bits".to_owned()
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. } => {
+            "cannot verify signature: insecure or unsupported algorithm, such as SHA-1".to_owned()
+        }
+        CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "cannot verify signature: the type of the key is unsupported or does not match".to_owned()
         }
         error => error.to_string(),
     }

@@ -2,14 +2,18 @@
 
 use std::sync::Arc;
 
+use rustls::SignatureScheme;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error};
-use rustls::{RootCertStore, SignatureScheme};
 
+use super::certificate::Purpose;
+use super::ecdsa::ALGORITHMS;
+use super::names::CertNames;
 use super::protocol::Protocol;
+use super::trust::{self, TrustStore};
 use super::verifier::AllowedNames;
 
 /// A TLS client configuration. Cloning is cheap.
@@ -20,7 +24,7 @@ pub struct Client(Arc<ClientConfig>);
 #[derive(Clone, Debug)]
 pub enum Trust {
     /// Accepts a certificate that chains to one of these CAs and is valid for the host being connected to.
-    Roots(Arc<RootCertStore>),
+    Roots(Arc<TrustStore>),
     /// Accepts a certificate from any issuer. Members with self-signed certificates have no common CA to
     /// verify against.
     Any,
@@ -45,7 +49,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns the text of the rustls error if `trust` has an empty set of CAs or `protocol` is unusable.
+    /// Returns the text of the rustls error if `protocol` is unusable.
     pub fn new(
         protocol: &Protocol,
         identity: Option<Arc<CertifiedKey>>,
@@ -53,16 +57,7 @@ impl Client {
         allowed: AllowedNames,
     ) -> Result<Client, String> {
         let provider = &protocol.provider;
-        let chain = match trust {
-            Trust::Roots(roots) => ChainPolicy::Verify(
-                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider))
-                    .build()
-                    .map_err(|error| error.to_string())?,
-            ),
-            Trust::Any => ChainPolicy::Skip,
-            Trust::NoRoots => ChainPolicy::Reject,
-        };
-        let verifier = ServerVerifier { chain, allowed, protocol: protocol.clone() };
+        let verifier = ServerVerifier { trust, allowed };
         let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&protocol.versions)
             .map_err(|error| error.to_string())?
@@ -121,19 +116,10 @@ impl ResolvesClientCert for ClientCert {
     }
 }
 
-/// Determines how the server's certificate chain is verified.
-#[derive(Debug)]
-enum ChainPolicy {
-    Verify(Arc<WebPkiServerVerifier>),
-    Skip,
-    Reject,
-}
-
 #[derive(Debug)]
 struct ServerVerifier {
-    chain: ChainPolicy,
+    trust: Trust,
     allowed: AllowedNames,
-    protocol: Protocol,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -142,15 +128,16 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         host: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match &self.chain {
-            ChainPolicy::Verify(verifier) => {
-                verifier.verify_server_cert(certificate, chain, host, ocsp, now)?;
+        match &self.trust {
+            Trust::Roots(roots) => {
+                roots.verify(certificate, chain, Purpose::Server, now)?;
+                CertNames::of(certificate).check_host(host)?;
             }
-            ChainPolicy::Skip => {}
-            ChainPolicy::Reject => return Err(CertificateError::UnknownIssuer.into()),
+            Trust::Any => {}
+            Trust::NoRoots => return Err(CertificateError::UnknownIssuer.into()),
         }
         self.allowed.check(certificate)?;
         Ok(ServerCertVerified::assertion())
@@ -165,8 +152,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.protocol.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
+        trust::verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -175,30 +161,45 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.protocol.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
+        trust::verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.protocol.provider.signature_verification_algorithms.supported_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::identity::read_ca_bundle;
     use super::super::testing::{TestCa, protocol};
     use super::*;
 
     #[test]
+    fn trusted_server_must_be_valid_for_the_host() {
+        let authority = TestCa::new("ca");
+        let server = authority.issue("server", &["a"]);
+        for trusted in [authority.pem(), server.certificate.clone()] {
+            let trust = Trust::Roots(read_ca_bundle(trusted.as_bytes()).unwrap());
+            let verifier = ServerVerifier { trust, allowed: AllowedNames::Any };
+            let is_valid_for = |host| {
+                let host = ServerName::try_from(host).unwrap();
+                verifier.verify_server_cert(&server.der(), &[], &host, &[], UnixTime::now()).is_ok()
+            };
+            assert!(is_valid_for("a") && !is_valid_for("server"));
+        }
+    }
+
+    #[test]
     fn client_without_cas_rejects_every_certificate() {
         let server = TestCa::new("ca").issue("server", &["a"]).der();
-        let check = |chain: ChainPolicy| {
-            let verifier = ServerVerifier { chain, allowed: AllowedNames::Any, protocol: protocol() };
+        let check = |trust: Trust| {
+            let verifier = ServerVerifier { trust, allowed: AllowedNames::Any };
             let host = ServerName::try_from("a").unwrap();
             verifier.verify_server_cert(&server, &[], &host, &[], UnixTime::now()).map(|_| ())
         };
-        assert_eq!(check(ChainPolicy::Skip), Ok(()));
-        assert_eq!(check(ChainPolicy::Reject), Err(CertificateError::UnknownIssuer.into()));
+        assert_eq!(check(Trust::Any), Ok(()));
+        assert_eq!(check(Trust::NoRoots), Err(CertificateError::UnknownIssuer.into()));
         assert!(Client::new(&protocol(), None, Trust::NoRoots, AllowedNames::Any).is_ok());
     }
 }

@@ -8,9 +8,11 @@ use std::fmt::{Display, Write};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
-use x509_cert::Certificate;
+use x509_cert::certificate::Raw;
 use x509_cert::crl::CertificateList;
 use x509_cert::der::Decode;
+
+use super::certificate::X509;
 
 /// The serial numbers of revoked certificates, without leading zero bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +47,7 @@ impl Crl {
             if sections.is_empty() { vec![file] } else { sections.iter().map(AsRef::as_ref).collect() };
         let mut serials = BTreeSet::new();
         for list in lists {
-            let list: CertificateList = CertificateList::from_der(list).map_err(|error| malformed(&error))?;
+            let list = CertificateList::<Raw>::from_der(list).map_err(|error| malformed(&error))?;
             let revoked = list.tbs_cert_list.revoked_certificates.unwrap_or_default();
             serials.extend(revoked.iter().map(|entry| strip_leading_zeros(entry.serial_number.as_bytes())));
         }
@@ -59,7 +61,7 @@ impl Crl {
         chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
     ) -> Result<(), CrlError> {
         for certificate in chain {
-            let certificate = Certificate::from_der(certificate)
+            let certificate = X509::from_der(certificate)
                 .map_err(|error| CrlError::MalformedCertificate(error.to_string()))?;
             let serial = strip_leading_zeros(certificate.tbs_certificate().serial_number().as_bytes());
             if self.0.contains(&serial) {

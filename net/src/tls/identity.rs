@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use x509_cert::der::{Decode, Encode};
 
+use super::certificate::X509;
+use super::ecdsa::P521Key;
 use super::protocol::Protocol;
+use super::rejection::Rejection;
+use super::trust::TrustStore;
 
 /// Parses a certificate, followed by any intermediate certificates, and its private key.
 ///
@@ -29,14 +32,16 @@ pub fn parse_key_pair(
     let Some(first) = chain.first() else {
         return Err("tls: failed to find any PEM data in certificate input".to_owned());
     };
-    let certificate_public_key = x509_cert::Certificate::from_der(first)
+    let certificate_public_key = X509::from_der(first)
         .and_then(|certificate| certificate.tbs_certificate().subject_public_key_info().to_der())
         .map_err(|error| format!("x509: malformed certificate: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
         pem::Error::NoItemsFound => "tls: failed to find any PEM data in key input".to_owned(),
         error => format!("tls: the private key is not valid PEM: {error}"),
     })?;
-    let key = protocol.provider.key_provider.load_private_key(key).map_err(|_| UNSUPPORTED_KEY.to_owned())?;
+    let key = P521Key::parse(&key)
+        .or_else(|| protocol.provider.key_provider.load_private_key(key).ok())
+        .ok_or(UNSUPPORTED_KEY)?;
     match key.public_key() {
         Some(public) if public.as_ref() != certificate_public_key => {
             Err("tls: private key does not match public key".to_owned())
@@ -52,8 +57,8 @@ pub enum CaBundleError {
     #[error("the CA bundle is not valid PEM: {0}")]
     Pem(pem::Error),
     /// A certificate in the bundle cannot be parsed.
-    #[error("x509: malformed certificate: {0}")]
-    Certificate(rustls::Error),
+    #[error("x509: {0}")]
+    Certificate(Rejection),
     /// The bundle has no certificates.
     #[error("the CA bundle contains no PEM certificate")]
     Empty,
@@ -64,10 +69,10 @@ pub enum CaBundleError {
 /// # Errors
 ///
 /// Returns [`CaBundleError`] if the bundle is malformed or contains no certificate.
-pub fn read_ca_bundle(certificates: &[u8]) -> Result<Arc<RootCertStore>, CaBundleError> {
-    let mut store = RootCertStore::empty();
+pub fn read_ca_bundle(certificates: &[u8]) -> Result<Arc<TrustStore>, CaBundleError> {
+    let mut store = TrustStore::default();
     for certificate in parse_certificates(certificates).map_err(CaBundleError::Pem)? {
-        store.add(certificate).map_err(CaBundleError::Certificate)?;
+        store.add(&certificate).map_err(CaBundleError::Certificate)?;
     }
     match store.is_empty() {
         true => Err(CaBundleError::Empty),
@@ -79,8 +84,7 @@ fn parse_certificates(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>
     CertificateDer::pem_slice_iter(certificates).collect()
 }
 
-const UNSUPPORTED_KEY: &str =
-    "tls: unsupported private key type; use RSA (2048 to 4096 bits), ECDSA (P-256 or P-384) or Ed25519";
+const UNSUPPORTED_KEY: &str = "tls: unsupported private key type; use RSA (2048 to 4096 bits), ECDSA (P-256, P-384 or P-521) or Ed25519";
 
 #[cfg(test)]
 mod tests {
@@ -106,12 +110,9 @@ mod tests {
     /// etcd generates P-521 keys for its self-signed certificates. `openssl x509 -req` produces version 1
     /// certificates, which have no extensions.
     #[test]
-    fn p521_key_is_rejected_and_v1_certificate_is_accepted() {
+    fn p521_key_and_v1_certificate_are_accepted() {
         let p521 = include_str!("../../tests/fixtures/tls/p521.pem");
-        assert_eq!(
-            parse_key_pair(p521.as_bytes(), p521.as_bytes(), &protocol()).unwrap_err(),
-            UNSUPPORTED_KEY
-        );
+        assert_eq!(parse_key_pair(p521.as_bytes(), p521.as_bytes(), &protocol()).unwrap().cert.len(), 1);
         let v1 = include_str!("../../tests/fixtures/tls/v1.pem");
         assert_eq!(parse_key_pair(v1.as_bytes(), v1.as_bytes(), &protocol()).unwrap().cert.len(), 1);
     }
@@ -120,7 +121,7 @@ mod tests {
     fn ca_bundle_must_contain_valid_certificates() {
         let (one, other) = (TestCa::new("one"), TestCa::new("other"));
         let both = [one.pem(), other.pem()].concat();
-        assert_eq!(read_ca_bundle(both.as_bytes()).unwrap().len(), 2);
+        assert_eq!(read_ca_bundle(both.as_bytes()).unwrap().subjects().len(), 2);
         assert!(matches!(read_ca_bundle(b"nothing"), Err(CaBundleError::Empty)));
         assert!(read_ca_bundle(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").is_err());
     }

@@ -6,23 +6,30 @@
 //! rejections are logged.
 //!
 //! [`protocol`] selects versions and cipher suites, [`identity`] and [`crl`] parse the files, and [`names`]
-//! extracts the names from a certificate. [`verifier`] checks client certificates. [`server`] and [`client`]
-//! combine these into configurations for accepting and opening connections.
+//! extracts the names from a certificate. [`trust`] verifies chains, and [`verifier`] adds etcd's checks of
+//! client certificates. [`server`] and [`client`] combine these into configurations for accepting and opening
+//! connections.
 //!
 //! The cryptography provider is `ring`, because it builds in seconds and needs only a C compiler. As a
-//! result, P-521 keys and post-quantum key exchange are not supported. Changing the provider would affect
-//! only [`protocol`].
+//! result, post-quantum key exchange is not supported, and `ecdsa` has to add P-521 and SHA-512.
 //!
 //! Session resumption is disabled, because a resumed session would not be checked against the current CAs and
 //! revocation list. etcd's Go clients do not use resumption.
 
+mod certificate;
 pub mod client;
 pub mod crl;
+mod ecdsa;
 pub mod identity;
 pub mod names;
 pub mod protocol;
+pub mod rejection;
 pub mod server;
+mod simplified;
+pub mod trust;
 pub mod verifier;
 
 #[cfg(test)]
 pub(crate) mod testing;
+#[cfg(test)]
+mod tests;

@@ -7,6 +7,8 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ProtocolVersion, SupportedProtocolVersion};
 
+use super::ecdsa::ALGORITHMS;
+
 /// The enabled TLS versions, and the cryptography provider with the enabled cipher suites.
 #[derive(Clone, Debug)]
 pub struct Protocol {
@@ -38,6 +40,7 @@ impl Protocol {
     pub fn new(options: &TlsOptions) -> Result<(Protocol, Vec<String>), String> {
         #[expect(deprecated, reason = "the replacement takes minutes to build; see the `tls` module")]
         let mut provider = ring::default_provider();
+        provider.signature_verification_algorithms = *ALGORITHMS;
         let mut unsupported = Vec::new();
         let mut selected = Vec::new();
         for name in &options.suites {

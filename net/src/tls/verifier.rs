@@ -6,17 +6,17 @@
 
 use std::sync::Arc;
 
+use rustls::SignatureScheme;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError};
-use rustls::{RootCertStore, SignatureScheme};
 
+use super::certificate::Purpose;
 use super::crl::Crl;
+use super::ecdsa::ALGORITHMS;
 use super::names::CertNames;
-use super::protocol::Protocol;
+use super::trust::{self, TrustStore};
 
 /// Restricts the names that a certificate may have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,8 +37,9 @@ impl AllowedNames {
             AllowedNames::Any => true,
             AllowedNames::CommonNames(names) => names.contains(&CertNames::of(certificate).common_name),
             AllowedNames::Hosts(hosts) => {
-                let parsed = ParsedCertificate::try_from(certificate);
-                parsed.is_ok_and(|parsed| hosts.iter().any(|host| is_valid_for(&parsed, host)))
+                let names = CertNames::of(certificate);
+                let mut hosts = hosts.iter().filter_map(|host| ServerName::try_from(host.as_str()).ok());
+                hosts.any(|host| names.check_host(&host).is_ok())
             }
         };
         match allowed {
@@ -46,10 +47,6 @@ impl AllowedNames {
             false => Err(CertError::new("client certificate authentication failed", certificate)),
         }
     }
-}
-
-fn is_valid_for(certificate: &ParsedCertificate<'_>, host: &str) -> bool {
-    ServerName::try_from(host).is_ok_and(|name| verify_server_name(certificate, &name).is_ok())
 }
 
 /// The error for a certificate that is rejected although its chain is acceptable, for example because of its
@@ -79,7 +76,8 @@ impl From<CertError> for Error {
 /// The certificate verifier of a listener that requires client certificates.
 #[derive(Debug)]
 pub struct ClientVerifier {
-    chain: Arc<dyn ClientCertVerifier>,
+    roots: Arc<TrustStore>,
+    root_subjects: Vec<DistinguishedName>,
     allowed: AllowedNames,
     revoked: Crl,
 }
@@ -87,27 +85,14 @@ pub struct ClientVerifier {
 impl ClientVerifier {
     /// Creates a verifier that accepts a certificate if it chains to one of `roots`, satisfies `allowed`, and
     /// is not in `revoked`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the text of the rustls error if `roots` is empty.
-    pub fn new(
-        protocol: &Protocol,
-        roots: Arc<RootCertStore>,
-        allowed: AllowedNames,
-        revoked: Crl,
-    ) -> Result<ClientVerifier, String> {
-        let provider = Arc::clone(&protocol.provider);
-        let chain = WebPkiClientVerifier::builder_with_provider(roots, provider)
-            .build()
-            .map_err(|error| error.to_string())?;
-        Ok(ClientVerifier { chain, allowed, revoked })
+    pub fn new(roots: Arc<TrustStore>, allowed: AllowedNames, revoked: Crl) -> ClientVerifier {
+        ClientVerifier { root_subjects: roots.subjects(), roots, allowed, revoked }
     }
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chain.root_hint_subjects()
+        &self.root_subjects
     }
 
     fn verify_client_cert(
@@ -116,11 +101,11 @@ impl ClientCertVerifier for ClientVerifier {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.chain.verify_client_cert(certificate, chain, now)?;
+        self.roots.verify(certificate, chain, Purpose::Client, now)?;
         self.allowed.check(certificate)?;
         let all = std::iter::once(certificate).chain(chain);
         self.revoked.check(all).map_err(|error| CertError::new(error.to_string(), certificate))?;
-        Ok(verified)
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -129,7 +114,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chain.verify_tls12_signature(message, certificate, signature)
+        trust::verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -138,18 +123,18 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chain.verify_tls13_signature(message, certificate, signature)
+        trust::verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::identity::read_ca_bundle;
-    use super::super::testing::{TestCa, protocol};
+    use super::super::testing::TestCa;
     use super::*;
     use crate::gocompat::tls_errors;
 
@@ -162,7 +147,7 @@ mod tests {
         let revoked = Crl::read(ours.revoke(&[&bad]).der()).unwrap();
         let check = |allowed: &AllowedNames, certificate: &CertificateDer<'_>, rejection: Option<&str>| {
             let roots = read_ca_bundle(ours.pem().as_bytes()).unwrap();
-            let verifier = ClientVerifier::new(&protocol(), roots, allowed.clone(), revoked.clone()).unwrap();
+            let verifier = ClientVerifier::new(roots, allowed.clone(), revoked.clone());
             let result = verifier.verify_client_cert(certificate, &[], UnixTime::now());
             let error_text = result.err().map(|error| tls_errors::describe(&error));
             match (error_text, rejection) {

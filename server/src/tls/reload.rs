@@ -15,8 +15,8 @@ use net::tls::crl::Crl;
 use net::tls::identity;
 use net::tls::protocol::Protocol;
 use net::tls::server::Server;
+use net::tls::trust::TrustStore;
 use net::tls::verifier::ClientVerifier;
-use rustls::RootCertStore;
 
 use super::error::TlsError;
 use super::self_signed;
@@ -157,7 +157,7 @@ impl TlsFiles {
     }
 
     /// Returns the verifier for client certificates, or `None` if listeners do not require one.
-    fn client_verifier(&self, cas: Option<Arc<RootCertStore>>) -> Result<Option<ClientVerifier>, TlsError> {
+    fn client_verifier(&self, cas: Option<Arc<TrustStore>>) -> Result<Option<ClientVerifier>, TlsError> {
         if !self.tls_info.requires_client_cert() {
             return Ok(None);
         }
@@ -166,9 +166,7 @@ impl TlsFiles {
             "" => Crl::default(),
             file => Crl::read(&read(file)?).map_err(invalid(file))?,
         };
-        ClientVerifier::new(&self.protocol, cas, self.tls_info.allowed.clone(), revoked)
-            .map(Some)
-            .map_err(|error| TlsError::Config(error.to_string()))
+        Ok(Some(ClientVerifier::new(cas, self.tls_info.allowed.clone(), revoked)))
     }
 }
 
@@ -193,10 +191,13 @@ fn invalid<E: fmt::Display>(files: &str) -> impl FnOnce(E) -> TlsError {
 }
 
 /// Loads the system's CA certificates, which Go also uses when no CA file is configured.
-fn system_cas() -> Result<Arc<RootCertStore>, TlsError> {
+fn system_cas() -> Result<Arc<TrustStore>, TlsError> {
     let found = rustls_native_certs::load_native_certs();
-    let mut cas = RootCertStore::empty();
-    cas.add_parsable_certificates(found.certs);
+    let mut cas = TrustStore::default();
+    for certificate in found.certs {
+        // Like Go, skip a system certificate that cannot be parsed.
+        let _ = cas.add(&certificate);
+    }
     match cas.is_empty() {
         true => Err(TlsError::NoTrustedCa),
         false => Ok(Arc::new(cas)),

@@ -1,7 +1,7 @@
 //! Generates a self-signed certificate for `--auto-tls` and `--peer-auto-tls`, like etcd's `SelfCert`.
 //!
 //! Such a certificate provides encryption but no authentication. The directory and file names are etcd's. The
-//! key uses the curve P-256 instead of P-521, which ring does not support. As in etcd, the certificate is
+//! key uses the curve P-256 instead of P-521, because it is much faster. As in etcd, the certificate is
 //! generated once and is not renewed when it expires.
 
 use std::fs::{DirBuilder, OpenOptions};
