@@ -6,7 +6,7 @@
 //! rule that this crate does no I/O.
 
 use std::io;
-use std::net::{Shutdown, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::os::fd::{BorrowedFd, FromRawFd, IntoRawFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -41,13 +41,22 @@ impl Listener {
     /// may share the port.
     ///
     /// As in Go, SO_REUSEADDR is always set, so that a restart does not have to wait for old connections to
-    /// time out.
+    /// time out. Also as in Go, both `0.0.0.0` and `[::]` accept IPv4 and IPv6, or only IPv4 on a host without
+    /// IPv6. The socket then reports IPv4 clients by their IPv4-mapped addresses; see [`canonical`].
     ///
     /// # Errors
     ///
     /// Returns the operating system's error, such as `AddrInUse` if the port is taken.
     pub fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Listener> {
+        bind_any_family(address, |address| Listener::bind_exactly(address, reuse_port))
+    }
+
+    fn bind_exactly(address: SocketAddr, reuse_port: bool) -> io::Result<Listener> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+        if address.is_ipv6() {
+            // The default depends on `net.ipv6.bindv6only`.
+            socket.set_only_v6(false)?;
+        }
         socket.set_reuse_address(true)?;
         socket.set_reuse_port(reuse_port)?;
         // Accepted connections inherit this setting. The kernel then detects a vanished client long before
@@ -158,6 +167,26 @@ impl Listener {
     }
 }
 
+/// Calls `bind` with `address`. A wildcard is replaced by `[::]`, and by `0.0.0.0` if IPv6 is unavailable.
+fn bind_any_family<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+    if !address.ip().to_canonical().is_unspecified() {
+        return bind(address);
+    }
+    match bind((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+        // Kernels and sandboxes report the lack of IPv6 with various errors.
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            bind((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        outcome => outcome,
+    }
+}
+
+/// Converts an IPv4-mapped address, such as `[::ffff:10.0.0.1]:80`, to IPv4. Other addresses are unchanged.
+pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
 /// Sets close-on-exec on all open file descriptors except standard input, output and error.
 ///
 /// Call this before the process re-executes itself. Connections that glommio accepted would otherwise stay
@@ -218,6 +247,40 @@ mod tests {
         accepted.read_exact(&mut [0]).unwrap();
         accepted.write_all(b"b").unwrap();
         queued.read_exact(&mut [0]).unwrap();
+    }
+
+    #[test]
+    fn wildcard_accepts_both_families_and_reports_ipv4_clients_as_ipv4() {
+        let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
+        for wildcard in ["0.0.0.0:0", "[::]:0"] {
+            let listener = Listener::bind(wildcard.parse().unwrap(), false).unwrap();
+            listener.0.set_nonblocking(false).unwrap();
+            let port = listener.local_address().unwrap().port();
+            let hosts = if has_ipv6 { &["127.0.0.1", "::1"][..] } else { &["127.0.0.1"] };
+            for host in hosts {
+                let client = std::net::TcpStream::connect((*host, port)).unwrap();
+                let remote = listener.0.accept().unwrap().1.as_socket().unwrap();
+                assert_eq!(canonical(remote), client.local_addr().unwrap());
+            }
+            listener.refuse_new_connections().unwrap();
+            assert!(hosts.iter().all(|host| std::net::TcpStream::connect((*host, port)).is_err()));
+        }
+    }
+
+    #[test]
+    fn wildcard_falls_back_to_ipv4_unless_the_port_is_taken() {
+        let bind = |address: &str, ipv6_error: i32| {
+            let bound = bind_any_family(address.parse().unwrap(), |address| match address {
+                SocketAddr::V4(address) => Ok(address.to_string()),
+                SocketAddr::V6(_) => Err(io::Error::from_raw_os_error(ipv6_error)),
+            });
+            bound.ok()
+        };
+        for wildcard in ["0.0.0.0:1", "[::]:1"] {
+            assert_eq!(bind(wildcard, libc::EAFNOSUPPORT).as_deref(), Some("0.0.0.0:1"));
+            assert_eq!(bind(wildcard, libc::EADDRINUSE), None);
+        }
+        assert_eq!(bind("[::1]:1", libc::EAFNOSUPPORT), None);
     }
 
     #[test]

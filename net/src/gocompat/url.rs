@@ -38,7 +38,8 @@ impl Scheme {
 /// A listen or advertise URL. Its text is advertised to clients and peers, and member IDs are hashed from it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
-    /// The text `scheme://authority[/path]`. This field is first so that URLs sort by their text, as in etcd.
+    /// The text `scheme://authority[/path]` or `scheme:path`. This field is first so that URLs sort by their
+    /// text, as in etcd.
     text: String,
     scheme: Scheme,
     /// The byte range of `host:port` within `text`.
@@ -62,6 +63,10 @@ impl Url {
             "unixs" => Scheme::Unixs,
             _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {input}")),
         };
+        if matches!(scheme, Scheme::Unix | Scheme::Unixs) && !rest.starts_with("//") {
+            let start = scheme.name().len() + 1;
+            return Ok(Url { text: format!("{}:{rest}", scheme.name()), scheme, authority: (start, start) });
+        }
         let after = rest.strip_prefix("//").unwrap_or("");
         let authority_len = after.find(['/', '?', '#']).unwrap_or(after.len());
         let host = after[..authority_len].rsplit('@').next().unwrap_or("");
@@ -104,8 +109,8 @@ impl Url {
     pub fn address(&self) -> &str {
         match self.scheme {
             Scheme::Http | Scheme::Https => self.authority(),
-            // etcd joins the host and the path, so `unix://a/b` is a relative path and `unix:///a/b` an
-            // absolute one.
+            // etcd joins the host and the path, so `unix://a/b` is a relative path and `unix:///a/b` and
+            // `unix:/a/b` are absolute ones.
             Scheme::Unix | Scheme::Unixs => &self.text[self.authority.0..],
         }
     }
@@ -129,10 +134,14 @@ impl Url {
     ///
     /// # Errors
     ///
-    /// Returns etcd's error text if the host of a TCP URL is neither an IP address nor `localhost`.
+    /// Returns etcd's error text if the host of a TCP URL is neither an IP address nor `localhost`. Also
+    /// fails if the URL of a Unix socket has no path.
     pub fn check_bind(&self) -> Result<(), String> {
         if matches!(self.scheme, Scheme::Unix | Scheme::Unixs) {
-            return Ok(());
+            return match self.address() {
+                "" => Err(format!("expected a socket path in URL for binding ({self})")),
+                _ => Ok(()),
+            };
         }
         let (host, _) = split_host_port(self.authority())?;
         let is_address = host.parse::<core::net::IpAddr>().is_ok();
@@ -142,12 +151,15 @@ impl Url {
         }
     }
 
-    /// Checks that the URL can be advertised, like etcd's `checkHostURLs`.
+    /// Checks that the URL can be advertised, like `checkHostURLs` in etcd 3.7.
     ///
     /// # Errors
     ///
-    /// Returns etcd's error text if the host or the port is missing.
+    /// Returns etcd's error text if the host or the port of a TCP URL is missing.
     pub fn check_host(&self) -> Result<(), String> {
+        if matches!(self.scheme, Scheme::Unix | Scheme::Unixs) {
+            return Ok(());
+        }
         let (host, _) = split_host_port(self.authority())?;
         match host {
             "" => Err(format!("unexpected empty host ({self})")),
@@ -241,6 +253,9 @@ mod tests {
             ("http://u:p@a:1", "http://u:p@a:1", "a:1", "a", "1"),
             ("unix://etcd.unix:1", "unix://etcd.unix:1", "etcd.unix:1", "etcd.unix", "1"),
             ("unix:///tmp/x", "unix:///tmp/x", "/tmp/x", "", ""),
+            ("unix:/tmp/x", "unix:/tmp/x", "/tmp/x", "", ""),
+            ("UNIXS:/tmp/x:1", "unixs:/tmp/x:1", "/tmp/x:1", "", ""),
+            ("unix:x", "unix:x", "x", "", ""),
             ("unixs://a/b:1", "unixs://a/b:1", "a/b:1", "", ""),
         ] {
             let url = Url::parse(input).unwrap();
@@ -283,6 +298,8 @@ mod tests {
             ("http://0.0.0.0:1", None),
             ("http://[::]:1", None),
             ("unix://name:1", None),
+            ("unix:/tmp/x", None),
+            ("unix://", Some("expected a socket path in URL for binding (unix://)")),
             ("http://foo:1", Some("expected IP in URL for binding (http://foo:1)")),
             ("http://:2379", Some("expected IP in URL for binding (http://:2379)")),
         ] {
@@ -296,7 +313,9 @@ mod tests {
             ("http://foo:1", None),
             ("unix://name:1", None),
             ("http://:2379", Some("unexpected empty host (http://:2379)")),
-            ("unix:///tmp/x", Some("missing port in address")),
+            ("unix:///tmp/x", None),
+            ("unixs:/tmp/x", None),
+            ("unix://name", None),
         ] {
             assert_eq!(Url::parse(input).unwrap().check_host().err().as_deref(), error);
         }

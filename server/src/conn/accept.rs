@@ -12,6 +12,7 @@ use net::service::ConnKind;
 use super::connections::Opening;
 use super::handler::{ConnectionHandler, SniffedConn};
 use super::http2;
+use super::role::{ListenerRole, Schemes};
 use crate::runtime::{Listener, Stream};
 use crate::telemetry::rate_limit::{TOO_MANY_CONNECTIONS, UNKNOWN_PROTOCOL};
 use crate::tls::TlsAcceptor;
@@ -19,14 +20,19 @@ use crate::tls::TlsAcceptor;
 /// Delay after a failed `accept`. Without it, a persistent error would keep the thread busy.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The first byte of a TLS connection, which is the record type of a handshake. No plain protocol starts so.
+const TLS_HANDSHAKE_RECORD: u8 = 22;
+
 /// Accepts connections on `listener` until it stops listening, and spawns a task for each. `acceptor`
-/// performs the TLS handshake if the port uses TLS.
+/// performs the TLS handshake of the connections that use TLS.
 pub(crate) async fn accept<H: ConnectionHandler>(
     handler: Rc<H>,
     listener: Listener,
     acceptor: TlsAcceptor,
-    port: Rc<Port>,
+    role: ListenerRole,
 ) {
+    let is_for_clients = role.is_for_clients();
+    let (schemes, ports) = (role.schemes, [role.plain, role.tls].map(Rc::new));
     let connections = handler.connections();
     let context = &connections.context;
     loop {
@@ -34,17 +40,19 @@ pub(crate) async fn accept<H: ConnectionHandler>(
         match listener.accept().await {
             Ok(stream) => {
                 let remote = stream.peer_addr();
-                let Some(permit) = connections.limit.try_acquire(matches!(*port, Port::Client(..))) else {
+                let Some(permit) = connections.limit.try_acquire(is_for_clients) else {
                     context.rejections.record(TOO_MANY_CONNECTIONS, remote);
                     continue;
                 };
-                let opening = matches!(*port, Port::Client(..)).then(|| connections.begin_opening());
-                let (handler, acceptor, port) = (Rc::clone(&handler), acceptor.clone(), Rc::clone(&port));
+                let opening = is_for_clients.then(|| connections.begin_opening());
+                let (handler, acceptor, [plain, tls]) =
+                    (Rc::clone(&handler), acceptor.clone(), ports.clone());
                 context.runtime.spawn_local(async move {
                     // An error means that the client disconnected or violated the protocol. Anything worth
                     // reporting has been reported where it was detected.
-                    if let Ok(stream) = acceptor.accept(stream).await {
-                        let _ = serve_stream(handler, stream, remote, port, opening).await;
+                    if let Ok((stream, head)) = secure(&*handler, stream, remote, schemes, &acceptor).await {
+                        let port = if matches!(stream, Stream::Tls(_)) { tls } else { plain };
+                        let _ = serve_stream(handler, stream, head, remote, port, opening).await;
                     }
                     drop(permit);
                 });
@@ -59,8 +67,39 @@ pub(crate) async fn accept<H: ConnectionHandler>(
     }
 }
 
-/// Detects the protocol of `stream` and serves the connection until it closes. A protocol that `port` does
-/// not serve is logged, and the connection is closed.
+/// Runs the TLS handshake if `stream` uses TLS. Returns the stream to use from now on, and the plaintext that
+/// has already been read from it.
+///
+/// # Errors
+///
+/// Fails if the handshake fails, or if the client disconnects or times out before it has sent anything.
+async fn secure<H: ConnectionHandler>(
+    handler: &H,
+    mut stream: Stream,
+    remote: Option<SocketAddr>,
+    schemes: Schemes,
+    acceptor: &TlsAcceptor,
+) -> io::Result<(Stream, Vec<u8>)> {
+    match schemes {
+        Schemes::Plain => Ok((stream, Vec::new())),
+        Schemes::Tls => Ok((acceptor.accept(stream, &[]).await?, Vec::new())),
+        Schemes::Both => {
+            let deadline = handler.connections().http1_timeouts.register(Instant::now(), remote);
+            let mut first = [0];
+            if deadline.timeout(stream.receive(&mut first)).await.transpose()? != Some(first.len()) {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            drop(deadline);
+            match first {
+                [TLS_HANDSHAKE_RECORD] => Ok((acceptor.accept(stream, &first).await?, Vec::new())),
+                _ => Ok((stream, first.to_vec())),
+            }
+        }
+    }
+}
+
+/// Detects the protocol of `stream`, from which `head` has already been read, and serves the connection until
+/// it closes. A protocol that `port` does not serve is logged, and the connection is closed.
 ///
 /// # Errors
 ///
@@ -68,13 +107,13 @@ pub(crate) async fn accept<H: ConnectionHandler>(
 async fn serve_stream<H: ConnectionHandler>(
     handler: Rc<H>,
     mut stream: Stream,
+    mut head: Vec<u8>,
     remote: Option<SocketAddr>,
     port: Rc<Port>,
     opening: Option<Opening>,
 ) -> io::Result<()> {
     stream.set_nodelay();
     let deadline = handler.connections().http1_timeouts.register(Instant::now(), remote);
-    let mut head = Vec::new();
     let protocol = match deadline.timeout(read_head(&mut stream, &mut head)).await.transpose()? {
         // The deadline passed, or the client disconnected before the protocol was clear.
         None | Some(Protocol::Undecided) => return Ok(()),

@@ -10,6 +10,7 @@ use net::listen::Listener;
 
 use super::error::RunError;
 use crate::config::Config;
+use crate::conn::Schemes;
 use crate::runtime::Runtime;
 
 /// How long to retry an address that is in use. After a process is killed, the kernel keeps its sockets open
@@ -30,7 +31,7 @@ pub(super) struct ListenAddress {
     /// The IP address and port, or the path of a Unix socket. If the URL has port 0, this has the assigned
     /// port.
     pub address: String,
-    pub is_tls: bool,
+    pub schemes: Schemes,
 }
 
 /// A listening socket that is not registered with an executor yet.
@@ -83,10 +84,26 @@ impl Drop for ListenGuard {
 
 /// Binds one listening socket for each of `urls`.
 pub(super) fn bind(urls: &[Url], config: &Config) -> Result<Vec<BoundListener>, RunError> {
-    urls.iter().map(|url| bind_one(url, config)).collect()
+    urls.iter().map(|url| bind_one(url, Schemes::of(url), config)).collect()
 }
 
-fn bind_one(url: &Url, config: &Config) -> Result<BoundListener, RunError> {
+/// Binds one listening socket for each distinct address in `urls`. As in etcd, a client address that is
+/// listed both with and without TLS serves both.
+pub(super) fn bind_clients(urls: &[Url], config: &Config) -> Result<Vec<BoundListener>, RunError> {
+    let mut distinct: Vec<(&Url, Schemes)> = Vec::new();
+    let is_tcp = |url: &Url| matches!(url.scheme(), Scheme::Http | Scheme::Https);
+    for url in urls {
+        let is_same = |other: &Url| other.address() == url.address() && is_tcp(other) == is_tcp(url);
+        match distinct.iter_mut().find(|(other, _)| is_same(other)) {
+            Some((_, schemes)) if *schemes != Schemes::of(url) => *schemes = Schemes::Both,
+            Some(_) => {}
+            None => distinct.push((url, Schemes::of(url))),
+        }
+    }
+    distinct.into_iter().map(|(url, schemes)| bind_one(url, schemes, config)).collect()
+}
+
+fn bind_one(url: &Url, schemes: Schemes, config: &Config) -> Result<BoundListener, RunError> {
     let (address, listener, guard) = match url.scheme() {
         Scheme::Http | Scheme::Https => {
             let address = resolve(url)?;
@@ -102,11 +119,7 @@ fn bind_one(url: &Url, config: &Config) -> Result<BoundListener, RunError> {
             (url.address().to_owned(), listener, ListenGuard::Unix(path))
         }
     };
-    Ok(BoundListener {
-        address: ListenAddress { address, is_tls: url.scheme().is_secure() },
-        listener,
-        guard,
-    })
+    Ok(BoundListener { address: ListenAddress { address, schemes }, listener, guard })
 }
 
 fn bind_error(network: &'static str, address: String, error: &io::Error) -> RunError {

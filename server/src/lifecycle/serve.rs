@@ -25,13 +25,13 @@ use super::signals::{Signal, Signals};
 use super::startup::Prepared;
 use super::systemd;
 use crate::config::{Config, MetricsDetail};
-use crate::conn::{self, AcceptBalancer};
+use crate::conn::{self, AcceptBalancer, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::DamageHandler;
 use crate::runtime::Runtime;
 use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::tasks::maintenance;
-use crate::telemetry::logging::Logger;
+use crate::telemetry::logging::{Logger, Value};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::repairs::{self, RepairKind};
 use crate::telemetry::slow_requests::SlowThresholds;
@@ -223,13 +223,13 @@ impl Ports {
         for BoundListener { address, listener, guard } in listeners {
             self.guards.push(guard);
             let listener = runtime.listen(listener).map_err(RunError::Listener)?;
-            let acceptor = if address.is_tls { tls_acceptor.clone() } else { TlsAcceptor::plain() };
-            let (replica, port) = (Rc::clone(&self.replica), Rc::new(port(address.is_tls)));
+            let (replica, acceptor) = (Rc::clone(&self.replica), tls_acceptor.clone());
+            let role = ListenerRole::new(address.schemes, &port);
             runtime.spawn_local(async move {
-                while matches!(*port, Port::Client(..)) && !replica.readiness.may_serve_clients() {
+                while role.is_for_clients() && !replica.readiness.may_serve_clients() {
                     runtime.sleep(READY_POLL_INTERVAL).await;
                 }
-                conn::accept(Rc::clone(&replica.handler), listener, acceptor, port).await;
+                conn::accept(Rc::clone(&replica.handler), listener, acceptor, role).await;
             });
             addresses.push(address);
         }
@@ -251,7 +251,8 @@ impl Ports {
         for BoundListener { address, listener, guard } in listeners {
             self.guards.push(guard);
             for listeners in &mut per_thread {
-                listeners.push((listener.try_clone().map_err(RunError::Listener)?, port(address.is_tls)));
+                let role = ListenerRole::new(address.schemes, &port);
+                listeners.push((listener.try_clone().map_err(RunError::Listener)?, role));
             }
             addresses.push(address);
         }
@@ -310,12 +311,14 @@ async fn announce_when_ready(replica: Rc<ReplicaThread>, addresses: [(Traffic, V
     let log = &replica.context().log;
     log.info("ready to serve client requests", &[]);
     for (traffic, addresses) in &addresses {
-        for ListenAddress { address, is_tls } in addresses {
-            let message = match is_tls {
-                true => "serving client traffic securely",
-                false => "serving client traffic insecurely; this is strongly discouraged!",
-            };
-            log.info(message, &[("traffic", &traffic.label()), ("address", address)]);
+        for ListenAddress { address, schemes } in addresses {
+            let fields: [(&str, &dyn Value); 2] = [("traffic", &traffic.label()), ("address", address)];
+            if *schemes != Schemes::Tls {
+                log.info("serving client traffic insecurely; this is strongly discouraged!", &fields);
+            }
+            if *schemes != Schemes::Plain {
+                log.info("serving client traffic securely", &fields);
+            }
         }
     }
     systemd::report(log, systemd::ServiceState::Ready);

@@ -15,7 +15,7 @@ use net::jwt::Jwt;
 use super::error::RunError;
 use super::host_limits;
 use super::io_backend::IoBackend;
-use super::listeners::{BoundListener, bind};
+use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
 use super::settings::replica_config;
 use super::signals::Signals;
@@ -81,8 +81,8 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let is_initialized = inspect_data_dir(config, log)?;
     config.log_start(log, is_initialized);
     let credentials = load_credentials(config, log)?;
-    let client = bind(&config.listen_client_urls, config)?;
-    let client_http = bind(&config.listen_client_http_urls, config)?;
+    let client = bind_clients(&config.listen_client_urls, config)?;
+    let client_http = bind_clients(&config.listen_client_http_urls, config)?;
 
     // Bootstrap comes before the peer port is bound. Otherwise members that are starting at the same time
     // would connect to that port and wait for a response.

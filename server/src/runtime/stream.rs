@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_io::{AsyncRead, AsyncWrite};
-use net::dial;
+use net::{dial, listen};
 use socket2::SockRef;
 use tokio::io::{AsyncWrite as _, ReadBuf};
 
@@ -69,11 +69,12 @@ impl Stream {
         };
     }
 
-    /// Returns the remote address, or `None` for a Unix socket.
+    /// Returns the remote address, or `None` for a Unix socket. An IPv4 client has an IPv4 address even if
+    /// the listener accepts both families.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         match self {
-            Stream::Uring(stream) => stream.peer_addr().ok(),
-            Stream::Epoll(stream) => stream.peer_addr().ok(),
+            Stream::Uring(stream) => stream.peer_addr().ok().map(listen::canonical),
+            Stream::Epoll(stream) => stream.peer_addr().ok().map(listen::canonical),
             Stream::EpollUnix(_) => None,
             Stream::Tls(tls) => tls.socket.peer_addr(),
         }

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use engine::replica::Fatal;
 use engine::replica::view::ReadView;
 use engine::sched::Wakeup;
-use net::http::endpoints::Port;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
 use super::forward::ReplicaHandle;
@@ -26,7 +25,7 @@ use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::LoopState;
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
-use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
+use crate::tls::{self, ConnectionKind, TlsConfigs, TlsFiles};
 
 /// How often a frontend thread adds its counts to the shared metrics.
 const METRICS_FLUSH_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,7 +34,7 @@ const METRICS_FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct FrontendDeps {
     pub settings: ThreadSettings,
     /// This thread's duplicates of the client listening sockets, each with the traffic that it serves.
-    pub listeners: Vec<(net::listen::Listener, Port)>,
+    pub listeners: Vec<(net::listen::Listener, conn::ListenerRole)>,
     pub balancer: AcceptBalancer,
     /// The certificates and TLS configuration for the listeners that use TLS.
     pub tls: Option<(TlsFiles, TlsConfigs)>,
@@ -77,13 +76,11 @@ impl FrontendThread {
         runtime.spawn_local(Rc::clone(&thread).run_timers());
         runtime.spawn_local(Rc::clone(&thread).handle_signals());
         context.wake();
-        for (listener, port) in listeners {
+        for (listener, role) in listeners {
             let listener = runtime.listen(listener).unwrap_or_else(|error| {
                 context.log.fatal("frontend thread cannot use a listening socket", &[("error", &error)])
             });
-            let is_tls = matches!(&port, Port::Client(access, _) if access.tls);
-            let acceptor = if is_tls { tls_acceptor.clone() } else { TlsAcceptor::plain() };
-            runtime.spawn_local(conn::accept(Rc::clone(&handler), listener, acceptor, Rc::new(port)));
+            runtime.spawn_local(conn::accept(Rc::clone(&handler), listener, tls_acceptor.clone(), role));
         }
         pending().await
     }

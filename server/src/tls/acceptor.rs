@@ -33,18 +33,20 @@ impl TlsAcceptor {
         TlsAcceptor(Some(Rc::clone(state)))
     }
 
-    /// Runs the handshake on `stream` and returns the stream to use from now on.
+    /// Runs the handshake on `stream` and returns the stream to use from now on. `head` is the start of the
+    /// first TLS record, if that has already been read from `stream`.
     ///
     /// # Errors
     ///
     /// Fails if the handshake fails or times out, or if a peer's address does not match its certificate. The
     /// rejection has already been logged, so the caller does not need to report it.
-    pub async fn accept(&self, stream: Stream) -> io::Result<Stream> {
+    pub async fn accept(&self, stream: Stream, head: &[u8]) -> io::Result<Stream> {
         let Some(tls) = &self.0 else { return Ok(stream) };
         stream.set_nodelay();
         let remote = stream.peer_addr();
         let accept_and_verify = async {
-            let result = tls.runtime.timeout(tls.handshake_timeout, handshake::accept(tls, stream)).await;
+            let result =
+                tls.runtime.timeout(tls.handshake_timeout, handshake::accept(tls, stream, head)).await;
             let stream = result.ok_or_else(timed_out)??;
             check_address(tls, &stream, remote).await?;
             Ok(stream)

@@ -53,9 +53,17 @@ impl From<Error> for HandshakeFailure {
     }
 }
 
-/// Runs the server side of the handshake, including verification of the client certificate.
-pub(super) async fn accept(tls: &TlsState, mut socket: Stream) -> Result<Stream, HandshakeFailure> {
+/// Runs the server side of the handshake, including verification of the client certificate. `head` holds at
+/// most a record header that has already been read from `socket`.
+pub(super) async fn accept(
+    tls: &TlsState,
+    mut socket: Stream,
+    mut head: &[u8],
+) -> Result<Stream, HandshakeFailure> {
     let mut acceptor = Acceptor::default();
+    if !head.is_empty() {
+        acceptor.read_tls(&mut head)?;
+    }
     let accepted = loop {
         let received = poll_fn(|context| {
             would_block_to_pending(acceptor.read_tls(&mut SyncAdapter { socket: &mut socket, context }))

@@ -66,7 +66,7 @@ async fn echo_over_tls(runtime: Runtime, files: (TlsFiles, TlsConfigs), log: &Lo
     let (acceptor, connector) =
         open_with_timeout(runtime, log, ConnectionKind::Peer, Some(files), UNREACHABLE_TIMEOUT);
     runtime.spawn_local(async move {
-        let stream = acceptor.accept(listener.accept().await.unwrap()).await.unwrap();
+        let stream = acceptor.accept(listener.accept().await.unwrap(), &[]).await.unwrap();
         assert_eq!(stream.peer_certificate(), None);
         echo(stream).await;
     });
@@ -129,7 +129,7 @@ fn handshake_that_stops_halfway_ends_with_the_timeout() {
         for sent in [&hello[..hello.len() / 2], &hello[..]] {
             let mut client = connect(runtime, server).await;
             write(&mut client, sent).await;
-            let Err(error) = acceptor.accept(listener.accept().await.unwrap()).await else {
+            let Err(error) = acceptor.accept(listener.accept().await.unwrap(), &[]).await else {
                 panic!("the handshake succeeded after only {} bytes", sent.len())
             };
             assert_eq!(error.to_string(), "i/o timeout");
@@ -148,7 +148,7 @@ fn another_client_is_served_while_a_handshake_is_stalled() {
         let mut stalled_client = connect(runtime, server).await;
         let stalled_socket = listener.accept().await.unwrap();
         let stalled_handshake = async {
-            let error = acceptor.accept(stalled_socket).await.err();
+            let error = acceptor.accept(stalled_socket, &[]).await.err();
             panic!("the stalled handshake ended before the other client was served (error: {error:?})")
         };
         let other_client = async {
@@ -159,7 +159,7 @@ fn another_client_is_served_while_a_handshake_is_stalled() {
             let outgoing = connect(runtime, server).await;
             let incoming = listener.accept().await.unwrap();
             let (client, accepted) =
-                future::zip(connector.connect(outgoing, "localhost"), acceptor.accept(incoming)).await;
+                future::zip(connector.connect(outgoing, "localhost"), acceptor.accept(incoming, &[])).await;
             let (mut client, mut accepted) = (client.unwrap(), accepted.unwrap());
             write(&mut client, b"x").await;
             let mut received = [0; 1];

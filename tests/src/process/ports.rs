@@ -25,10 +25,11 @@ pub fn run(binary: &Binary) -> CheckResult {
     let mut site = Site::new("ports")?;
     let [metrics, http_port] = free_ports()?;
     let socket_path = site.scratch().path().join("client.sock");
-    let clients = format!("--listen-client-urls=http://{},unix://{}", site.client(), socket_path.display());
+    let clients = format!("--listen-client-urls=http://{},unix:{}", site.client(), socket_path.display());
     let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics}");
+    let advertised = format!("--advertise-client-urls=unix:{}", socket_path.display());
     // Only the listen URL uses port 0. The advertised peer URL is still that of the site.
-    let flags = [clients.as_str(), &metrics_url, "--listen-peer-urls=http://127.0.0.1:0"];
+    let flags = [clients.as_str(), &advertised, &metrics_url, "--listen-peer-urls=http://127.0.0.1:0"];
     let http_url = format!("--listen-client-http-urls=http://127.0.0.1:{http_port}");
     let start = |site| Server::start_at(binary, site, &flags).map_err(|(error, _)| error);
 

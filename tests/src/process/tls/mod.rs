@@ -11,7 +11,8 @@ mod handshakes;
 mod rejections;
 mod rotation;
 
-use std::net::SocketAddr;
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -38,6 +39,8 @@ pub fn run(binary: &Binary, full: bool, is_etcd: bool, targets: &mut Targets) ->
     summaries.push(rejections::invalid_peers_are_rejected(binary)?);
     summaries.push(rejections::every_listener_enforces_the_crl(binary)?);
     summaries.push(auto_tls(binary)?);
+    summaries.push(shares_a_wildcard_port(binary)?);
+    summaries.push(self_signed_p521(binary)?);
     summaries.push(rotation::rotates_without_restart(
         binary,
         if full { 1000 } else { 100 },
@@ -113,6 +116,56 @@ fn expect_success(output: Output) -> Result<String, Failure> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     ensure(output.status.success(), || format!("etcdctl: {}", text(&output.stderr)))?;
     Ok(text(&output.stdout))
+}
+
+/// Checks a wildcard port that is listed with both schemes. It serves both, still requires a certificate from
+/// TLS clients, and logs IPv4 clients with their IPv4 addresses.
+fn shares_a_wildcard_port(binary: &Binary) -> Result<String, Failure> {
+    let [port] = free_ports()?;
+    let fixture = Fixture::start(binary, |dir, _| {
+        let ca = dir.join("ca.crt");
+        vec![
+            format!("--listen-client-http-urls=http://0.0.0.0:{port},https://0.0.0.0:{port}"),
+            format!("--trusted-ca-file={}", ca.display()),
+        ]
+    })?;
+    let address = SocketAddr::from(([127, 0, 0, 1], port));
+    let mut plain = TcpStream::connect(address)?;
+    plain.set_read_timeout(Some(HANG_TIMEOUT))?;
+    plain.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")?;
+    let response = std::io::read_to_string(plain)?;
+    ensure(response.contains("etcdserver"), || format!("plain request on the shared port: {response}"))?;
+    let get = |identity| {
+        let config = certificates::client(&fixture.authority, identity, &["http/1.1"]);
+        HttpsConn::open(address, &config)?.get("/version")
+    };
+    let (_, body) = get(Some(&fixture.client))?;
+    ensure(body.contains("etcdserver"), || format!("TLS request on the shared port: {body}"))?;
+    ensure(get(None).is_err(), || "the shared port accepted TLS without a certificate".to_owned())?;
+    let is_logged = || {
+        let is_rejection = |line: &String| line.contains("didn't provide a certificate");
+        fixture.server.log().iter().any(|line| is_rejection(line) && !line.contains("::ffff:"))
+    };
+    ensure(wait_until(HANG_TIMEOUT, is_logged).is_some(), || {
+        "the rejection was not logged with an IPv4 address".to_owned()
+    })?;
+    Ok("http and https on one wildcard port".to_owned())
+}
+
+/// Checks mutual TLS with etcdctl, where both sides use one self-signed P-521 certificate that is its own CA.
+fn self_signed_p521(binary: &Binary) -> Result<String, Failure> {
+    let fixture = Fixture::start(binary, |dir, _| {
+        for name in ["server.crt", "server.key", "client.crt", "client.key", "ca.crt"] {
+            let pem = include_str!("../../../../net/tests/fixtures/tls/self-signed.pem");
+            let (certificate, key) = pem.split_at(pem.rfind("-----BEGIN").expect("the fixture has a key"));
+            let contents = if name.ends_with(".key") { key } else { certificate };
+            std::fs::write(dir.join(name), contents).expect("cannot write the certificate");
+        }
+        vec![format!("--trusted-ca-file={}", dir.join("ca.crt").display())]
+    })?;
+    let flags = ["--dial-timeout=30s", "put", "a", "b"];
+    expect_success(fixture.etcdctl(Some(&fixture.client_files), &flags)?)?;
+    Ok("self-signed P-521 certificate".to_owned())
 }
 
 /// Checks that the TLS port serves etcdctl, gRPC, and HTTP requests over both HTTP/2 and HTTP/1.1, and that
