@@ -2,7 +2,7 @@
 //!
 //! webpki builds the chain, limits the work spent on that, verifies the signatures and enforces name
 //! constraints. It accepts a chain only after each certificate in it has also passed the checks in
-//! [`certificate`](super::certificate). Unlike webpki alone, this includes the trusted certificate, which
+//! the `certificate` module. Unlike webpki alone, this includes the trusted certificate, which
 //! must be a CA and must not have expired.
 //!
 //! A certificate that is itself trusted needs no chain. This covers a self-signed certificate that is its own
