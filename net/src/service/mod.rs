@@ -2,7 +2,7 @@
 //!
 //! Each thread that serves clients has one [`Dispatcher`]. A connection's [`grpc::Server`] turns socket bytes
 //! into requests, and [`api`](crate::api) decodes and validates them. The dispatcher then responds
-//! immediately (to reads of data that is in memory), or submits the request to the [`Replica`] and responds
+//! immediately (to reads of data that is in memory), or submits the request to the `Replica` and responds
 //! when the matching [`Event`] arrives. Responses accumulate in each connection's output buffer, so that the
 //! event loop can send one batch per connection and iteration.
 //!
@@ -17,7 +17,7 @@
 //!
 //! # Terms
 //!
-//! - The *replica thread* owns the [`Replica`]. A *frontend thread* has only a read view of the store. It
+//! - The *replica thread* owns the `Replica`. A *frontend thread* has only a read view of the store. It
 //!   serves reads and watches itself, and forwards all other calls to the replica thread in batches (see
 //!   [`forward`]).
 //! - A revision is *published* once it has been applied and made visible to readers.

@@ -21,7 +21,7 @@
 //!   fails because the backlog is long, unless the memory limit selects its client.
 //! - The replica thread takes no requests from a frontend thread, and encodes no streamed responses for it,
 //!   while a full batch of responses has not been polled.
-//! - A streamed response pauses while [`WINDOW_BYTES`] of it have not been passed on to the client.
+//! - A streamed response pauses while 64 KiB of it have not been passed on to the client.
 
 mod batch;
 mod frontend;
