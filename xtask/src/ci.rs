@@ -20,9 +20,10 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 10] = [
+const CI_DEFAULT_BACKEND: [&str; 11] = [
     "flags",
     "data-dir",
+    "import",
     "leader-transfer",
     "snapshot",
     "no-io-uring",
@@ -143,6 +144,7 @@ fn nightly_checks() -> Vec<Step> {
     steps
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));
     steps.push(process(&["damage"]));
+    steps.push(process(&["import", "--full"]));
     steps.push(script("clients/run.sh", &[SERVER, "go", "etcdctl"]));
     steps.extend(suite_matrix());
     let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];

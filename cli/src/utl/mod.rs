@@ -2,6 +2,7 @@
 //! follows etcd's `etcdutl`.
 
 mod export;
+mod import;
 mod member;
 mod restore;
 mod status;
@@ -37,6 +38,19 @@ pub(crate) enum Command {
     /// Work with snapshot files that were saved from etcd or Kontiki.
     #[command(subcommand, verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Snapshot(SnapshotCommand),
+
+    /// Undo the import of etcd's data directory, so that etcd can start on it again.
+    ///
+    /// The command deletes Kontiki's files. It works only until the imported member has first voted
+    /// or appended to its log. After that, use "kontiki utl snapshot export".
+    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl rollback /var/lib/etcd")]
+    Rollback(member::DirArgs),
+
+    /// Delete the files of etcd that an import has kept in the data directory of a stopped member.
+    ///
+    /// Kontiki does not need these files. Without them, "kontiki utl rollback" is impossible.
+    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl delete-etcd-files /var/lib/etcd")]
+    DeleteEtcdFiles(member::DirArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -79,6 +93,8 @@ pub(crate) enum UtlError {
     Export(#[from] export::ExportToolError),
     #[error(transparent)]
     Status(#[from] status::StatusError),
+    #[error(transparent)]
+    Import(#[from] server::datadir::import::ImportError),
 }
 
 /// The text that a command prints, and whether it found damage.
@@ -101,6 +117,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
         Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?.into(),
         Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?.into(),
         Command::Verify(dirs) => verify::run(&dirs)?,
+        Command::Rollback(dirs) => import::roll_back(&dirs)?.into(),
+        Command::DeleteEtcdFiles(dirs) => import::delete_etcd_files(&dirs)?.into(),
     };
     print!("{}", report.text);
     Ok(if report.is_damaged { ExitCode::FAILURE } else { ExitCode::SUCCESS })

@@ -157,6 +157,12 @@ impl Config {
         last.0 > self.initial_members.len() as u64
     }
 
+    /// Returns the TTL to which a shorter lease is raised, in seconds.
+    pub fn lease_ttl_min_seconds(&self) -> i64 {
+        let ticks = 3 * self.raft.election_ticks / 2;
+        (ticks * self.heartbeat).as_secs_f64().ceil() as i64
+    }
+
     pub(super) fn raft_id(&self) -> MemberId {
         MemberId(self.member)
     }

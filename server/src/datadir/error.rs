@@ -17,13 +17,23 @@ const IDENTITY_ADVICE: &str = "copy the file from a backup of this member's dire
 /// the path of the directory `member`.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// The given directory holds etcd's database or WAL.
+    /// The given directory holds files of etcd, but etcd's database is missing.
     #[error(
-        "directory {0} contains etcd data, which Kontiki cannot open; do not delete it; start etcd on it, run \
-         `etcdctl snapshot save FILE`, then run `kontiki utl snapshot restore FILE --data-dir NEW` and \
-         start Kontiki on NEW (a snapshot that `etcdutl` restored must be restored again in this way)"
+        "directory {0} contains etcd data, but etcd's database member/snap/db is missing; mount or move back \
+         the rest of the member's files, or move this directory away to discard the data"
     )]
-    Etcd(PathBuf),
+    PartOfEtcd(PathBuf),
+    /// The given directory holds files of etcd, and the member directory also holds a Kontiki member.
+    #[error(
+        "directory {0} contains etcd data, but the member directory also holds Kontiki's files, and either \
+         may be the newer; move away the files of the one that is out of date"
+    )]
+    EtcdBesideKontiki(PathBuf),
+    /// An offline tool was given etcd's data.
+    #[error(
+        "directory {0} contains etcd data that has not been imported; start Kontiki on it, or use etcdutl"
+    )]
+    NotImported(PathBuf),
     /// The given data directory has a member's files at its top level.
     #[error(
         "data directory {0} has the layout of a development version, with its files outside member/; start \

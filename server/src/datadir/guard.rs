@@ -13,7 +13,7 @@ use std::path::Path;
 use super::{DataDirError, GUARD, sync_dir};
 
 /// An explanation for an operator who opens the file. Kontiki never reads it.
-const TEXT: &str = "\
+pub(super) const TEXT: &str = "\
 This directory holds the data of a Kontiki server, not of etcd.
 
 etcd needs a directory where this file is. If etcd is started here by mistake, it therefore exits

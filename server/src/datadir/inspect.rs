@@ -5,15 +5,22 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{self, Path};
 
 use super::{
-    DataDirError, GUARD, IDENTITY, IDENTITY_NEW, INDEX, Identity, KNOWN_NAMES, MEMBER, RESTORING, has_wal,
-    is_wal_file, list, member_dir, stamp, wal_path,
+    DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, IDENTITY, IDENTITY_IMPORT, IDENTITY_NEW, INDEX,
+    Identity, KNOWN_NAMES, MEMBER, RESTORING, etcd_segments, has_wal, is_wal_file, list, member_dir, stamp,
+    wal_path,
 };
 
 /// The directory beside `member` in which automatic TLS stores its certificates.
 const FIXTURES: &str = "fixtures";
 
-/// etcd's default WAL directory, inside `member`.
-const ETCD_WAL: &str = "wal";
+/// The server whose data a directory holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// The directory holds Kontiki's data, or none.
+    Kontiki,
+    /// The directory holds etcd's data, which has not been imported or only in part.
+    Etcd,
+}
 
 /// The result of [`inspect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +41,8 @@ pub enum DirState {
     Fresh,
     /// An earlier first start was interrupted before the member served any request.
     Unfinished,
+    /// The directory holds the data of an etcd member, which must be [imported](super::import::import).
+    Etcd,
     /// The directory holds the data of the given member.
     Initialized(Identity),
 }
@@ -42,25 +51,27 @@ pub enum DirState {
 ///
 /// # Errors
 ///
-/// Fails if a directory cannot be read, or holds something that must not be replaced by a new cluster: etcd's
-/// data, an unsupported layout, an incomplete restore, an invalid identity file, or a WAL or other files of
-/// a member without an identity.
+/// Fails if a directory cannot be read, or holds something that must not be replaced by a new cluster: part of
+/// etcd's data, an unsupported layout, an incomplete restore, an invalid identity file, or a WAL or other
+/// files of a member without an identity.
 pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Inspection, DataDirError> {
-    check_layout(data_dir, wal_dir)?;
-    let state = member_state(&member_dir(data_dir), wal_dir)?;
+    let state = match check_layout(data_dir, wal_dir)? {
+        Layout::Etcd => DirState::Etcd,
+        Layout::Kontiki => member_state(&member_dir(data_dir), wal_dir)?,
+    };
     let mut unknown_files = list_except_wal(data_dir, wal_dir)?;
     unknown_files.retain(|name| name != MEMBER && name != FIXTURES);
     let mode = fs::metadata(data_dir).map(|meta| meta.permissions().mode() & 0o777).unwrap_or(0o700);
     Ok(Inspection { state, unknown_files, permissive_mode: Some(mode).filter(|mode| mode & 0o077 != 0) })
 }
 
-/// Rejects a directory that holds data in any other arrangement than Kontiki's.
-pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), DataDirError> {
+/// Rejects a directory that holds data in any other arrangement than Kontiki's or etcd's.
+pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Layout, DataDirError> {
     let member = member_dir(data_dir);
     if !member.join(IDENTITY).exists() {
         let has_state = data_dir.join(IDENTITY).exists() && data_dir.join(INDEX).exists();
         let guard = data_dir.join(GUARD);
-        if (has_state && guard.is_file()) || guard.join("db").exists() {
+        if (has_state && guard.is_file()) || guard.join(ETCD_DATABASE).exists() {
             return Err(DataDirError::IsMemberDir(data_dir.to_owned()));
         } else if has_state {
             return Err(DataDirError::OldLayout(data_dir.to_owned()));
@@ -70,24 +81,42 @@ pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<()
         return Err(DataDirError::NotADirectory(member));
     }
     let snap = member.join(GUARD);
-    if snap.is_dir() && !list(&snap)?.is_empty() {
-        return Err(DataDirError::Etcd(snap));
-    }
     if let (Some(Ok(wal)), Ok(guard)) = (wal_dir.map(path::absolute), path::absolute(&snap))
         && wal.starts_with(guard)
     {
         return Err(DataDirError::WalInGuard(snap));
     }
+    find_layout(&member, wal_dir)
+}
+
+/// Decides whose data `member` holds. If both servers may have written to it, neither is chosen.
+fn find_layout(member: &Path, wal_dir: Option<&Path>) -> Result<Layout, DataDirError> {
+    let (snap, has) = (member.join(GUARD), |name: &str| member.join(name).exists());
+    let (has_kept_files, is_importing) = (member.join(ETCD_SNAP).is_dir(), has(IDENTITY_IMPORT));
+    let has_own_files =
+        has(IDENTITY) || has_kept_files || (!is_importing && (has(INDEX) || has(IDENTITY_NEW)));
+    let error = if has_own_files { DataDirError::EtcdBesideKontiki } else { DataDirError::PartOfEtcd };
+    if snap.is_dir() && !list(&snap)?.is_empty() {
+        let is_usable = !has_own_files && snap.join(ETCD_DATABASE).exists();
+        return if is_usable { Ok(Layout::Etcd) } else { Err(error(snap)) };
+    }
+    if is_importing && !has(IDENTITY) {
+        return if has_kept_files && snap.is_file() {
+            Ok(Layout::Etcd)
+        } else {
+            Err(error(member.to_owned()))
+        };
+    }
     for dir in [member.join(ETCD_WAL).as_path()].into_iter().chain(wal_dir) {
-        if list(dir)?.iter().any(|name| is_etcd_segment(name)) {
-            return Err(DataDirError::Etcd(dir.to_owned()));
+        if !has_kept_files && !etcd_segments(dir)?.is_empty() {
+            return Err(error(dir.to_owned()));
         }
     }
-    Ok(())
+    Ok(Layout::Kontiki)
 }
 
 /// Returns true for a name of the form `SEQUENCE-INDEX.wal`.
-fn is_etcd_segment(name: &str) -> bool {
+pub(super) fn is_etcd_segment(name: &str) -> bool {
     let numbers = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
     numbers.is_some_and(|(sequence, index)| sequence.len() == 16 && index.len() == 16)
 }
@@ -122,10 +151,11 @@ fn holds_no_data(member: &Path, name: &str) -> bool {
 }
 
 /// Checks that a new member may use the directory `wal`: it holds no segment, or only those of an
-/// interrupted first start in `member`.
+/// interrupted first start or import in `member`.
 pub(super) fn check_wal_is_unused(member: &Path, wal: &Path) -> Result<(), DataDirError> {
     let is_own = wal == wal_path(member, None) || !stamp::read(member)?.is_disjoint(&stamp::read(wal)?);
-    if has_wal(wal)? && !(is_own && member.join(IDENTITY_NEW).exists()) {
+    let is_interrupted = member.join(IDENTITY_NEW).exists() || member.join(IDENTITY_IMPORT).exists();
+    if has_wal(wal)? && !(is_own && is_interrupted) {
         return Err(DataDirError::LeftoverWal(member.to_owned(), wal.to_owned()));
     }
     Ok(())

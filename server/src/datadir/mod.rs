@@ -17,14 +17,18 @@
 //!     index.new        the index that replaces a quarantined one, while it is being built
 //!     repaired.NUMBER  the record of a recent repair
 //!     reserve          preallocated space that is released when the disk is full
+//!     identity.import  the identity file during an import from etcd or its rollback (see `import`)
+//!     snap.etcd/, wal/ etcd's files, which an import keeps
+//!     rollback-open    exists while an imported member can be given back to etcd
+//!     unverified       exists until the data of an imported member has been compared with the leader's
 //! ```
 //!
 //! As in etcd, `member` is the unit that operators delete, move and copy, and files beside it only cause a
 //! warning. The engine's file names are relative to it.
 //!
 //! **Data that Kontiki cannot use never turns into a new cluster**, because a kubelet that sees an empty
-//! cluster deletes every pod (kubernetes#38918). Startup fails if it finds etcd's files, files in `member`
-//! but no identity, or a WAL whose `member` is gone. The error says what was found and what to do.
+//! cluster deletes every pod (kubernetes#38918). Startup fails if it finds only part of etcd's files, files in
+//! `member` but no identity, or a WAL whose `member` is gone. The error says what was found and what to do.
 //!
 //! The first start has four steps. After a crash between any two, the next start can tell what happened.
 //!
@@ -40,6 +44,7 @@
 mod error;
 mod guard;
 mod identity;
+pub mod import;
 mod inspect;
 mod lock;
 mod refounded;
@@ -70,10 +75,22 @@ const RESERVE: &str = "reserve";
 const INCOMING: &str = "incoming";
 const WAL_MANIFEST: &str = "wal.manifest";
 const RESTORING: &str = "restoring";
+const IDENTITY_IMPORT: &str = "identity.import";
+const ROLLBACK_OPEN: &str = "rollback-open";
+const UNVERIFIED: &str = "unverified";
+
+/// The name under which an import keeps etcd's directory `snap`.
+const ETCD_SNAP: &str = "snap.etcd";
+
+/// etcd's database, inside its directory `snap`.
+const ETCD_DATABASE: &str = "db";
+
+/// etcd's default WAL directory, inside `member`.
+const ETCD_WAL: &str = "wal";
 
 /// The names in `member` that show that it has held a member's data.
 const KNOWN_NAMES: &[&str] =
-    &[IDENTITY, IDENTITY_NEW, WAL, WAL_MANIFEST, HISTORY, INDEX, RESERVE, INCOMING, RESTORING];
+    &[IDENTITY, IDENTITY_NEW, WAL, WAL_MANIFEST, HISTORY, INDEX, RESERVE, INCOMING, RESTORING, ETCD_SNAP];
 
 /// How long startup waits for another process to release the directory. A process that is exiting may hold
 /// the lock until its last writes have completed.
@@ -143,7 +160,7 @@ impl DataDir {
         lock::acquire(&file, Duration::ZERO).map_err(|error| lock_error(path, error))?;
         // Another process may have initialized the directory since the caller inspected it. Its data must not
         // be removed.
-        if path.join(IDENTITY).exists() {
+        if path.join(IDENTITY).exists() || path.join(IDENTITY_IMPORT).exists() {
             // If this file stayed and the identity were lost, the data would pass for an unfinished start.
             fs::remove_file(&new).map_err(|error| DataDirError::Io(new, "remove", error))?;
             return Err(DataDirError::InitializedConcurrently(path.to_owned()));
@@ -217,8 +234,10 @@ impl DataDir {
         wait: Duration,
         is_wal: impl Fn(&Path) -> Result<bool, DataDirError>,
     ) -> Result<DataDir, DataDirError> {
-        inspect::check_layout(data_dir, wal_dir)?;
         let path = &member_dir(data_dir);
+        if inspect::check_layout(data_dir, wal_dir)? == inspect::Layout::Etcd {
+            return Err(DataDirError::NotImported(path.to_owned()));
+        }
         let file_path = path.join(IDENTITY);
         let io = |operation, error| DataDirError::Io(file_path.clone(), operation, error);
         // NFS locks only files that are open for writing, but the offline tools must accept a read-only copy.
@@ -302,6 +321,11 @@ fn has_wal(dir: &Path) -> Result<bool, DataDirError> {
     let is_segment =
         |name: &String| matches!(FileName::parse(&Path::new(WAL).join(name)), Some(FileName::Wal(_)));
     Ok(list(dir)?.iter().any(is_segment))
+}
+
+/// Returns the paths of the segments of etcd's WAL in `dir`, oldest first.
+fn etcd_segments(dir: &Path) -> Result<Vec<PathBuf>, DataDirError> {
+    Ok(list(dir)?.iter().filter(|name| inspect::is_etcd_segment(name)).map(|name| dir.join(name)).collect())
 }
 
 /// Returns true if the engine uses the name `name` in the WAL directory.

@@ -59,8 +59,12 @@ fn missing_or_empty_directory_is_fresh() {
 #[test]
 fn directory_with_unexpected_contents_is_rejected() {
     for (entries, text) in [
-        (&["member/snap/db"] as &[&str], "member/snap contains etcd data"),
-        (&["member/snap/db", "member/identity"], "contains etcd data"),
+        (&["member/snap/1-1.snap"] as &[&str], "member/snap/db is missing"),
+        (&["member/snap", "member/identity.import"], "member/snap/db is missing"),
+        (&["member/snap/db", "member/index.db"], "also holds Kontiki's files"),
+        (&["member/snap/db", "member/identity.import", "member/snap.etcd/db"], "also holds Kontiki's files"),
+        (&["member/snap", "member/snap.etcd/db"], "has no identity file but still contains snap.etcd"),
+        (&["member/snap/db", "member/identity"], "also holds Kontiki's files"),
         (&["member/wal/0000000000000000-0000000000000000.wal"], "member/wal contains etcd data"),
         (&["member"], "member is not a directory"),
         (&["member", "identity", "index.db"], "has the layout of a development version"),

@@ -13,6 +13,7 @@ use net::{grpc, service};
 
 use crate::config::{AllowList, Config};
 use crate::datadir::Identity;
+use crate::datadir::import::ApplyLimits;
 use crate::runtime::{random, wall_clock};
 use crate::transport::TransportConfig;
 
@@ -25,6 +26,16 @@ const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;
 
 fn request_bytes_max(config: &Config) -> usize {
     usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX)
+}
+
+/// Returns the settings with which an import converts etcd's entries. They do not depend on the member's IDs.
+pub(super) fn apply_limits(config: &Config) -> ApplyLimits {
+    let identity = Identity { cluster_id: 1, member_id: 1, initial_members: Vec::new() };
+    let settings = replica_config(config, &identity, wal::Config::default());
+    ApplyLimits {
+        learners_max: settings.learners_max,
+        lease_ttl_min_seconds: settings.lease_ttl_min_seconds(),
+    }
 }
 
 pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Config) -> replica::Config {

@@ -17,10 +17,11 @@ use super::host_limits;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
-use super::settings::replica_config;
+use super::settings::{apply_limits, replica_config};
 use super::signals::Signals;
 use crate::bootstrap::bootstrap;
 use crate::config::{Config, TlsInfo};
+use crate::datadir::import::import;
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
 use crate::telemetry::cluster_events::log_data_loss;
@@ -78,11 +79,18 @@ enum FirstStart {
 /// Runs all phases of startup that precede the event loop.
 pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, RunError> {
     host_limits::check().map_err(RunError::HostLimit)?;
-    let is_initialized = inspect_data_dir(config, log)?;
+    let state = inspect_data_dir(config, log)?;
+    let is_initialized = matches!(state, DirState::Initialized(_) | DirState::Etcd);
     config.log_start(log, is_initialized);
     let credentials = load_credentials(config, log)?;
     let client = bind_clients(&config.listen_client_urls, config)?;
     let client_http = bind_clients(&config.listen_client_http_urls, config)?;
+
+    if state == DirState::Etcd {
+        // A signal may terminate the process at any point of the import, which the next start then repeats.
+        import(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config), LOCK_WAIT, log)
+            .map_err(RunError::data_dir)?;
+    }
 
     // Bootstrap comes before the peer port is bound. Otherwise members that are starting at the same time
     // would connect to that port and wait for a response.
@@ -94,7 +102,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
         (Some(identity), members)
     };
 
-    // Nothing has been written so far, so a signal could terminate the process immediately.
+    // Up to this point, a signal could safely terminate the process immediately.
     signals.enable_graceful_shutdown();
     let peer = bind(&config.listen_peer_urls, config)?;
     let metrics = bind(&config.listen_metrics_urls, config)?;
@@ -111,18 +119,19 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let use_mmap = supports_mmap(&dir, log)?;
     let backend = IoBackend::select(config, &dir, log)?;
     let storage = open_storage(config, &mut dir, &backend, first_start, use_mmap, log, signals)?;
+    dir.close_rollback().map_err(RunError::data_dir)?;
     Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage })
 }
 
-/// Returns whether the data directory already belongs to a member, and warns about unknown files in it.
-fn inspect_data_dir(config: &Config, log: &Logger) -> Result<bool, RunError> {
+/// Returns the state of the data directory, and warns about unknown files in it.
+fn inspect_data_dir(config: &Config, log: &Logger) -> Result<DirState, RunError> {
     let inspection =
         datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map_err(RunError::data_dir)?;
     for file in &inspection.unknown_files {
         let (name, dir) = (file.to_string(), config.data_dir.display().to_string());
         log.warn("found invalid file under data directory", &[("filename", &name), ("data-dir", &dir)]);
     }
-    Ok(matches!(inspection.state, DirState::Initialized(_)))
+    Ok(inspection.state)
 }
 
 fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunError> {

@@ -13,9 +13,9 @@ use kontiki_tests::harness::server::Binary;
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
-    hostile, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory, no_io_uring,
-    peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall, start, tls,
-    watch,
+    hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory,
+    no_io_uring, peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall,
+    start, tls, watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -59,6 +59,7 @@ struct Args {
     ///
     /// The unit, the default, and the default with --full are:
     ///   kill9            kills               5        200
+    ///   import           killed members      4        200
     ///   copies           copies              3        100
     ///   power            disk images         40       200
     ///   race             transactions        30000    1000000
@@ -125,6 +126,8 @@ enum Check {
     Health,
     /// Invalid requests and early disconnects change nothing
     Hostile,
+    /// The server starts on etcd's data directory and serves the same data (Kontiki only)
+    Import,
     /// Acknowledged writes survive repeated SIGKILL
     Kill9,
     /// The command lines and probes of kubeadm and other Kubernetes tools work
@@ -289,6 +292,10 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
         Check::LeaderTransfer => leader_transfer::run(subject),
+        Check::Import => {
+            let imports = args.count_or(4, 200);
+            import::run(subject, imports, imports / 2, args.seed)
+        }
         Check::Locks => locks::run(subject, args.count_or(600, 10_000)),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
         Check::LostMember => lost_member::run(subject),

@@ -87,7 +87,7 @@ pub fn run(binary: &Binary, is_etcd: bool, targets: &mut Targets) -> CheckResult
             check_exit_case(binary, &exit_case(&["nope"], 2, "unrecognized subcommand")),
         );
         record("second server on the same data", same_data(binary));
-        record("etcd's data directory", foreign_data_dir(binary, "member/snap/db"));
+        record("a damaged data directory of etcd", foreign_data_dir(binary, "member/snap/db"));
         record("a directory of unknown files", foreign_data_dir(binary, "member/precious.txt"));
         record("data of an older and of a newer format", other_formats(binary));
     }

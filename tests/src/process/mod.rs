@@ -26,6 +26,7 @@ pub mod floods;
 pub mod foreign_peers;
 pub mod h2spec;
 pub mod hostile;
+pub mod import;
 pub mod kill9;
 pub mod kubernetes;
 mod latency;

@@ -38,8 +38,7 @@ pub struct LeaseExpiry {
 impl LeaseExpiry {
     /// Creates the component from the stored `leases`. `nonce` is the random number of this process run.
     pub fn new(config: &Config, leases: Vec<(LeaseId, Lease)>, nonce: u64, now: Instant) -> LeaseExpiry {
-        let ticks = 3 * config.raft.election_ticks / 2;
-        let ttl_min_seconds = (ticks * config.heartbeat).as_secs_f64().ceil() as i64;
+        let ttl_min_seconds = config.lease_ttl_min_seconds();
         let leases = leases
             .into_iter()
             .map(|(id, lease)| (id, Lease { ttl: lease.ttl.max(ttl_min_seconds), ..lease }));

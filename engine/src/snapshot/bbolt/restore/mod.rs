@@ -83,6 +83,34 @@ pub fn restore(
     disk: &mut dyn Disk,
     nonce: u64,
 ) -> Result<StoreState, Error> {
+    let state = plan.state;
+    let founding = Some(founding::derive(plan.database, target.identity.cluster, state)?);
+    let mut member_rows = vec![Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() })];
+    member_rows.extend(target.initial_members.iter().cloned().map(Row::Member));
+    let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
+    let voters = target.initial_members.iter().map(|initial_member| MemberId(initial_member.id));
+    let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
+    build_store(plan, &member_rows, applied, &members, disk)?;
+    // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
+    let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
+    log.hard_state.term = BOOTSTRAP_TERM;
+    wal::open(disk, &log, wal::Config::default(), nonce).map_err(Error::Wal)?;
+    Ok(state)
+}
+
+/// Writes the history and the index of `plan` to the empty data directory `disk`, as a checkpoint at the entry
+/// `applied`. `member_rows` and `members` are the membership at that entry. The caller must create the WAL.
+///
+/// # Errors
+///
+/// Returns an [`Error`] if the snapshot cannot be read or a disk operation fails.
+pub fn build_store(
+    plan: &RestorePlan<'_>,
+    member_rows: &[Row],
+    applied: EntryId,
+    members: &IndexedConfState,
+    disk: &mut dyn Disk,
+) -> Result<(), Error> {
     let opened = pager::open_for_rebuild(disk, pager::Limits::default()).map_err(install::Error::Index)?;
     let state = plan.state;
     let mut importer = KeyImporter::new(StoreBuilder::begin(opened.writer, state.compacted));
@@ -97,21 +125,10 @@ pub fn restore(
     for (table, key, value) in &plan.table_rows {
         builder.put_row(*table, key, value);
     }
-    let founding = Some(founding::derive(plan.database, target.identity.cluster, state)?);
-    let cluster = Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() });
-    builder.put_row(Table::Member, &cluster.key(), &cluster.encode());
-    for row in target.initial_members.iter().cloned().map(Row::Member) {
+    for row in member_rows {
         builder.put_row(Table::Member, &row.key(), &row.encode());
     }
-    let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
-    let voters = target.initial_members.iter().map(|initial_member| MemberId(initial_member.id));
-    let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
-    builder.finish(disk, history.chunks(), state, applied, &members)?;
-    // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
-    let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
-    log.hard_state.term = BOOTSTRAP_TERM;
-    wal::open(disk, &log, wal::Config::default(), nonce).map_err(Error::Wal)?;
-    Ok(state)
+    Ok(builder.finish(disk, history.chunks(), state, applied, members)?)
 }
 
 /// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.

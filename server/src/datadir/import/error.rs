@@ -1,0 +1,117 @@
+//! The errors of an import from etcd, and of its rollback.
+
+use std::path::PathBuf;
+
+use engine::disk::DiskError;
+use engine::snapshot::bbolt::restore;
+
+use crate::datadir::DataDirError;
+
+/// The remedy for a state that etcd leaves behind only when it is killed.
+const RESTART_ADVICE: &str = "start etcd on this directory, wait until it is healthy, stop it with SIGTERM, \
+    and start Kontiki again";
+
+/// The reason why etcd's data cannot be imported, given back or deleted. etcd's files are unchanged.
+///
+/// Unless noted otherwise, the first field is the path of the file or directory at fault.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// A directory is locked or unusable, or a file operation failed.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// A file is malformed, or contradicts another. The second field describes the fault.
+    #[error(
+        "cannot import etcd's data: {0} is damaged: {1}. etcd's files are unchanged. Replace this member \
+         with `etcdctl member remove` and `etcdctl member add`, or restore a snapshot if it is the only one"
+    )]
+    Damaged(PathBuf, String),
+    /// The WAL directory holds no segment of etcd.
+    #[error(
+        "cannot import etcd's data: its WAL was not found in {0}; give Kontiki the --wal-dir that etcd had, \
+         and mount that volume. If only the file snap/db is left, run \
+         `kontiki utl snapshot restore --skip-hash-check` on it, which loses the newest writes"
+    )]
+    WalMissing(PathBuf),
+    /// Both `--wal-dir` and etcd's default directory hold a WAL.
+    #[error(
+        "cannot import etcd's data: both {0} and {1} hold a WAL; move away the one that does not belong to \
+         this database, which after a restore is the older one"
+    )]
+    TwoWals(PathBuf, PathBuf),
+    /// The v2 store holds keys, users or roles.
+    #[error(
+        "cannot import etcd's data: {0} holds data of the v2 API, which Kontiki does not have; migrate and \
+         delete that data with etcd 3.5, as for an upgrade to etcd 3.6"
+    )]
+    V2Data(PathBuf),
+    /// The cluster is being downgraded.
+    #[error(
+        "cannot import etcd's data: {0} belongs to a cluster that is being downgraded; start etcd on it, \
+         and finish the downgrade or run `etcdctl downgrade cancel`"
+    )]
+    Downgrade(PathBuf),
+    /// The database was written by the version of etcd in the second field.
+    #[error(
+        "cannot import etcd's data: {0} was written by etcd {1}, but only 3.5 to 3.7 are supported; change \
+         etcd to one of those versions first"
+    )]
+    Version(PathBuf, String),
+    /// The `members` bucket disagrees with Raft's configuration.
+    #[error(
+        "cannot import etcd's data: the members in {path} ({listed}) differ from Raft's configuration \
+         ({configured}); with etcd 3.5, upgrade to 3.5.26 or later, which corrects promoted learners; then \
+         {RESTART_ADVICE}"
+    )]
+    Membership {
+        /// The path of the database.
+        path: PathBuf,
+        /// The voters and learners according to the bucket.
+        listed: String,
+        /// The voters and learners according to Raft.
+        configured: String,
+    },
+    /// The entry with the index in the second field cannot be converted, for the reason in the third.
+    #[error(
+        "cannot import etcd's data: entry {1} of the WAL in {0} cannot be converted: {2}; {RESTART_ADVICE}"
+    )]
+    Entry(PathBuf, u64, String),
+    /// The file system has too little free space.
+    #[error(
+        "cannot import etcd's data: the import needs about {} MiB in {}, but only {} MiB are free; free \
+         some space, or shrink the database with `etcdutl defrag`",
+        needed_bytes >> 20,
+        path.display(),
+        free_bytes >> 20
+    )]
+    NoSpace {
+        /// A directory on the file system.
+        path: PathBuf,
+        /// The estimated size of the new files.
+        needed_bytes: u64,
+        /// The space that is available.
+        free_bytes: u64,
+    },
+    /// The index, the history or the start of the WAL could not be written.
+    #[error("cannot import etcd's data: {0}; etcd's files are unchanged")]
+    Store(#[from] restore::Error),
+    /// The WAL could not be written.
+    #[error("cannot import etcd's data: {0}; etcd's files are unchanged")]
+    Disk(#[from] DiskError),
+    /// The file system did not exchange `member/snap` with the guard file.
+    #[error(
+        "cannot exchange {0} with another file in one step: {1}; it must not be a mount point, and the file \
+         system must support RENAME_EXCHANGE. Otherwise move the data with `etcdctl snapshot save` and \
+         `kontiki utl snapshot restore`"
+    )]
+    Exchange(PathBuf, std::io::Error),
+    /// The member directory holds no files of etcd.
+    #[error("{0} holds no files that were kept by an import from etcd, so there is nothing to do")]
+    NotImported(PathBuf),
+    /// Kontiki has taken part in the cluster, so etcd's files are out of date.
+    #[error(
+        "cannot give {0} back to etcd: Kontiki has used the data, so etcd's files may lack acknowledged \
+         writes and votes. Run `kontiki utl snapshot export`, and restore that file with \
+         `etcdutl snapshot restore`"
+    )]
+    RollbackClosed(PathBuf),
+}

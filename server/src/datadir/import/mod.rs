@@ -1,0 +1,404 @@
+//! Imports the data directory of a stopped etcd member in place. `docs/internals/import.md` has the design.
+//!
+//! etcd's files are only read, and `member/snap` decides whose data counts. While it is a directory, etcd can
+//! run and Kontiki's files mean nothing. Once it is the guard file, etcd exits with an error. An import has
+//! four steps:
+//!
+//! 1. Read and check etcd's files.
+//! 2. Create `identity.import`, and then write and sync Kontiki's files beside etcd's. The guard file is
+//!    prepared under the name `snap.etcd`.
+//! 3. Exchange `snap` and `snap.etcd` in one atomic step. This is the commit point.
+//! 4. Rename `identity.import` to `identity`.
+//!
+//! After a crash before step 3, the next start deletes Kontiki's files and begins again, because etcd may
+//! have run in between. After a later crash it only repeats step 4. A rollback takes the steps backwards.
+
+mod entry;
+mod error;
+mod fields;
+mod source;
+mod wal;
+
+use std::cell::Cell;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use engine::disk::file::{FileDisk, free_bytes};
+use engine::disk::{Disk, DiskError};
+use engine::replica::maintenance::checkpoint_meta::IndexedConfState;
+use engine::snapshot::bbolt::read::Database;
+use engine::snapshot::bbolt::restore::{self, RestorePlan};
+use engine::wal::recover::Voters;
+use engine::wal::{self as kontiki_wal, HardState};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+pub use self::entry::ApplyLimits;
+pub use self::error::ImportError;
+use self::source::EtcdMember;
+use super::{
+    DataDir, DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_IMPORT,
+    Identity, ROLLBACK_OPEN, UNVERIFIED, WAL, clear_unfinished, etcd_segments, guard, inspect, list, lock,
+    lock_dir, lock_error, make_dir, member_dir, stamp, sync_dir, wal_path,
+};
+use crate::runtime::random;
+use crate::telemetry::logging::Logger;
+
+/// The time between two progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The space that a WAL needs in addition to its entries: its first segment and the preallocated ones.
+const WAL_OVERHEAD_BYTES: u64 = 32 << 20;
+
+/// The directories that take part in an import.
+struct Paths {
+    member: PathBuf,
+    /// Kontiki's WAL directory.
+    wal: PathBuf,
+    /// etcd's WAL directory. With `--wal-dir` it is the same as Kontiki's, and the file names differ.
+    etcd_wal: PathBuf,
+}
+
+impl Paths {
+    fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Paths {
+        let member = member_dir(data_dir);
+        let etcd_wal = wal_dir.map_or_else(|| member.join(ETCD_WAL), Path::to_owned);
+        Paths { wal: wal_path(&member, wal_dir), etcd_wal, member }
+    }
+
+    fn is_owned_by_etcd(&self) -> bool {
+        self.member.join(GUARD).is_dir()
+    }
+}
+
+/// Imports etcd's data in `data_dir`, or completes an import that was interrupted. The directory must be in
+/// the state [`DirState::Etcd`](super::DirState::Etcd), and can then be opened with [`DataDir::open`].
+///
+/// `wal_dir` is the value of `--wal-dir`. The call blocks, and waits up to `wait` for each lock.
+///
+/// # Errors
+///
+/// Returns an [`ImportError`] if etcd is still running, if its data is damaged or unsupported, or if the new
+/// files cannot be written. etcd's files are never modified.
+pub fn import(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    limits: ApplyLimits,
+    wait: Duration,
+    log: &Logger,
+) -> Result<(), ImportError> {
+    let paths = Paths::new(data_dir, wal_dir);
+    let member = &paths.member;
+    let snap = member.join(if paths.is_owned_by_etcd() { GUARD } else { ETCD_SNAP });
+    // bbolt takes the same lock, so it excludes etcd as well as a second import.
+    let _database_lock = lock_file(&snap.join(ETCD_DATABASE), member, wait)?;
+    if member.join(IDENTITY).exists() {
+        return Err(DataDirError::InitializedConcurrently(member.clone()).into());
+    }
+    if paths.is_owned_by_etcd() {
+        log.info("importing etcd's data directory", &[("data-dir", &data_dir)]);
+        convert(&paths, limits, wait, log)?;
+        exchange_guard(member)?;
+    }
+    // An earlier process may have stopped between the exchange and its sync.
+    sync_dir(member)?;
+    rename(member, IDENTITY_IMPORT, IDENTITY)?;
+    log.info(
+        "imported etcd's data directory; `kontiki utl delete-etcd-files` frees the space of etcd's files",
+        &[("data-dir", &data_dir)],
+    );
+    Ok(())
+}
+
+/// Performs steps 1 and 2. If writing fails, the new files are removed again.
+fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> Result<(), ImportError> {
+    let default_wal = paths.member.join(ETCD_WAL);
+    if default_wal.canonicalize().ok() != paths.etcd_wal.canonicalize().ok()
+        && !etcd_segments(&default_wal)?.is_empty()
+        && !etcd_segments(&paths.etcd_wal)?.is_empty()
+    {
+        return Err(ImportError::TwoWals(paths.etcd_wal.clone(), default_wal));
+    }
+    let source = EtcdMember::read(&paths.member.join(GUARD), &paths.etcd_wal, limits)?;
+    log.info(
+        "read etcd's WAL",
+        &[
+            ("cluster-id", &format!("{:x}", source.identity.cluster)),
+            ("local-member-id", &format!("{:x}", source.identity.member)),
+            ("database", &source.database.path),
+            ("applied-index", &source.applied.index),
+            ("commit-index", &source.hard_state.commit),
+            ("unapplied-entries", &source.entries.len()),
+        ],
+    );
+    if source.is_torn {
+        log.warn("etcd's WAL ends with an incomplete write, which is left out", &[]);
+    }
+    let progress = Progress::new(log);
+    let read_at = |buffer: &mut [u8], offset: u64| {
+        progress.on_read(buffer.len());
+        source.database.file.read_exact_at(buffer, offset)
+    };
+    let damaged = |error| source.database.error(error);
+    let database = Database::open(&read_at, source.database.len, true).map_err(damaged)?;
+
+    let _wal_lock = lock_dir(&paths.etcd_wal, wait)?;
+    inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
+    remove_own_files(paths)?;
+    let entry_bytes: u64 = source.entries.iter().map(|entry| entry.data.len() as u64).sum();
+    let wal_bytes = 2 * entry_bytes + WAL_OVERHEAD_BYTES;
+    check_space(&paths.member, database.size_bytes() + wal_bytes)?;
+    check_space(&paths.etcd_wal, wal_bytes)?;
+
+    progress.begin("checking etcd's database", database.size_bytes());
+    let plan = RestorePlan::new(&database, 0).map_err(damaged)?;
+    for warning in plan.warnings() {
+        log.warn(warning, &[]);
+    }
+    progress.begin("converting etcd's database", database.size_bytes());
+    write_own_files(paths, &source, &plan).inspect_err(|_| {
+        // The first error is the one to report. The next start removes whatever is left.
+        let _ = remove_own_files(paths);
+    })
+}
+
+/// Logs how much of the database each pass has read.
+struct Progress<'a> {
+    log: &'a Logger,
+    /// The message and the size of the database in bytes.
+    pass: Cell<(&'static str, u64)>,
+    read_bytes: Cell<u64>,
+    logged_at: Cell<Instant>,
+}
+
+impl Progress<'_> {
+    fn new(log: &Logger) -> Progress<'_> {
+        let pass = Cell::new(("opening etcd's database", 0));
+        Progress { log, pass, read_bytes: Cell::new(0), logged_at: Cell::new(Instant::now()) }
+    }
+
+    fn begin(&self, message: &'static str, total_bytes: u64) {
+        self.pass.set((message, total_bytes));
+        self.read_bytes.set(0);
+        self.report();
+    }
+
+    fn on_read(&self, len: usize) {
+        self.read_bytes.set(self.read_bytes.get() + len as u64);
+        if self.logged_at.get().elapsed() >= PROGRESS_INTERVAL {
+            self.report();
+        }
+    }
+
+    fn report(&self) {
+        let (message, total_bytes) = self.pass.get();
+        let read_bytes = self.read_bytes.get().min(total_bytes);
+        self.log.info(message, &[("read-bytes", &read_bytes), ("total-bytes", &total_bytes)]);
+        self.logged_at.set(Instant::now());
+    }
+}
+
+fn check_space(dir: &Path, needed_bytes: u64) -> Result<(), ImportError> {
+    let free = File::open(dir).and_then(|dir| free_bytes(&dir));
+    let free_bytes =
+        free.map_err(|error| DataDirError::Io(dir.to_owned(), "find the free space of", error))?;
+    if free_bytes < needed_bytes {
+        return Err(ImportError::NoSpace { path: dir.to_owned(), needed_bytes, free_bytes });
+    }
+    Ok(())
+}
+
+/// Performs step 2.
+fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -> Result<(), ImportError> {
+    let Paths { member, wal, .. } = paths;
+    // Like a member that has joined a cluster, an imported one finds the membership in its index and its log.
+    let (cluster_id, member_id) = (source.identity.cluster, source.identity.member);
+    create_file(
+        member,
+        IDENTITY_IMPORT,
+        &Identity { cluster_id, member_id, initial_members: Vec::new() }.encode(),
+    )?;
+    make_dir(wal)?;
+    make_dir(&member.join(HISTORY))?;
+    stamp::renew(member, wal)?;
+    let mut disk = FileDisk::with_wal_dir(member, wal)?;
+    let members = IndexedConfState { conf_state: source.conf_state.clone(), index: source.applied.index };
+    restore::build_store(plan, &source.member_rows, source.applied, &members, &mut disk)?;
+    write_wal(source, &members, &mut disk)?;
+    create_file(member, ROLLBACK_OPEN, &[])?;
+    create_file(member, UNVERIFIED, &[])?;
+    Ok(create_file(member, ETCD_SNAP, guard::TEXT.as_bytes())?)
+}
+
+/// Creates Kontiki's WAL with the hard state and the entries of `source`.
+fn write_wal(
+    source: &EtcdMember,
+    members: &IndexedConfState,
+    disk: &mut dyn Disk,
+) -> Result<(), ImportError> {
+    let mut log = kontiki_wal::recover(disk, source.identity, source.applied, Voters::Single)
+        .map_err(restore::Error::Wal)?;
+    log.hard_state = HardState { commit: source.applied.index, ..source.hard_state };
+    log.conf_state = Some(members.encode());
+    let nonce = u64::from_le_bytes(random());
+    let writer = kontiki_wal::open(disk, &log, kontiki_wal::Config::default(), nonce);
+    let mut writer = writer.map_err(restore::Error::Wal)?;
+    writer.push_entries(1, &source.entries);
+    writer.push_hard_state(2, source.hard_state);
+    writer.push_shutdown(3);
+    while let Some((token, op)) = writer.poll(true) {
+        writer.on_completed(token, disk.run(op)).map_err(|failure| failure.error)?;
+    }
+    // The writer stops without an error only if it cannot allocate the next segment.
+    if writer.durable() < 3 {
+        return Err(DiskError::new("write the WAL", &io::ErrorKind::StorageFull.into()).into());
+    }
+    Ok(())
+}
+
+/// Removes Kontiki's files from a directory that etcd owns. `identity.import` goes last, because it shows
+/// that the others may be removed.
+fn remove_own_files(paths: &Paths) -> Result<(), DataDirError> {
+    let Paths { member, wal, .. } = paths;
+    if !member.join(IDENTITY_IMPORT).exists() {
+        return Ok(());
+    }
+    clear_unfinished(member, wal)?;
+    for dir in [wal, member] {
+        stamp::read(dir)?.iter().try_for_each(|name| remove_file(dir, name))?;
+    }
+    for dir in [member.join(HISTORY), member.join(WAL)] {
+        // A directory that is a mount point or holds other files stays, and does no harm.
+        let _ = fs::remove_dir(dir);
+    }
+    [ROLLBACK_OPEN, UNVERIFIED, ETCD_SNAP, IDENTITY_IMPORT]
+        .iter()
+        .try_for_each(|name| remove_file(member, name))
+}
+
+/// Deletes Kontiki's state and gives `data_dir` back to etcd, as it was before the import. If the call is
+/// interrupted, calling it again completes it.
+///
+/// # Errors
+///
+/// Returns [`ImportError::RollbackClosed`] after [`DataDir::close_rollback`], [`ImportError::NotImported`] if
+/// there is no import to undo, and another error if the directory is in use or a file operation fails.
+pub fn roll_back(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Result<(), ImportError> {
+    let paths = Paths::new(data_dir, wal_dir);
+    let member = &paths.member;
+    let is_complete = member.join(IDENTITY).exists();
+    let dir = is_complete.then(|| DataDir::open(data_dir, wal_dir, wait)).transpose()?;
+    if is_complete && !member.join(ROLLBACK_OPEN).exists() {
+        return Err(ImportError::RollbackClosed(data_dir.to_owned()));
+    } else if !is_complete && !member.join(IDENTITY_IMPORT).exists() {
+        return Err(ImportError::NotImported(data_dir.to_owned()));
+    }
+    let snap = member.join(if paths.is_owned_by_etcd() { GUARD } else { ETCD_SNAP });
+    let _database_lock = lock_file(&snap.join(ETCD_DATABASE), member, wait)?;
+    if dir.is_none() && member.join(IDENTITY).exists() {
+        return Err(DataDirError::InitializedConcurrently(member.clone()).into());
+    }
+    // Without its WAL, etcd would found a new cluster.
+    if etcd_segments(&paths.etcd_wal)?.is_empty() {
+        return Err(
+            DataDirError::Io(paths.etcd_wal, "find etcd's WAL in", io::ErrorKind::NotFound.into()).into()
+        );
+    }
+    if let Some(dir) = &dir {
+        dir.restore_guard()?;
+        rename(member, IDENTITY, IDENTITY_IMPORT)?;
+    }
+    if !paths.is_owned_by_etcd() {
+        exchange_guard(member)?;
+    }
+    sync_dir(member)?;
+    Ok(remove_own_files(&paths)?)
+}
+
+impl DataDir {
+    /// Returns whether the member was imported from etcd and can still be given back to it.
+    pub fn is_rollback_open(&self) -> bool {
+        self.path.join(ROLLBACK_OPEN).exists()
+    }
+
+    /// Durably records that the directory can no longer be given back to etcd. This must precede the first
+    /// vote or append of an imported member. It has no effect on any other member.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataDirError::Io`] if a file operation fails.
+    pub fn close_rollback(&self) -> Result<(), DataDirError> {
+        remove_file(&self.path, ROLLBACK_OPEN)
+    }
+
+    /// Closes the rollback, and deletes the files of etcd that the import has kept.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ImportError::NotImported`] if there are no such files, and another error if a file operation
+    /// fails. Calling it again completes the work.
+    pub fn delete_etcd_files(&self) -> Result<(), ImportError> {
+        let snap = self.path.join(ETCD_SNAP);
+        if !snap.is_dir() {
+            return Err(ImportError::NotImported(self.path.clone()));
+        }
+        self.close_rollback()?;
+        let default_wal = self.path.join(ETCD_WAL);
+        for dir in [&default_wal, &self.wal] {
+            let is_etcd_file = |name: &&String| {
+                inspect::is_etcd_segment(name.strip_suffix(".broken").unwrap_or(name))
+                    || ["0.tmp", "1.tmp"].contains(&name.as_str())
+            };
+            list(dir)?.iter().filter(is_etcd_file).try_for_each(|name| remove_file(dir, name))?;
+        }
+        if default_wal.canonicalize().ok() != self.wal.canonicalize().ok() {
+            // A directory that is a mount point or holds other files stays, and does no harm.
+            let _ = fs::remove_dir(default_wal);
+        }
+        // This directory goes last, because startup accepts etcd's segments only beside it.
+        fs::remove_dir_all(&snap).map_err(|error| DataDirError::Io(snap, "remove", error))?;
+        Ok(sync_dir(&self.path)?)
+    }
+}
+
+/// Swaps etcd's directory and the guard file, so that there is no moment at which `snap` is missing.
+fn exchange_guard(member: &Path) -> Result<(), ImportError> {
+    let snap = member.join(GUARD);
+    renameat_with(CWD, &snap, CWD, member.join(ETCD_SNAP), RenameFlags::EXCHANGE)
+        .map_err(|error| ImportError::Exchange(snap, error.into()))
+}
+
+fn lock_file(path: &Path, member: &Path, wait: Duration) -> Result<File, DataDirError> {
+    let file = File::open(path).map_err(|error| DataDirError::Io(path.to_owned(), "open", error))?;
+    lock::acquire(&file, wait).map_err(|error| lock_error(member, error))?;
+    Ok(file)
+}
+
+/// Durably creates the file `name` in `dir`.
+fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirError> {
+    let path = dir.join(name);
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    file.and_then(|mut file| file.write_all(contents).and_then(|()| file.sync_all()))
+        .map_err(|error| DataDirError::Io(path, "create", error))?;
+    sync_dir(dir)
+}
+
+/// Durably removes the file `name` from `dir`. The directory is synced even if the file is already gone,
+/// because an earlier process may have stopped before its sync.
+fn remove_file(dir: &Path, name: &str) -> Result<(), DataDirError> {
+    match fs::remove_file(dir.join(name)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(DataDirError::Io(dir.join(name), "remove", error))
+        }
+        _ => sync_dir(dir),
+    }
+}
+
+/// Durably renames a file within `dir`.
+fn rename(dir: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
+    fs::rename(dir.join(from), dir.join(to))
+        .map_err(|error| DataDirError::Io(dir.join(from), "rename", error))?;
+    sync_dir(dir)
+}

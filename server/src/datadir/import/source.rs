@@ -1,0 +1,335 @@
+//! Reads and checks the files of a stopped etcd member, and decides what to import. Nothing here writes.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use engine::membership::record::Row;
+use engine::snapshot::bbolt::read::{self, Database};
+use engine::types::Member;
+use engine::wal::{Entry, EntryId, HardState, Identity};
+use raft::{ConfState, MemberId};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::entry::{ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, v2_request};
+use super::error::ImportError;
+use super::fields::{bytes, integer};
+use super::wal::{EtcdEntry, EtcdLog, NUMBER_MAX, SnapshotRecord};
+use crate::datadir::{DataDirError, ETCD_DATABASE, etcd_segments, list};
+
+/// The newest storage version of etcd whose files are understood.
+const STORAGE_VERSION_MAX: [u64; 2] = [3, 7];
+
+/// An open bbolt file of etcd.
+pub(super) struct DatabaseFile {
+    pub path: PathBuf,
+    pub file: File,
+    pub len: u64,
+}
+
+impl DatabaseFile {
+    fn open(path: PathBuf) -> Result<DatabaseFile, DataDirError> {
+        match File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file))) {
+            Ok((len, file)) => Ok(DatabaseFile { path, file, len }),
+            Err(error) => Err(DataDirError::Io(path, "open", error)),
+        }
+    }
+
+    /// Converts an error of the bbolt reader, whose own messages refer to a snapshot file.
+    pub fn error(&self, error: read::Error) -> ImportError {
+        let problem = match error {
+            read::Error::Corrupt(problem) | read::Error::Inconsistent(problem) => problem,
+            error => error.to_string(),
+        };
+        ImportError::Damaged(self.path.clone(), problem)
+    }
+
+    fn read_state(&self) -> Result<StoredState, ImportError> {
+        let read_at = |buffer: &mut [u8], offset: u64| self.file.read_exact_at(buffer, offset);
+        let state =
+            Database::open(&read_at, self.len, true).and_then(|database| StoredState::read(&database));
+        let state = state.map_err(|error| self.error(error))?;
+        let version: Vec<u64> = state.storage_version.split('.').take(2).flat_map(str::parse).collect();
+        if version[..] > STORAGE_VERSION_MAX[..] {
+            return Err(ImportError::Version(self.path.clone(), state.storage_version));
+        } else if state.applied.index > 0 && state.applied.term == 0 {
+            return Err(ImportError::Version(self.path.clone(), "3.4 or older".into()));
+        }
+        Ok(state)
+    }
+}
+
+/// The rows of a database that describe its place in the cluster.
+struct StoredState {
+    applied: EntryId,
+    storage_version: String,
+    conf_state: Option<ConfState>,
+    members: Vec<Member>,
+    removed: Vec<u64>,
+    is_downgrading: bool,
+}
+
+#[derive(Deserialize)]
+struct ConfStateJson {
+    voters: Option<Vec<u64>>,
+    learners: Option<Vec<u64>>,
+}
+
+#[derive(Deserialize)]
+struct DowngradeJson {
+    enabled: bool,
+}
+
+impl StoredState {
+    fn read(database: &Database<'_>) -> Result<StoredState, read::Error> {
+        let malformed = |what: &str| read::Error::Corrupt(format!("{what} is malformed"));
+        let meta = database.rows("meta")?;
+        let number = |name: &str| match meta.get(name.as_bytes()) {
+            None => Ok(0),
+            Some(value) => {
+                let number = value[..].try_into().ok().map(u64::from_be_bytes);
+                number.filter(|number| *number <= NUMBER_MAX).ok_or_else(|| malformed(name))
+            }
+        };
+        let conf_state =
+            meta.get(&b"confState"[..]).map(|json| serde_json::from_slice::<ConfStateJson>(json));
+        let ids = |ids: Option<Vec<u64>>| ids.into_iter().flatten().map(MemberId);
+        let conf_state = conf_state.transpose().map_err(|_| malformed("confState"))?;
+        let downgrade = database.rows("cluster")?.remove(&b"downgrade"[..]);
+        let downgrade = downgrade.map(|json| serde_json::from_slice::<DowngradeJson>(&json)).transpose();
+        let parse_id =
+            |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().filter(|id| *id != 0);
+        let member = |(key, json): (Vec<u8>, Vec<u8>)| {
+            let member = Member::from(serde_json::from_slice::<MemberJson>(&json).ok()?);
+            (parse_id(&key) == Some(member.id)).then_some(member)
+        };
+        let members: Option<Vec<Member>> = database.rows("members")?.into_iter().map(member).collect();
+        let removed: Option<Vec<u64>> =
+            database.rows("members_removed")?.keys().map(|key| parse_id(key)).collect();
+        let storage_version = meta.get(&b"storageVersion"[..]).map(|text| String::from_utf8_lossy(text));
+        Ok(StoredState {
+            applied: EntryId { index: number("consistent_index")?, term: number("term")? },
+            storage_version: storage_version.unwrap_or_default().into_owned(),
+            conf_state: conf_state.map(|json| ConfState::new(ids(json.voters), ids(json.learners))),
+            members: members.ok_or_else(|| malformed("the bucket members"))?,
+            removed: removed.ok_or_else(|| malformed("the bucket members_removed"))?,
+            is_downgrading: downgrade.map_err(|_| malformed("downgrade"))?.is_some_and(|json| json.enabled),
+        })
+    }
+
+    fn has_listed(&self, id: u64) -> bool {
+        self.removed.contains(&id) || self.members.iter().any(|member| member.id == id)
+    }
+}
+
+/// The state of a stopped etcd member, in Kontiki's terms.
+pub(super) struct EtcdMember {
+    pub identity: Identity,
+    /// The bbolt file that holds the state as of `applied`.
+    pub database: DatabaseFile,
+    pub applied: EntryId,
+    /// The voters and learners as of `applied`.
+    pub conf_state: ConfState,
+    /// The current and the removed members as of `applied`.
+    pub member_rows: Vec<Row>,
+    pub hard_state: HardState,
+    /// The converted entries after `applied`.
+    pub entries: Vec<Entry>,
+    /// Whether etcd's WAL ends with an incomplete write, which is left out.
+    pub is_torn: bool,
+}
+
+impl EtcdMember {
+    /// Reads the member whose database is in the directory `snap` and whose WAL is in `wal`.
+    pub fn read(snap: &Path, wal: &Path, limits: ApplyLimits) -> Result<EtcdMember, ImportError> {
+        let segments = open_segments(wal)?;
+        let mut database = DatabaseFile::open(snap.join(ETCD_DATABASE))?;
+        let mut stored = database.read_state()?;
+        let log = read_log(segments, stored.applied.index)?;
+        let damaged = |problem: String| ImportError::Damaged(wal.to_owned(), problem);
+        let identity = log.identity.ok_or_else(|| damaged("it does not name its member".into()))?;
+
+        // etcd records a snapshot from the leader in its WAL before it renames the received file to `db`.
+        let recorded = newest_snapshot(&log, log.hard_state.commit).id.index;
+        let received = snap.join(format!("{recorded:016x}.snap.db"));
+        if recorded > stored.applied.index && received.exists() {
+            database = DatabaseFile::open(received)?;
+            stored = database.read_state()?;
+        }
+        let applied = stored.applied;
+        let tail = tail(&log, applied).map_err(damaged)?;
+        let v2_index = check_v2_snapshot(snap)?;
+        let effect_of = |entry: &EtcdEntry| {
+            Effect::of(entry, limits)
+                .map_err(|error| ImportError::Entry(wal.to_owned(), entry.id.index, error.to_string()))
+        };
+        // The v2 store is not in the database. Its changes since the last `.snap` file are only in the log.
+        let is_v2_write = |entry| matches!(Effect::of(entry, limits), Ok(Effect::V2Write));
+        let v2_entries = log.entries.iter().filter(|entry| v2_request(&entry.data).is_some());
+        if v2_entries.filter(|entry| entry.id.index > v2_index).any(is_v2_write) {
+            return Err(ImportError::V2Data(wal.to_owned()));
+        }
+        let mut entries = Vec::with_capacity(tail.len());
+        for entry in tail {
+            let effect = effect_of(entry)?;
+            if let Effect::Downgrade(is_enabled) = effect {
+                stored.is_downgrading = is_enabled;
+            }
+            entries.push(effect.into_entry(entry, limits));
+        }
+        if stored.is_downgrading {
+            return Err(ImportError::Downgrade(database.path));
+        }
+        let conf_state = check_membership(&stored, &log, &database.path)?;
+
+        let term = log.hard_state.term.max(entries.last().map_or(applied.term, |last| last.term));
+        let vote = log.hard_state.vote.filter(|_| term == log.hard_state.term);
+        let hard_state = HardState { term, vote, commit: log.hard_state.commit.max(applied.index) };
+        let members = stored.members.into_iter().map(Row::Member);
+        let member_rows = members.chain(stored.removed.into_iter().map(Row::Removed)).collect();
+        let is_torn = log.is_torn;
+        Ok(EtcdMember { identity, database, applied, conf_state, member_rows, hard_state, entries, is_torn })
+    }
+}
+
+/// Opens the segments in order, and checks that etcd holds no lock on them.
+///
+/// The lock on the database is not enough, because a running etcd replaces that file when it defragments.
+fn open_segments(wal: &Path) -> Result<Vec<(PathBuf, File)>, ImportError> {
+    let mut segments = Vec::new();
+    for path in etcd_segments(wal)? {
+        let file = File::open(&path).map_err(|error| DataDirError::Io(path.clone(), "open", error))?;
+        match fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
+            Ok(()) => segments.push((path, file)),
+            Err(Errno::AGAIN | Errno::ACCESS) => {
+                return Err(DataDirError::Locked(wal.to_owned(), None).into());
+            }
+            Err(error) => return Err(DataDirError::Io(path, "lock", error.into()).into()),
+        }
+    }
+    if segments.is_empty() { Err(ImportError::WalMissing(wal.to_owned())) } else { Ok(segments) }
+}
+
+/// Reads the WAL. Of the entries up to `applied`, only membership changes and v2 requests keep their payload.
+fn read_log(segments: Vec<(PathBuf, File)>, applied: u64) -> Result<EtcdLog, ImportError> {
+    let keeps_data =
+        |index, kind, data: &[u8]| index > applied || kind == MEMBERSHIP_CHANGE || v2_request(data).is_some();
+    let (mut log, mut contents, count) = (EtcdLog::default(), Vec::new(), segments.len());
+    for (position, (path, mut file)) in segments.into_iter().enumerate() {
+        contents.clear();
+        file.read_to_end(&mut contents).map_err(|error| DataDirError::Io(path.clone(), "read", error))?;
+        log.read_segment(&contents, position + 1 == count, keeps_data)
+            .map_err(|damage| ImportError::Damaged(path, damage.to_string()))?;
+    }
+    Ok(log)
+}
+
+/// Returns the newest snapshot record at or below `index`, or the position before the first entry.
+fn newest_snapshot(log: &EtcdLog, index: u64) -> SnapshotRecord {
+    let records = log.snapshots.iter().filter(|record| record.id.index <= index);
+    records.max_by_key(|record| record.id.index).cloned().unwrap_or_default()
+}
+
+/// Returns the entries that continue the database, which is at `applied`, or describes why some are missing.
+fn tail(log: &EtcdLog, applied: EntryId) -> Result<&[EtcdEntry], String> {
+    let commit = log.hard_state.commit;
+    let mut tail = &log.entries[log.entries.partition_point(|entry| entry.id.index <= applied.index)..];
+    if log.term_at(applied.index).is_some_and(|term| term != applied.term) {
+        if commit >= applied.index {
+            return Err(format!(
+                "it disagrees with the database about the committed entry {}",
+                applied.index
+            ));
+        }
+        // The database is ahead of the WAL, and these entries are from a leader that was replaced.
+        tail = &[];
+    }
+    let mut last = applied;
+    for entry in tail {
+        if entry.id.index != last.index + 1 || entry.id.term < last.term {
+            return Err(format!("entry {} does not continue entry {}", entry.id.index, last.index));
+        }
+        last = entry.id;
+    }
+    if commit > last.index {
+        return Err(format!(
+            "entries up to {commit} are committed, but the data ends at entry {}",
+            last.index
+        ));
+    }
+    Ok(tail)
+}
+
+/// Returns the configuration that the `members` bucket describes, after checking that Raft has the same.
+///
+/// Raft's configuration is the row `confState`. However, `etcdutl snapshot restore` leaves the old cluster's
+/// row in place until the next change. If there has been none, the newest snapshot record counts as well.
+fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<ConfState, ImportError> {
+    let ids = |is_learner| {
+        let members = stored.members.iter().filter(move |member| member.is_learner == is_learner);
+        members.map(|member| MemberId(member.id))
+    };
+    let listed = ConfState::new(ids(false), ids(true));
+    let snapshot = newest_snapshot(log, stored.applied.index);
+    // A change that names a member of which the database has no trace was rejected.
+    let has_changed = log.entries.iter().any(|entry| {
+        (snapshot.id.index + 1..=stored.applied.index).contains(&entry.id.index)
+            && entry.kind == MEMBERSHIP_CHANGE
+            && integer(&entry.data, 3).is_ok_and(|id| stored.has_listed(id))
+    });
+    let configured = stored.conf_state.as_ref().unwrap_or(&snapshot.conf_state);
+    if listed == *configured || (!has_changed && listed == snapshot.conf_state) {
+        return Ok(listed);
+    }
+    let describe = |conf_state: &ConfState| {
+        let hex = |ids: &[MemberId]| ids.iter().map(|id| format!("{:x}", id.0)).collect::<Vec<_>>().join(" ");
+        format!("voters [{}], learners [{}]", hex(&conf_state.voters), hex(&conf_state.learners))
+    };
+    Err(ImportError::Membership {
+        path: path.to_owned(),
+        listed: describe(&listed),
+        configured: describe(configured),
+    })
+}
+
+/// Checks that the v2 store in the newest `.snap` file holds only etcd's own metadata. Returns the index of
+/// that snapshot, or zero if there is none.
+fn check_v2_snapshot(snap: &Path) -> Result<u64, ImportError> {
+    let index_of = |name: &str| u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok();
+    let newest = list(snap)?.into_iter().filter_map(|name| Some((index_of(&name)?, name))).max();
+    let Some((index, name)) = newest else { return Ok(0) };
+    let path = snap.join(name);
+    let file = fs::read(&path).map_err(|error| DataDirError::Io(path.clone(), "read", error))?;
+    match decode_v2_store(&file) {
+        None => Err(ImportError::Damaged(path, "it is malformed or has a wrong checksum".into())),
+        Some(store) if has_v2_data(&store) => Err(ImportError::V2Data(path)),
+        Some(_) => Ok(index),
+    }
+}
+
+fn decode_v2_store(file: &[u8]) -> Option<Value> {
+    let snapshot = bytes(file, 2).ok()?;
+    if integer(file, 1).ok()? != u64::from(crc32c::crc32c(snapshot)) {
+        return None;
+    }
+    match bytes(snapshot, 1).ok()? {
+        [] => Some(Value::Null),
+        json => serde_json::from_slice(json).ok(),
+    }
+}
+
+/// The directory `/0` holds the membership. `/2` holds v2 auth, and keeps its subdirectories when it is empty.
+fn has_v2_data(store: &Value) -> bool {
+    fn children(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
+        node["Children"].as_object().into_iter().flatten()
+    }
+    children(&store["Root"]).any(|(name, node)| match name.as_str() {
+        "0" => false,
+        "2" => children(node).any(|(_, child)| children(child).next().is_some()),
+        _ => children(node).next().is_some(),
+    })
+}

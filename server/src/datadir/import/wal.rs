@@ -1,0 +1,201 @@
+//! Reads etcd's WAL. The format is that of etcd's package `server/storage/wal`.
+//!
+//! A segment is a sequence of frames, followed by zeroes. Each frame starts at a multiple of 8 bytes:
+//!
+//! ```text
+//!  size
+//!     8  little-endian word: bits 0 to 55 are the length n, and if bit 63 is set, bits 56 to 58 are p
+//!     n  protobuf record: 1 type, 2 checksum, 3 data
+//!     p  padding
+//! ```
+//! The checksum is the CRC-32C of the data of all records so far, and continues from segment to segment.
+
+use net::pb::wire::{Fields, Malformed};
+use raft::{ConfState, MemberId};
+
+use engine::wal::{EntryId, HardState, Identity};
+
+use super::fields::{bytes, integer, integer_list};
+
+pub(super) const METADATA: u64 = 1;
+pub(super) const ENTRY: u64 = 2;
+pub(super) const STATE: u64 = 3;
+pub(super) const CHECKSUM: u64 = 4;
+pub(super) const SNAPSHOT: u64 = 5;
+
+const WORD_BYTES: usize = 8;
+
+/// The unit in which a disk may complete or drop the parts of an interrupted write.
+const SECTOR_BYTES: usize = 512;
+
+/// The highest index or term that Raft accepts.
+pub(super) const NUMBER_MAX: u64 = 1 << 62;
+
+/// An entry of etcd's Raft log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct EtcdEntry {
+    pub id: EntryId,
+    /// 0 for a request, and 1 for a membership change.
+    pub kind: u64,
+    pub data: Vec<u8>,
+}
+
+/// The record of a Raft snapshot that the member took or received. Its position is always committed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SnapshotRecord {
+    pub id: EntryId,
+    pub conf_state: ConfState,
+}
+
+/// A fault in a segment that an interrupted write does not explain.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the record at offset {offset} {problem}")]
+pub(super) struct WalDamage {
+    pub offset: usize,
+    pub problem: &'static str,
+}
+
+/// The contents of the segments that have been read so far.
+#[derive(Debug, Default)]
+pub(super) struct EtcdLog {
+    pub identity: Option<Identity>,
+    pub hard_state: HardState,
+    /// The newest run of entries with consecutive indexes.
+    pub entries: Vec<EtcdEntry>,
+    pub snapshots: Vec<SnapshotRecord>,
+    /// Whether the last segment ends with an incomplete write.
+    pub is_torn: bool,
+    checksum: Option<u32>,
+}
+
+struct Record<'a> {
+    kind: u64,
+    checksum: u32,
+    data: &'a [u8],
+}
+
+impl EtcdLog {
+    /// Reads the next segment. Only the last one may end with an incomplete write.
+    ///
+    /// To save memory, the payload of an entry is left empty unless `keeps_data` returns true for the entry's
+    /// index, kind and payload.
+    pub fn read_segment(
+        &mut self,
+        segment: &[u8],
+        is_last: bool,
+        keeps_data: impl Fn(u64, u64, &[u8]) -> bool,
+    ) -> Result<(), WalDamage> {
+        let mut offset = 0;
+        while let Some((word, rest)) = segment[offset..].split_first_chunk::<WORD_BYTES>() {
+            let damage = |problem| WalDamage { offset, problem };
+            let word = u64::from_le_bytes(*word);
+            if word == 0 {
+                break;
+            }
+            let len = (word & (u64::MAX >> 8)) as usize;
+            let padded_len = len + if word >> 63 == 1 { (word >> 56) as usize & 7 } else { 0 };
+            if !padded_len.is_multiple_of(WORD_BYTES) {
+                return Err(damage("has an invalid length"));
+            }
+            let frame = rest.get(..padded_len);
+            let Some(record) = frame.and_then(|frame| self.check_record(&frame[..len])) else {
+                let is_incomplete = frame.is_none_or(|frame| has_zero_sector(frame, offset + WORD_BYTES));
+                // A record that is intact by itself was written in full, so its length word is at fault.
+                if !is_last || !is_incomplete || self.starts_with_record(rest) {
+                    return Err(damage("has a wrong checksum or length"));
+                }
+                self.is_torn = true;
+                break;
+            };
+            if (offset == 0) != (record.kind == CHECKSUM) {
+                return Err(damage("is out of place"));
+            }
+            self.checksum = Some(record.checksum);
+            self.add(&record, &keeps_data)
+                .map_err(|_| damage("is malformed or belongs to another member"))?;
+            offset += WORD_BYTES + padded_len;
+        }
+        // etcd writes the first records of a segment before it gives the file its name.
+        if offset == 0 { Err(WalDamage { offset, problem: "is missing" }) } else { Ok(()) }
+    }
+
+    /// Returns the term of the entry at `index`, if the log has that entry.
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        let position = index.checked_sub(self.entries.first()?.id.index)?;
+        Some(self.entries.get(usize::try_from(position).ok()?)?.id.term)
+    }
+
+    /// Decodes a record, and returns it if its checksum continues that of the previous record.
+    fn check_record<'a>(&self, message: &'a [u8]) -> Option<Record<'a>> {
+        let (kind, data) = (integer(message, 1).ok()?, bytes(message, 3).ok()?);
+        let checksum = u32::try_from(integer(message, 2).ok()?).ok()?;
+        // etcd deletes old segments, so the first checksum cannot be verified.
+        let is_valid = self.checksum.is_none_or(|before| crc32c::crc32c_append(before, data) == checksum);
+        (is_valid && kind != 0).then_some(Record { kind, checksum, data })
+    }
+
+    /// Returns whether `rest` starts with a valid record of three fields, whatever its length.
+    fn starts_with_record(&self, rest: &[u8]) -> bool {
+        let mut fields = Fields::new(rest, "record");
+        (0..3).all(|_| matches!(fields.next_tag(), Ok(Some(tag)) if fields.skip(tag).is_ok()))
+            && self.check_record(&rest[..rest.len() - fields.remaining()]).is_some()
+    }
+
+    fn add(
+        &mut self,
+        &Record { kind, data, .. }: &Record<'_>,
+        keeps_data: impl Fn(u64, u64, &[u8]) -> bool,
+    ) -> Result<(), Malformed> {
+        let invalid = || Malformed::Generated("invalid record".into());
+        let position = |number| {
+            integer(data, number)
+                .and_then(|value| if value <= NUMBER_MAX { Ok(value) } else { Err(invalid()) })
+        };
+        match kind {
+            CHECKSUM => {}
+            METADATA => {
+                let identity = Identity { member: integer(data, 1)?, cluster: integer(data, 2)? };
+                if identity.member == 0 || *self.identity.get_or_insert(identity) != identity {
+                    return Err(invalid());
+                }
+            }
+            STATE => {
+                let vote = Some(integer(data, 2)?).filter(|vote| *vote != 0);
+                self.hard_state = HardState { term: position(1)?, vote, commit: position(3)? };
+            }
+            ENTRY => {
+                let id = EntryId { term: position(2)?, index: position(3)? };
+                let (kind, payload) = (integer(data, 1)?, bytes(data, 4)?);
+                self.truncate_from(id.index);
+                // The indexes jump after a snapshot from the leader, which replaces all earlier entries.
+                if self.entries.last().is_some_and(|last| last.id.index + 1 != id.index) {
+                    self.entries.clear();
+                }
+                let data = if keeps_data(id.index, kind, payload) { payload.to_vec() } else { Vec::new() };
+                self.entries.push(EtcdEntry { id, kind, data });
+            }
+            SNAPSHOT => {
+                let id = EntryId { index: position(1)?, term: position(2)? };
+                let ids =
+                    |number| integer_list(bytes(data, 3)?, number).map(|ids| ids.into_iter().map(MemberId));
+                self.snapshots.push(SnapshotRecord { id, conf_state: ConfState::new(ids(1)?, ids(2)?) });
+                // Entries that conflict with a committed position can never be committed themselves.
+                if self.term_at(id.index).is_some_and(|term| term != id.term) {
+                    self.truncate_from(id.index);
+                }
+            }
+            _ => return Err(invalid()),
+        }
+        Ok(())
+    }
+
+    fn truncate_from(&mut self, index: u64) {
+        self.entries.truncate(self.entries.partition_point(|entry| entry.id.index < index));
+    }
+}
+
+/// Returns whether `frame`, which starts at `offset` in its file, holds only zeroes in one of its sectors.
+fn has_zero_sector(frame: &[u8], offset: usize) -> bool {
+    let (first, rest) = frame.split_at(frame.len().min(SECTOR_BYTES - offset % SECTOR_BYTES));
+    [first].into_iter().chain(rest.chunks(SECTOR_BYTES)).any(|piece| piece.iter().all(|byte| *byte == 0))
+}
