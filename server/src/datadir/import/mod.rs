@@ -402,3 +402,6 @@ fn rename(dir: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
         .map_err(|error| DataDirError::Io(dir.join(from), "rename", error))?;
     sync_dir(dir)
 }
+
+#[cfg(test)]
+mod tests;

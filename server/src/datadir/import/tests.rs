@@ -1,0 +1,495 @@
+//! Tests of the import on small directories in etcd's format. `process import` uses real etcd.
+
+use std::collections::BTreeMap;
+
+use engine::auth::{AuthRequest, Principal};
+use engine::command;
+use engine::membership::MemberChange;
+use engine::request::{LeaseGrant, Write};
+use engine::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
+use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use engine::types::{LeaseId, Member};
+use engine::wal::EntryId;
+use net::pb::wire::{put_len_prefix, put_varint_field};
+use proptest::prelude::*;
+
+use super::entry::Effect;
+use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE, WalDamage};
+use super::*;
+use crate::datadir::{DirState, INDEX, inspect};
+use crate::telemetry::logging::Options;
+
+const LIMITS: ApplyLimits = ApplyLimits { learners_max: 1, lease_ttl_min_seconds: 2 };
+const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+
+/// Encodes a protobuf message from its integer fields and its other fields.
+fn message(integers: &[(u32, u64)], others: &[(u32, &[u8])]) -> Vec<u8> {
+    let mut out = Vec::new();
+    integers.iter().for_each(|&(number, value)| put_varint_field(&mut out, number, value));
+    for &(number, value) in others {
+        put_len_prefix(&mut out, number, value.len() as u64);
+        out.extend_from_slice(value);
+    }
+    out
+}
+
+/// Encodes an `InternalRaftRequest` of the user `ann` at auth revision 7.
+fn request(number: u32, body: &[u8]) -> Vec<u8> {
+    message(&[], &[(number, body), (100, &message(&[(1, 99), (3, 7)], &[(2, b"ann")]))])
+}
+
+fn put() -> Vec<u8> {
+    request(4, &message(&[], &[(1, b"key"), (2, &[b'v'; 700])]))
+}
+
+/// Builds a segment of the WAL of member 1 in cluster 9.
+#[derive(Clone)]
+struct Segment {
+    bytes: Vec<u8>,
+    checksum: u32,
+}
+
+impl Segment {
+    fn after(checksum: u32) -> Segment {
+        let segment = Segment { bytes: Vec::new(), checksum }.record(CHECKSUM, &[]);
+        segment.record(METADATA, &message(&[(1, 1), (2, 9)], &[]))
+    }
+
+    fn new() -> Segment {
+        Segment::after(0)
+    }
+
+    fn record(mut self, kind: u64, data: &[u8]) -> Segment {
+        self.checksum = crc32c::crc32c_append(self.checksum, data);
+        let mut record = message(&[(1, kind), (2, self.checksum.into())], &[(3, data)]);
+        let (len, padding) = (record.len() as u64, record.len().wrapping_neg() % 8);
+        let word = if padding == 0 { len } else { len | (0x80 | padding as u64) << 56 };
+        record.resize(record.len() + padding, 0);
+        self.bytes.extend([&word.to_le_bytes()[..], &record].concat());
+        self
+    }
+
+    fn entry(self, index: u64, term: u64, kind: u64, data: &[u8]) -> Segment {
+        self.record(ENTRY, &message(&[(1, kind), (2, term), (3, index)], &[(4, data)]))
+    }
+
+    fn puts(self, indexes: std::ops::RangeInclusive<u64>, term: u64) -> Segment {
+        indexes.fold(self, |segment, index| segment.entry(index, term, 0, &put()))
+    }
+
+    fn state(self, term: u64, commit: u64) -> Segment {
+        self.record(STATE, &message(&[(1, term), (2, 1), (3, commit)], &[]))
+    }
+
+    fn snapshot(self, index: u64, term: u64) -> Segment {
+        self.record(SNAPSHOT, &message(&[(1, index), (2, term)], &[(3, &message(&[(1, 1)], &[]))]))
+    }
+}
+
+fn read(segment: &[u8], is_last: bool) -> Result<EtcdLog, WalDamage> {
+    let mut log = EtcdLog::default();
+    log.read_segment(segment, is_last, |_, _, _| true).map(|()| log)
+}
+
+/// Returns the index and term of each entry.
+fn positions(segment: &Segment) -> Vec<(u64, u64)> {
+    read(&segment.bytes, true).unwrap().entries.iter().map(|entry| (entry.id.index, entry.id.term)).collect()
+}
+
+#[test]
+fn repeated_index_replaces_that_entry_and_all_later_ones() {
+    assert_eq!(positions(&Segment::new().puts(1..=4, 1).puts(2..=2, 2)), [(1, 1), (2, 2)]);
+    assert_eq!(positions(&Segment::new().puts(5..=6, 1).puts(3..=3, 2)), [(3, 2)]);
+}
+
+#[test]
+fn received_snapshot_replaces_the_entries_that_conflict_with_it() {
+    let old = || Segment::new().puts(1..=4, 1);
+    assert_eq!(positions(&old().snapshot(69, 2).puts(70..=70, 2)), [(70, 2)]);
+    assert_eq!(positions(&old().snapshot(3, 2)), [(1, 1), (2, 1)]);
+    assert_eq!(positions(&old().snapshot(3, 2).puts(4..=4, 2)), [(4, 2)]);
+    // The member's own snapshot, and one that it never installed, replace nothing.
+    assert_eq!(positions(&old().snapshot(3, 1).snapshot(69, 2).puts(5..=5, 1)).len(), 5);
+}
+
+#[test]
+fn incomplete_write_ends_only_the_last_segment() {
+    let start = Segment::new().puts(1..=2, 1).bytes.len();
+    let whole = Segment::new().puts(1..=3, 1).bytes;
+    let truncated = (start + 8..whole.len()).map(|len| whole[..len].to_vec());
+    let mut zeroed = whole.clone();
+    zeroed[(start + 8).next_multiple_of(512)..].fill(0);
+    for torn in truncated.filter(|torn| torn.len() < whole.len() - 8).chain([zeroed]) {
+        let log = read(&torn, true).unwrap();
+        assert_eq!((log.entries.len(), log.is_torn), (2, true), "{} bytes", torn.len());
+        assert_eq!(read(&torn, false).unwrap_err().offset, start);
+    }
+}
+
+#[test]
+fn flipped_bit_never_shortens_the_log_silently() {
+    let entries =
+        |segment: Segment| (1..=3).fold(segment, |segment, index| segment.entry(index, 1, 0, b"data"));
+    let start = Segment::new().bytes.len();
+    let end = entries(Segment::new()).bytes.len();
+    let mut good = entries(Segment::new()).state(1, 3).bytes;
+    good.resize(4096, 0);
+    let expected = read(&good, true).unwrap().entries;
+    for bit in start * 8..end * 8 {
+        let mut bad = good.clone();
+        bad[bit / 8] ^= 1 << (bit % 8);
+        if let Ok(log) = read(&bad, true) {
+            // etcd's checksum does not cover the type of a record, but the resulting gap is found later.
+            let has_changed_type = log.entries.len() == 2 || log.entries.len() == 1;
+            assert!(log.hard_state.commit == 3 && (log.entries == expected || has_changed_type), "bit {bit}");
+        }
+    }
+}
+
+#[test]
+fn checksum_continues_across_segments() {
+    let first = Segment::after(77).puts(1..=2, 1);
+    let mut log = read(&first.bytes, false).unwrap();
+    assert!(log.read_segment(&Segment::after(5).puts(3..=3, 1).bytes, true, |_, _, _| true).is_err());
+    assert!(log.read_segment(&[0; 64], true, |_, _, _| true).is_err());
+    log.read_segment(&Segment::after(first.checksum).puts(3..=3, 1).bytes, true, |_, _, _| false).unwrap();
+    assert_eq!((log.entries.len(), log.entries[2].data.len()), (3, 0));
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_input_does_not_panic(
+        data in proptest::collection::vec(prop_oneof![0u8..40, any::<u8>()], 0..60),
+        kind in 0u64..7,
+        number in prop_oneof![1u32..12, 1100u32..1108, 1200u32..1205, 1300u32..1303],
+    ) {
+        let _ = read(&data, true);
+        let _ = read(&[&Segment::new().bytes[..], &data].concat(), true);
+        let _ = read(&Segment::new().puts(1..=1, 1).record(kind, &data).bytes, true);
+        for data in [request(number, &data), data] {
+            let _ = Effect::of(&EtcdEntry { id: EntryId::default(), kind: kind % 2, data }, LIMITS);
+        }
+    }
+}
+
+fn effect(kind: u64, data: Vec<u8>) -> Effect {
+    Effect::of(&EtcdEntry { id: EntryId::default(), kind, data }, LIMITS).unwrap()
+}
+
+#[test]
+fn request_keeps_its_user_only_if_etcd_authorizes_it_when_applying() {
+    let ann = Principal::User("ann", 7);
+    let grant = Write::LeaseGrant(LeaseGrant { id: LeaseId(5), ttl: 2 });
+    let add = Write::Auth(AuthRequest::UserAdd(b"bob", b"hash", false));
+    let revoke = message(&[(1, 5)], &[]);
+    for (data, principal, write) in [
+        (request(8, &message(&[(1, 1), (2, 5)], &[])), Principal::Member, grant),
+        (request(9, &revoke), ann, Write::LeaseRevoke(LeaseId(5))),
+        (message(&[], &[(9, &revoke)]), Principal::Anonymous, Write::LeaseRevoke(LeaseId(5))),
+        (request(1100, &message(&[], &[(1, b"bob"), (4, b"aGFzaA==")])), ann, add),
+        (request(1011, &[]), ann, Write::Auth(AuthRequest::Disable)),
+    ] {
+        let Effect::Command(encoded) = effect(0, data) else { panic!("{write:?} is not a command") };
+        let command = command::decode(&encoded).unwrap();
+        assert_eq!((command.principal, command.write), (principal, write));
+    }
+    for number in [3, 10, 1012, 1013, 1102, 1106, 1107, 1202, 1300] {
+        assert!(matches!(effect(0, request(number, &[])), Effect::None), "{number}");
+    }
+}
+
+#[test]
+fn membership_changes_and_publications_are_converted() {
+    let urls = || vec![String::from("u")];
+    let change = |kind, json: &str| effect(1, message(&[(2, kind), (3, 4)], &[(4, json.as_bytes())]));
+    let publish = || MemberChange::Publish { id: 4, name: "n".into(), client_urls: urls() };
+    let attributes = message(&[(1, 4)], &[(2, &message(&[], &[(1, b"n"), (2, b"u")]))]);
+    let v2_json = br#"{"name":"n","clientURLs":["u"]}"#;
+    let v2 = message(&[(1, 8)], &[(2, b"PUT"), (3, b"/0/members/4/attributes"), (4, v2_json)]);
+    let member = |is_learner| Member { id: 4, peer_urls: urls(), is_learner, ..Member::default() };
+    for (effect, expected) in [
+        (change(0, r#"{"id":4,"peerURLs":["u"]}"#), MemberChange::Add(member(false))),
+        (change(3, r#"{"id":4,"peerURLs":["u"],"isLearner":true}"#), MemberChange::Add(member(true))),
+        (change(0, r#"{"id":4,"peerURLs":null,"isPromote":true}"#), MemberChange::Promote(4)),
+        (change(1, ""), MemberChange::Remove(4)),
+        (change(2, r#"{"id":4,"peerURLs":["u"]}"#), MemberChange::Update { id: 4, peer_urls: urls() }),
+        (effect(0, request(1301, &attributes)), publish()),
+        (effect(0, message(&[], &[(2, &v2)])), publish()),
+        (effect(0, v2), publish()),
+    ] {
+        assert!(matches!(effect, Effect::Membership(found) if found == expected), "{expected:?}");
+    }
+}
+
+/// A row of etcd's database, with the name of its bucket.
+type DatabaseRow<'a> = (&'a str, &'a str, &'a [u8]);
+
+/// Returns a database of the only member 1 at entry `index` of `term`. `rows` add to or replace its rows.
+fn database(index: u64, term: u64, rows: &[DatabaseRow<'_>]) -> Vec<u8> {
+    let (index, term) = (index.to_be_bytes(), term.to_be_bytes());
+    let defaults: [DatabaseRow<'_>; 4] = [
+        ("meta", "consistent_index", &index),
+        ("meta", "term", &term),
+        ("meta", "confState", br#"{"voters":[1]}"#),
+        ("members", "1", br#"{"id":1,"peerURLs":["http://a:1"]}"#),
+    ];
+    let mut buckets = BTreeMap::from([("key", BTreeMap::new())]);
+    for &(bucket, key, value) in defaults.iter().chain(rows) {
+        buckets.entry(bucket).or_default().insert(key, value);
+    }
+    let (mut pages, mut root) = (PageOutput { out: Vec::new(), next: FIRST_PAGE }, TreeWriter::new());
+    for (name, rows) in buckets {
+        let mut tree = TreeWriter::new();
+        rows.iter().for_each(|(key, value)| tree.push(&mut pages, key.as_bytes(), value));
+        let page = tree.finish(&mut pages);
+        root.push_bucket(&mut pages, name, page);
+    }
+    let (root, mut file) = (root.finish(&mut pages), Vec::new());
+    (0..2).for_each(|id| put_meta(&mut file, id, root, root + 1, 1));
+    [file, pages.out].concat()
+}
+
+/// The data directory of a stopped etcd member.
+struct EtcdDir(tempfile::TempDir);
+
+impl EtcdDir {
+    fn new(database: &[u8], segment: &Segment) -> EtcdDir {
+        let dir = EtcdDir(tempfile::tempdir().unwrap());
+        dir.write("snap/db", database);
+        dir.write(&format!("wal/{FIRST_SEGMENT}"), &segment.bytes);
+        dir
+    }
+
+    /// Returns a member that has applied 3 entries, knows that 4 are committed, and has 5.
+    fn typical() -> EtcdDir {
+        EtcdDir::new(&database(3, 2, &[]), &Segment::new().puts(1..=5, 2).state(2, 4))
+    }
+
+    fn member(&self) -> PathBuf {
+        member_dir(self.0.path())
+    }
+
+    fn write(&self, name: &str, contents: &[u8]) {
+        let path = self.member().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, contents).unwrap();
+    }
+
+    fn read(&self) -> EtcdMember {
+        EtcdMember::read(&self.member().join("snap"), &self.member().join("wal"), LIMITS).unwrap()
+    }
+
+    fn import(&self) -> Result<(), ImportError> {
+        let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
+        import(self.0.path(), None, LIMITS, Duration::ZERO, &log)
+    }
+
+    fn roll_back(&self) -> Result<(), ImportError> {
+        roll_back(self.0.path(), None, Duration::ZERO)
+    }
+
+    fn open(&self) -> DataDir {
+        DataDir::open(self.0.path(), None, Duration::ZERO).unwrap()
+    }
+
+    /// Returns the hard state and the last index of Kontiki's WAL, whose checkpoint is at entry 3 of term 2.
+    fn imported_log(&self) -> (HardState, u64) {
+        let dir = self.open();
+        let identity = kontiki_wal::Identity { cluster: 9, member: 1 };
+        let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
+        let log =
+            kontiki_wal::recover(&mut disk, identity, EntryId { index: 3, term: 2 }, Voters::Single).unwrap();
+        (log.hard_state, log.last().index)
+    }
+
+    /// Returns every path below `member`, with the contents of the files.
+    fn contents(&self) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+        let (mut all, mut pending) = (BTreeMap::new(), vec![self.member()]);
+        while let Some(path) = pending.pop() {
+            pending.extend(fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path()));
+            all.insert(path.clone(), fs::read(path).ok());
+        }
+        all
+    }
+
+    #[track_caller]
+    fn assert_rejected(&self, text: &str) {
+        let before = self.contents();
+        let error = self.import().unwrap_err().to_string();
+        assert!(error.contains(text), "{error}");
+        assert!(self.contents() == before, "the directory changed: {error}");
+    }
+}
+
+#[test]
+fn database_that_is_ahead_of_the_wal_decides_the_tail_and_the_hard_state() {
+    let check = |(index, term), segment: Segment, entries: usize, (hard_term, vote, commit)| {
+        let member = EtcdDir::new(&database(index, term, &[]), &segment).read();
+        assert_eq!(
+            (member.entries.len(), member.hard_state),
+            (entries, HardState { term: hard_term, vote, commit })
+        );
+    };
+    let log = || Segment::new().puts(1..=5, 2).state(2, 2);
+    check((3, 2), log(), 2, (2, Some(1), 3));
+    check((9, 2), log(), 0, (2, Some(1), 9));
+    check((3, 4), log(), 0, (4, None, 3));
+    // etcd writes the entries of a new term before its hard state.
+    check((3, 2), log().puts(6..=6, 3), 3, (3, None, 3));
+}
+
+#[test]
+fn received_database_is_used_once_the_wal_commits_its_snapshot() {
+    let recorded = || Segment::new().puts(1..=3, 2).state(2, 3).snapshot(69, 3);
+    for (segment, applied, entries) in [(recorded(), 3, 0), (recorded().state(3, 69).puts(70..=72, 3), 70, 2)]
+    {
+        let dir = EtcdDir::new(&database(3, 2, &[]), &segment);
+        dir.write("snap/0000000000000045.snap.db", &database(70, 3, &[]));
+        let member = dir.read();
+        assert_eq!((member.applied.index, member.entries.len()), (applied, entries));
+    }
+}
+
+#[test]
+fn damaged_or_incomplete_directory_is_rejected() {
+    let (good, log) = (database(3, 2, &[]), || Segment::new().puts(1..=3, 2));
+    let mut corrupt = log();
+    corrupt.bytes[200] ^= 1;
+    for (database, segment, text) in [
+        (&good, corrupt, "has a wrong checksum"),
+        (&good, log().state(2, 4), "entries up to 4 are committed, but the data ends at entry 3"),
+        (&good, log().snapshot(69, 3).state(3, 69), "entries up to 69 are committed"),
+        (&good, Segment::new().puts(5..=6, 2), "entry 5 does not continue entry 3"),
+        (&database(3, 1, &[]), log().state(2, 3), "disagrees with the database about the committed entry 3"),
+        (&good[..5000].to_vec(), log(), "snap/db is damaged: the file is truncated"),
+        (&database(3, 2, &[("key", "x", b"y")]), log(), "snap/db is damaged: row x of bucket key"),
+        (
+            &good,
+            log().entry(4, 2, 0, &request(5000, &[])),
+            "cannot be converted: it has the unknown type 5000",
+        ),
+        (&database(3, 0, &[]), log(), "written by etcd 3.4 or older"),
+        (&database(3, 2, &[("meta", "storageVersion", b"3.10.0")]), log(), "written by etcd 3.10.0"),
+    ] {
+        EtcdDir::new(database, &segment).assert_rejected(text);
+    }
+    let dir = EtcdDir::typical();
+    fs::remove_dir_all(dir.member().join("wal")).unwrap();
+    dir.assert_rejected("its WAL was not found");
+}
+
+#[test]
+fn locked_directory_is_rejected() {
+    let dir = EtcdDir::typical();
+    let _lock = lock_file(&dir.member().join("snap/db"), &dir.member(), Duration::ZERO).unwrap();
+    dir.assert_rejected("is in use by");
+}
+
+#[test]
+fn downgrade_is_rejected_unless_it_was_cancelled() {
+    let (log, set) =
+        (|| Segment::new().puts(1..=3, 2), |enabled| request(1302, &message(&[(1, enabled)], &[])));
+    let downgrading = database(3, 2, &[("cluster", "downgrade", br#"{"enabled":true}"#)]);
+    EtcdDir::new(&downgrading, &log()).assert_rejected("is being downgraded");
+    EtcdDir::new(&database(3, 2, &[]), &log().entry(4, 2, 0, &set(1))).assert_rejected("is being downgraded");
+    EtcdDir::new(&downgrading, &log().entry(4, 2, 0, &set(0))).read();
+}
+
+#[test]
+fn v2_data_is_rejected_in_the_wal_and_in_a_snapshot() {
+    let write = message(&[(1, 8)], &[(2, b"PUT"), (3, b"/1/key")]);
+    let dir = EtcdDir::new(&database(3, 2, &[]), &Segment::new().entry(2, 2, 0, &write).puts(3..=3, 2));
+    dir.assert_rejected("wal holds data of the v2 API");
+    let write_snapshot = |keys: &str| {
+        let json = format!(
+            r#"{{"Root":{{"Children":{{"0":{{"Children":{{"m":{{}}}}}},"1":{{"Children":{keys}}}}}}}}}"#
+        );
+        let data = message(&[], &[(1, json.as_bytes())]);
+        let file = message(&[(1, crc32c::crc32c(&data).into())], &[(2, &data)]);
+        dir.write("snap/0000000000000002-0000000000000003.snap", &file);
+    };
+    write_snapshot(r#"{"key":{}}"#);
+    dir.assert_rejected(".snap holds data of the v2 API");
+    write_snapshot("{}");
+    dir.read();
+}
+
+#[test]
+fn members_must_agree_with_raft() {
+    let learner = br#"{"id":2,"peerURLs":["http://b:1"],"isLearner":true}"#;
+    let promoted =
+        database(3, 2, &[("members", "2", learner), ("meta", "confState", br#"{"voters":[1,2]}"#)]);
+    let log = || Segment::new().snapshot(2, 2);
+    EtcdDir::new(&promoted, &log()).assert_rejected("(voters [1], learners [2]) differ from Raft's");
+    // A restore leaves the old cluster's row, which is out of date only until the next change.
+    let restored = database(3, 2, &[("meta", "confState", br#"{"voters":[7]}"#)]);
+    EtcdDir::new(&restored, &log().puts(3..=3, 2)).read();
+    let change = message(&[(2, 2), (3, 1)], &[]);
+    EtcdDir::new(&restored, &log().entry(3, 2, 1, &change)).assert_rejected("(voters [7], learners [])");
+}
+
+#[test]
+fn lack_of_space_is_reported() {
+    let dir = EtcdDir::typical();
+    assert!(matches!(check_space(&dir.member(), u64::MAX), Err(ImportError::NoSpace { .. })));
+}
+
+#[test]
+fn rollback_restores_the_directory_exactly_until_it_is_closed() {
+    let dir = EtcdDir::typical();
+    let before = dir.contents();
+    assert!(matches!(dir.roll_back(), Err(ImportError::NotImported(_))));
+    dir.import().unwrap();
+    assert_eq!(dir.imported_log(), (HardState { term: 2, vote: Some(1), commit: 4 }, 5));
+    assert!(dir.member().join(GUARD).is_file() && dir.member().join(UNVERIFIED).exists());
+    let in_use = dir.open();
+    assert!(matches!(dir.roll_back(), Err(ImportError::DataDir(DataDirError::Locked(..)))));
+    drop(in_use);
+    dir.roll_back().unwrap();
+    assert!(dir.contents() == before);
+
+    dir.import().unwrap();
+    dir.open().close_rollback().unwrap();
+    assert!(matches!(dir.roll_back(), Err(ImportError::RollbackClosed(_))));
+}
+
+#[test]
+fn deleting_etcds_files_closes_the_rollback() {
+    let dir = EtcdDir::typical();
+    dir.import().unwrap();
+    dir.open().delete_etcd_files().unwrap();
+    assert!(!dir.member().join(ETCD_SNAP).exists() && !dir.member().join(ETCD_WAL).exists());
+    assert!(matches!(dir.roll_back(), Err(ImportError::RollbackClosed(_))));
+    assert_eq!(dir.imported_log().1, 5);
+}
+
+/// Undoing the last steps of an import gives the states that a crash leaves, in an import or in a rollback.
+#[test]
+fn interrupted_import_or_rollback_can_be_completed_in_either_direction() {
+    for (undone_steps, rolls_back) in (1..=3).flat_map(|steps| [(steps, false), (steps, true)]) {
+        let dir = EtcdDir::typical();
+        let (member, mut before, mut last_index) = (dir.member(), dir.contents(), 5);
+        dir.import().unwrap();
+        rename(&member, IDENTITY, IDENTITY_IMPORT).unwrap();
+        if undone_steps >= 2 {
+            exchange_guard(&member).unwrap();
+            // etcd can run now, and acknowledges another write.
+            let segment = Segment::new().puts(1..=6, 2).state(2, 4).bytes;
+            dir.write(&format!("wal/{FIRST_SEGMENT}"), &segment);
+            before.insert(member.join(ETCD_WAL).join(FIRST_SEGMENT), Some(segment));
+            last_index = 6;
+        }
+        if undone_steps >= 3 {
+            [ETCD_SNAP, ROLLBACK_OPEN].iter().for_each(|name| remove_file(&member, name).unwrap());
+            [INDEX, IDENTITY_IMPORT].iter().for_each(|name| dir.write(name, b""));
+        }
+        assert_eq!(inspect(dir.0.path(), None).unwrap().state, DirState::Etcd);
+        if rolls_back {
+            dir.roll_back().unwrap();
+            assert!(dir.contents() == before, "{undone_steps} steps");
+        } else {
+            dir.import().unwrap();
+            assert_eq!(dir.imported_log().1, last_index, "{undone_steps} steps");
+        }
+    }
+}
