@@ -202,7 +202,8 @@ fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>),
 /// Starts an import, and kills it soon after a randomly chosen file has appeared.
 fn interrupt_import(binary: &Binary, site: Site, round: Round) -> Result<Site, Failure> {
     let (mut random, member, flags) = (Random::new(!round.seed), site.member_dir(), flags(&site, round));
-    let file = *random.pick(&["identity.import", "index.db", "wal.manifest", "rollback-open", "snap.etcd"]);
+    let files = ["identity.import", "index.db", "wal.manifest", "rollback-open", "snap.etcd", "identity"];
+    let file = *random.pick(&files);
     let mut server = Server::launch(binary, site, &as_strs(&flags))?;
     let has_appeared = |name| Path::exists(&member.join(name));
     let started = std::time::Instant::now();
