@@ -105,6 +105,8 @@ api_errors! {
     Stopped, Unavailable, "etcdserver: server stopped";
     /// The member's data is damaged and is being replaced. etcd has no such error.
     Repairing, Unavailable, "etcdserver: member is repairing its data from its peers; use another member";
+    /// The member was imported from etcd and has not verified its data yet. etcd has no such error.
+    Switching, Unavailable, "etcdserver: member is being switched from etcd; use another member";
     /// A write took effect, but its response needed too much memory. etcd has no such error.
     ResponseDropped, ResourceExhausted,
         "etcdserver: the request was applied, but its response is too large; read fewer keys in one request";

@@ -56,6 +56,14 @@ impl Raft {
         }
     }
 
+    /// Returns whether this member has voted, even for itself, or has accepted a leader since it was created.
+    ///
+    /// Until then it has promised nothing, so it may still return to the state from which it was created. A
+    /// pre-vote and the adoption of a higher term are not promises.
+    pub fn has_participated(&self) -> bool {
+        self.has_participated
+    }
+
     /// Starts transferring leadership to the voter `to`.
     ///
     /// The leader rejects proposals until the target has become leader or an election timeout has passed. A
@@ -212,6 +220,7 @@ impl Raft {
             self.leader
         );
         self.leader = Some(from);
+        self.has_participated = true;
         self.election_elapsed = 0;
     }
 

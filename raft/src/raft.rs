@@ -58,6 +58,8 @@ pub struct Raft {
     pub(crate) election_timeout: u32,
     /// Whether an election is waiting for committed membership changes to be applied.
     pub(crate) campaign_deferred: bool,
+    /// See [`Raft::has_participated`].
+    pub(crate) has_participated: bool,
     pub(crate) transfer: Option<LeaderTransfer>,
     /// On the leader, the highest index that may hold a membership change. No new change is accepted until
     /// this index is applied.
@@ -138,6 +140,7 @@ impl Raft {
             election_elapsed: 0,
             election_timeout: 0,
             campaign_deferred: false,
+            has_participated: false,
             transfer: None,
             pending_conf_index: LogIndex(0),
             pending_bytes: 0,
@@ -389,6 +392,7 @@ impl Raft {
             vote,
             self.vote
         );
+        self.has_participated |= vote.is_some();
         if (term, vote) == (self.term, self.vote) {
             return;
         }

@@ -41,8 +41,8 @@ const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9"
 const NIGHTLY_EACH_BACKEND: [&str; 4] = ["foreign-peers", "resource-limits", "watch", "tls"];
 
 /// Process checks that run nightly on the default I/O backend.
-const NIGHTLY_DEFAULT_BACKEND: [&str; 7] =
-    ["h2spec", "floods", "leases", "stall", "reclaim", "lists", "cgroup"];
+const NIGHTLY_DEFAULT_BACKEND: [&str; 8] =
+    ["h2spec", "floods", "leases", "stall", "reclaim", "lists", "cgroup", "switch"];
 
 /// Process checks that also run nightly with a frontend thread.
 const NIGHTLY_FRONTEND_THREAD: [&str; 3] = ["watch", "tls", "lists"];

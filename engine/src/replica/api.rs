@@ -65,6 +65,7 @@ impl Replica {
             leader: self.raft.leader().map(|leader| leader.0),
             is_learner: self.is_learner(),
             is_quarantined: self.is_quarantined(),
+            is_unverified: self.is_unverified(),
             urgent_compaction: self.maintenance.reclaim.urgent_compaction(),
         }
     }

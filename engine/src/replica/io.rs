@@ -8,7 +8,8 @@ use std::time::Instant;
 use raft::{LogIndex, MemberId, StepError};
 
 use super::lease::forward::PeerRequest;
-use super::message::{LeaseBody, MembershipBody, Message, SnapshotBody};
+use super::maintenance::corruption_check::index_request_id;
+use super::message::{HashBody, LeaseBody, MembershipBody, Message, SnapshotBody};
 use super::{Caller, CheckpointJob, Event, Fatal, InternalCall, Maintenance, Replica, Work};
 use crate::command::RequestId;
 use crate::disk::{Outcome, Owner, Token};
@@ -174,6 +175,12 @@ impl Replica {
                     self.views.reply(request, Err(error), self.store.history());
                 }
                 Event::Applied { call: Internal(InternalCall::Detached), .. } => {}
+                Event::Resume { call: Internal(InternalCall::ImportCheck) } => {
+                    self.maintenance.import_check.on_read(true)
+                }
+                Event::Failed { call: Internal(InternalCall::ImportCheck), .. } => {
+                    self.maintenance.import_check.on_read(false)
+                }
                 Event::Applied { call, .. } | Event::Resume { call } => self.lease_forwarder.wake(call),
                 Event::Failed { call, .. } => self.lease_forwarder.on_failed(call),
                 Event::Lease { call, times } => self.lease_forwarder.complete(call, times, &mut self.outbox),
@@ -236,8 +243,7 @@ impl Replica {
                 if self.store.members().get(from).is_none() {
                     return Err(StepError::Misdelivered);
                 }
-                let Maintenance { corruption_checker, hasher, .. } = &mut self.maintenance;
-                corruption_checker.on_message(from, request_id, body, &self.store, hasher, &mut self.outbox);
+                self.step_hash(from, request_id, body);
             }
             Message::Snapshot { request_id, body: SnapshotBody::Chunk { meta, bytes }, .. } => {
                 let Replica { snapshot_receiver, raft, store, outbox, next_tick, .. } = self;
@@ -277,6 +283,22 @@ impl Replica {
             }
             _ => self.raft.step(message),
         }
+    }
+
+    fn step_hash(&mut self, from: u64, request_id: u64, body: HashBody) {
+        let Maintenance { corruption_checker, hasher, import_check, .. } = &mut self.maintenance;
+        match body {
+            HashBody::CURRENT_REVISION if !import_check.is_verified() => {
+                return self.outbox.send_hash(from, request_id, HashBody::Response(None));
+            }
+            // The peer repeats its request until this member has applied the index that the ID names.
+            HashBody::CURRENT_REVISION if index_request_id(self.applies.published().index) < request_id => {
+                return;
+            }
+            HashBody::Response(hash) => import_check.on_response(from, request_id, hash),
+            HashBody::Request(_) => {}
+        }
+        corruption_checker.on_message(from, request_id, body, &self.store, hasher, &mut self.outbox);
     }
 
     fn step_membership(&mut self, now: Instant, from: u64, body: MembershipBody) -> Result<(), StepError> {

@@ -129,6 +129,12 @@ pub enum HashBody {
     Response(Option<KvHash>),
 }
 
+impl HashBody {
+    /// Requests the hash of the recipient's current revision, once it has applied the entry whose index is
+    /// half the request ID. A recipient whose imported store is unverified responds with `None`.
+    pub const CURRENT_REVISION: HashBody = HashBody::Request(Revision(0));
+}
+
 /// The content of a lease message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseBody {

@@ -206,6 +206,7 @@ impl Replica {
         maintenance.hasher.advance(scheduler, store, loader, events)?;
         maintenance.scrubber.poll(now, scheduler, store, !maintenance.checkpointer.is_idle());
         self.advance_corruption_check(now)?;
+        self.advance_import_check(now)?;
         self.advance_checkpoint(now)?;
         // Applying may have given Raft more to write, and may have reached the index that a read waits for.
         self.drain_raft();
@@ -243,6 +244,7 @@ impl Replica {
             (!self.stopping && self.leases.has_writes_due())
                 || self.leases.lessor().is_promoting()
                 || self.lease_forwarder.has_work()
+                || self.maintenance.import_check.has_work()
                 || self.can_apply()
                 || self.loader.has_work(&self.store),
         )
@@ -438,14 +440,16 @@ impl Replica {
 
     /// Continues the hashes that peers have requested and this member's own corruption check.
     fn advance_corruption_check(&mut self, now: Instant) -> Result<(), Fatal> {
-        let Maintenance { corruption_checker, hasher, .. } = &mut self.maintenance;
+        let Maintenance { corruption_checker, hasher, import_check, .. } = &mut self.maintenance;
         corruption_checker.advance_hash(
             &mut self.scheduler,
             &mut self.store,
             &mut self.loader,
             &mut self.outbox,
         )?;
-        let (is_leader, liveness) = (self.raft.is_leader(), &self.cluster.liveness);
+        // The verification of an imported store uses the one local hash that can be computed at a time.
+        let (is_leader, liveness) =
+            (self.raft.is_leader() && import_check.is_verified(), &self.cluster.liveness);
         match corruption_checker.poll(now, is_leader, &self.store, hasher, liveness, &mut self.outbox) {
             None => {}
             Some(CheckOutcome::InitialCheckPassed(call)) => self.events.push_back(Event::Resume { call }),

@@ -199,7 +199,7 @@ impl Replica {
         self.begin_read(now, call.into())
     }
 
-    fn begin_read(&mut self, now: Instant, call: Caller) -> ReadStart {
+    pub(super) fn begin_read(&mut self, now: Instant, call: Caller) -> ReadStart {
         if self.is_removed() {
             self.events.push_back(Event::Failed { call, error: ApiError::Stopped });
             return ReadStart::Waiting;

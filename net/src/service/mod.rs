@@ -349,7 +349,7 @@ impl Dispatcher {
                         metadata,
                     );
                     let admitted = match connection.is_internal {
-                        _ if store.status().is_quarantined => Err(ApiError::Repairing),
+                        _ if let Some(error) = store.status().rejection() => Err(error),
                         true => Ok(()),
                         false => self.admit(method, metadata, message, store),
                     };
@@ -381,7 +381,7 @@ impl Dispatcher {
                         metadata,
                     );
                     let admitted = match connection.is_internal {
-                        _ if store.status().is_quarantined => Err(ApiError::Repairing),
+                        _ if let Some(error) = store.status().rejection() => Err(error),
                         _ if self.is_stopping && route::method_of(method) == route::Method::Watch => {
                             Err(ApiError::Stopped)
                         }

@@ -72,7 +72,7 @@ impl Dispatcher {
     }
 
     /// Continues the watchers in the new `store`, and serves the calls that have waited. If the store is
-    /// quarantined, they all fail instead.
+    /// quarantined or unverified, they all fail instead.
     ///
     /// Returns `false` if data must be loaded first. The load has been started, and the caller tries again.
     ///
@@ -80,8 +80,8 @@ impl Dispatcher {
     ///
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn resume(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<bool, Fatal> {
-        if store.status().is_quarantined {
-            let status = RpcError::from(ApiError::Repairing).into();
+        if let Some(error) = store.status().rejection() {
+            let status = RpcError::from(error).into();
             let failed = self.calls.select(|state| {
                 matches!(state, CallState::Suspended(..) | CallState::AwaitingAuth(_) | CallState::Watch(_))
             });

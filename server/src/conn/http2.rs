@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use engine::replica::view::StoreHandle;
+use engine::replica::view::{ReadStore, StoreHandle};
 use net::http::endpoints::Port;
 use net::service::ConnKind;
 
@@ -37,6 +37,13 @@ pub(super) async fn serve<H: ConnectionHandler>(
     kind: ConnKind,
     head: Vec<u8>,
 ) -> io::Result<()> {
+    let context = &handler.connections().context;
+    if kind != ConnKind::Http && context.state.borrow_mut().store.pin().status().is_unverified {
+        // The member may wait for a long time. etcd's client does not retry a write that has failed, but it
+        // avoids an endpoint to which it cannot connect. The event loop releases what the pin has taken.
+        context.wake();
+        return Ok(());
+    }
     let socket = handler.connections().open(stream, remote, kind);
     let mut reader = Reader { handler, socket, port, unconsumed: head };
     let outcome = reader.run().await;

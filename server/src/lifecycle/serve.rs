@@ -31,6 +31,7 @@ use crate::damage::DamageHandler;
 use crate::runtime::Runtime;
 use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::tasks::maintenance;
+use crate::tasks::rolling_switch::{RollbackGuard, wait_for_verification};
 use crate::telemetry::logging::{Logger, Value};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::repairs::{self, RepairKind};
@@ -53,6 +54,7 @@ pub(super) async fn serve(
     let dir = Arc::new(dir);
     let (runtime, identity) = (backend.runtime, dir.identity());
     let is_quarantined = storage.opened.replica.is_quarantined();
+    let is_unverified = storage.opened.replica.is_unverified();
     let thread_count = backend.profile.executors.value;
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
     let gates =
@@ -102,11 +104,15 @@ pub(super) async fn serve(
         transport: transport_config(config, identity, existing_members),
         peer_tls: peer_connector,
         bcrypt_cost: config.bcrypt_cost,
+        rollback: RollbackGuard::new(&dir),
     };
     let replica = ReplicaThread::start(deps, start_watchdog(runtime)?);
     let context = Rc::clone(replica.context());
     runtime.spawn_local(maintenance::run(context, config.auto_compaction));
     runtime.spawn_local(reopener.run(Rc::clone(&replica)));
+    if is_unverified {
+        runtime.spawn_local(wait_for_verification(Rc::clone(replica.context()), Arc::clone(&dir)));
+    }
     log.info(
         "starting etcd server",
         &[
@@ -124,6 +130,7 @@ pub(super) async fn serve(
     if config.initial_corrupt_check
         && !storage.opened.is_new
         && !is_quarantined
+        && !is_unverified
         && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
     {
         if replica.context().is_store_closed.get() {

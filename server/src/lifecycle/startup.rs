@@ -119,7 +119,6 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let use_mmap = supports_mmap(&dir, log)?;
     let backend = IoBackend::select(config, &dir, log)?;
     let storage = open_storage(config, &mut dir, &backend, first_start, use_mmap, log, signals)?;
-    dir.close_rollback().map_err(RunError::data_dir)?;
     Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage })
 }
 
@@ -194,6 +193,11 @@ fn open_storage(
     host_limits::limit_quota(&mut settings, log);
     let is_initialized = first_start.is_none();
     settings.has_served = is_initialized;
+    settings.is_unverified = dir.is_unverified();
+    if config.force_new_cluster {
+        // Removing the other members votes and appends before the event loop exists.
+        dir.close_rollback().map_err(RunError::data_dir)?;
+    }
     if first_start == Some(FirstStart::AfterDataLoss) {
         log_data_loss(log, settings.member, None);
         settings.has_lost_data = true;

@@ -3,12 +3,14 @@
 //! - `maintenance` runs the automatic compactions that `auto_compaction` schedules.
 //! - `monitor` derives log messages and the status value from the replica's state.
 //! - `readiness` decides when clients may connect after startup.
+//! - `rolling_switch` removes the markers of an import from etcd when their time has come.
 //! - `service_jobs` runs password hashing and the Lock and Election calls for the dispatcher.
 
 mod auto_compaction;
 pub(crate) mod maintenance;
 mod monitor;
 mod readiness;
+pub(crate) mod rolling_switch;
 mod service_jobs;
 
 pub(crate) use monitor::ReplicaMonitor;

@@ -35,9 +35,9 @@ impl Readiness {
     /// membership lists this member's client URLs, from which clients take their endpoints.
     pub async fn catch_up(&self) {
         let runtime = self.context.runtime;
-        // A quarantined member is reopened when its snapshot has arrived, and catches up then.
-        let is_quarantined = || self.context.state.borrow().store.is_quarantined();
-        while is_quarantined() || self.context.linearizable_read().await.is_err() {
+        // A quarantined or unverified member catches up when it has been repaired or verified.
+        let is_unusable = || self.context.state.borrow().store.status().rejection().is_some();
+        while is_unusable() || self.context.linearizable_read().await.is_err() {
             self.context.next_tick().await;
         }
         let started_at = Instant::now();
@@ -47,10 +47,11 @@ impl Readiness {
         self.has_caught_up.set(true);
     }
 
-    /// Returns whether client connections may be accepted. A member that has been removed or is quarantined
-    /// cannot catch up, but it accepts connections so that clients get an error instead of waiting.
+    /// Returns whether client connections may be accepted. A member that has been removed, is quarantined
+    /// or is unverified cannot catch up, but it accepts connections so that clients get an error instead of
+    /// waiting.
     pub fn may_serve_clients(&self) -> bool {
         let replica = &self.context.state.borrow().store;
-        self.has_caught_up.get() || replica.is_removed() || replica.is_quarantined()
+        self.has_caught_up.get() || replica.is_removed() || replica.status().rejection().is_some()
     }
 }

@@ -29,6 +29,7 @@ use crate::disk_io::{BlockingIo, DiskIo, WalIo};
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
 use crate::runtime::watchdog::WatchdogTick;
+use crate::tasks::rolling_switch::RollbackGuard;
 use crate::tasks::{Readiness, ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
 use crate::transport::{Transport, TransportConfig, TransportDeps};
@@ -50,6 +51,7 @@ pub(crate) struct ReplicaDeps {
     pub peer_tls: TlsConnector,
     /// The bcrypt cost for new password hashes.
     pub bcrypt_cost: u32,
+    pub rollback: RollbackGuard,
 }
 
 /// The components of the replica thread. The public fields are those that startup and shutdown use.
@@ -61,6 +63,7 @@ pub(crate) struct ReplicaThread {
     pub(super) frontend_queues: FrontendQueues,
     event_loop: EventLoop<Replica>,
     peers: PeerSender,
+    rollback: RollbackGuard,
     monitor: Rc<ReplicaMonitor>,
     service_jobs: Rc<ServiceJobs>,
     /// The read views for the frontend threads that have been created since the replica was replaced.
@@ -113,6 +116,7 @@ impl ReplicaThread {
             frontends: FrontendHandles::default(),
             frontend_queues: FrontendQueues::default(),
             peers: PeerSender::new(transport),
+            rollback: deps.rollback,
             monitor,
             new_views: Cell::default(),
             event_loop,
@@ -224,6 +228,7 @@ impl ReplicaThread {
         // this member.
         let (published_before, pending_before) = (replica.published().index, replica.pending_proposals());
         dispatcher.advance_replica(now, replica)?;
+        self.rollback.close_if_due(replica, &self.context().log);
         self.peers.send_messages(now, replica);
         if let applied @ 1.. = replica.published().index - published_before {
             let completed = pending_before.saturating_sub(replica.pending_proposals());

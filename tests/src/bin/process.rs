@@ -69,6 +69,7 @@ struct Args {
     ///   locks            waiters             600      10000
     ///   foreign-peers    corrupted replays   200      2000
     ///   resource-limits  MiB of values       20       3072
+    ///   switch           clusters of three   1        50
     #[arg(long, visible_alias = "images", value_name = "N", verbatim_doc_comment)]
     count: Option<u64>,
 
@@ -166,6 +167,8 @@ enum Check {
     Stall,
     /// Measures the fastest of five first starts, and the bytes they write
     Start,
+    /// An etcd cluster under load is switched member by member, with a rollback (Kontiki only)
+    Switch,
     /// TLS clients are verified, and certificates rotate without a restart
     Tls,
     /// Thousands of watchers receive every event once and in order
@@ -200,7 +203,7 @@ fn main() -> ExitCode {
     }
     let args = Args::parse();
     let name = value_name(args.check);
-    if matches!(args.check, Check::Damage | Check::Floods) && args.etcd {
+    if matches!(args.check, Check::Damage | Check::Floods | Check::Switch) && args.etcd {
         eprintln!("process: {name} tests only Kontiki and cannot be used with --etcd");
         return ExitCode::from(EXIT_USAGE);
     }
@@ -322,6 +325,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         }
         Check::Stall => stall::run(subject, targets),
         Check::Start => start::run(subject, targets),
+        Check::Switch => cluster::switch::run(subject, args.count_or(1, 50), args.seed),
         Check::Tls => tls::run(subject, args.full, args.etcd, targets),
         Check::Watch => watch::run(subject, args.scale(watch::Size::DEFAULT, watch::Size::FULL), targets),
     }

@@ -234,7 +234,7 @@ fn members_of(address: SocketAddr) -> Result<Vec<pb::Member>, Failure> {
     Ok(list.members)
 }
 
-fn http_get(address: SocketAddr, path: &str) -> Result<String, Failure> {
+pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<String, Failure> {
     let mut stream = TcpStream::connect(address)?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     let mut response = String::new();

@@ -97,6 +97,10 @@ impl PeerLiveness {
         }
     }
 
+    pub fn is_connected(&self, peer: u64) -> bool {
+        self.connected_since.contains_key(&peer)
+    }
+
     pub fn is_down(&self, now: Instant, peer: u64) -> bool {
         self.health(now, peer) == PeerHealth::Down
     }

@@ -1,5 +1,7 @@
 //! Tests of the handshake rules, and of clusters whose members run different releases.
 
+mod imported;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -103,7 +103,7 @@ struct Check {
     responses: BTreeMap<u64, Option<KvHash>>,
 }
 
-enum HashState {
+pub(super) enum HashState {
     Ready(KvHash),
     /// The hash is being computed, or this member has not reached the revision yet.
     Pending,
@@ -191,7 +191,7 @@ impl CorruptionChecker {
         outbox: &mut Outbox,
     ) {
         match body {
-            HashBody::Request(revision) if revision.0 > 0 => {
+            HashBody::Request(revision) if revision.0 >= 0 => {
                 match self.request_hash(from, request_id, revision, store, hasher) {
                     HashState::Ready(hash) => {
                         outbox.send_hash(from, request_id, HashBody::Response(Some(hash)))
@@ -276,7 +276,7 @@ impl CorruptionChecker {
     }
 
     /// Returns the hash that `member` has requested, and starts computing it if necessary.
-    fn request_hash(
+    pub(super) fn request_hash(
         &mut self,
         member: u64,
         request_id: u64,
@@ -368,6 +368,11 @@ impl CorruptionChecker {
 /// same earlier compaction.
 fn is_compaction_request(request_id: u64) -> bool {
     request_id & 1 == 1
+}
+
+/// Returns the ID of a [`HashBody::CURRENT_REVISION`] request that names the log index `index`.
+pub(in crate::replica) fn index_request_id(index: u64) -> u64 {
+    2 * index
 }
 
 /// Returns whether a periodic timer has fired, and restarts it if so. The first call only starts the timer.

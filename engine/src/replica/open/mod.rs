@@ -518,7 +518,9 @@ fn open_raft(
         entries: recovered.entries.iter().map(raft_entry).collect::<Result<_, _>>()?,
         recovering,
     };
-    Ok((Raft::new(config.raft.clone(), restored).map_err(Error::Raft)?, index))
+    let settings =
+        raft::Config { pre_vote: config.raft.pre_vote || config.is_unverified, ..config.raft.clone() };
+    Ok((Raft::new(settings, restored).map_err(Error::Raft)?, index))
 }
 
 fn raft_entry(entry: &wal::Entry) -> Result<Entry, Error> {

@@ -33,9 +33,22 @@ pub struct MemberStatus {
     pub is_learner: bool,
     /// Whether the member's data is damaged. If so, every client request must be rejected.
     pub is_quarantined: bool,
+    /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
+    /// must be rejected.
+    pub is_unverified: bool,
     /// The newest compaction whose reclaim is urgent; see [`Replica::expedite_reclaim`]. Clients that
     /// have stopped reading must not keep older revisions pinned.
     pub urgent_compaction: Option<Revision>,
+}
+
+impl MemberStatus {
+    /// Returns the error with which the member must reject every request, if it cannot serve from its store.
+    pub fn rejection(&self) -> Option<ApiError> {
+        if self.is_unverified {
+            return Some(ApiError::Switching);
+        }
+        self.is_quarantined.then_some(ApiError::Repairing)
+    }
 }
 
 /// Read access to a member. [`Replica`] implements it on the replica thread, and [`ReadGuard`] on frontend

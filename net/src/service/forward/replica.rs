@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use engine::error::ApiError;
 use engine::replica::{Fatal, Replica};
 
 use super::WINDOW_BYTES;
@@ -326,9 +325,11 @@ impl Dispatcher {
     ) -> Result<(), Fatal> {
         let (id, frontend) = (call_key.call, frontend_of(server));
         match request {
-            Request::Unary { head, .. } | Request::Open(head) if replica.is_quarantined() => {
+            Request::Unary { head, .. } | Request::Open(head)
+                if let Some(error) = replica.status().rejection() =>
+            {
                 frontend.open(id, head, data);
-                frontend.finish(id, &RpcError::from(ApiError::Repairing).into());
+                frontend.finish(id, &RpcError::from(error).into());
             }
             Request::Unary { mut head, is_validated } => {
                 let method = route::method_of(head.method);

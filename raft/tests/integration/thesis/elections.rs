@@ -363,3 +363,22 @@ fn rejected_pre_candidate_becomes_a_follower() {
     step(&mut raft, 3, 2, pre_vote_reply(false));
     assert_eq!((raft.role(), raft.term()), (Role::Follower, Term(2)));
 }
+
+#[test]
+fn only_a_vote_or_a_leader_counts_as_participation() {
+    let cases = [
+        (pre_vote(1, 1), false),
+        (pre_vote_reply(false), false),
+        (vote(0, 0), false),
+        (vote(1, 1), true),
+        (heartbeat(0), true),
+        (append((1, 1), vec![], 0), true),
+    ];
+    for (payload, expected) in cases {
+        let mut raft = member(3, 1, &[1]);
+        tick(&mut raft, 100);
+        step(&mut raft, 2, 2, payload.clone());
+        assert_eq!(raft.has_participated(), expected, "{payload:?}");
+    }
+    assert!(candidate(3, 2, &[1]).has_participated());
+}

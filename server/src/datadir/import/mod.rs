@@ -333,6 +333,20 @@ impl DataDir {
         remove_file(&self.path, ROLLBACK_OPEN)
     }
 
+    /// Returns whether the store was imported from etcd and has not been compared with the cluster's.
+    pub fn is_unverified(&self) -> bool {
+        self.path.join(UNVERIFIED).exists()
+    }
+
+    /// Durably records that the imported store agrees with the cluster's.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataDirError::Io`] if a file operation fails.
+    pub fn mark_verified(&self) -> Result<(), DataDirError> {
+        remove_file(&self.path, UNVERIFIED)
+    }
+
     /// Closes the rollback, and deletes the files of etcd that the import has kept.
     ///
     /// # Errors

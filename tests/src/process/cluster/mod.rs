@@ -15,6 +15,7 @@ pub mod disk;
 mod faults;
 mod load;
 mod porcupine;
+pub mod switch;
 mod watchers;
 
 use std::collections::BTreeSet;
@@ -137,13 +138,17 @@ impl Check {
         let mut binary = binary.clone();
         binary.flags.extend(FLAGS.map(str::to_owned));
         let cluster = Cluster::start(&binary, network, scratch.path(), MEMBERS)?;
+        Check::new(cluster, FaultTools { disk, clocks: Clocks::find(scratch.path()) })
+    }
+
+    fn new(cluster: Cluster, tools: FaultTools) -> Result<Check, Failure> {
         let porcupine = Porcupine::build()?;
         if porcupine.is_none() {
             println!("cluster: skipping Porcupine, which needs Go (https://go.dev/dl)");
         }
         Ok(Check {
             cluster,
-            tools: FaultTools { disk, clocks: Clocks::find(scratch.path()) },
+            tools,
             checker: Checker::default(),
             porcupine,
             undecided: 0,

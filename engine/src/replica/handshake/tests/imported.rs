@@ -1,0 +1,99 @@
+//! Tests of members whose stores are unverified, as after an import from etcd.
+
+use super::*;
+use crate::request::{Compact, Put};
+
+fn put(value: &[u8], ignore_lease: bool) -> Write<'_> {
+    Write::Put(Put {
+        key: value,
+        value,
+        lease: LeaseId(0),
+        prev_kv: false,
+        ignore_value: false,
+        ignore_lease,
+    })
+}
+
+/// Returns a stopped cluster whose logs end with `last`. Its other entries are the same in every call.
+fn stopped_after(last: &Write<'_>) -> TestCluster {
+    let mut cluster = TestCluster::new([OLD; 3]);
+    // The final entry makes the commit index of `last` durable.
+    for write in [&put(b"first", false), last, &put(b"missing", true)] {
+        let now = cluster.now;
+        cluster.replica(1).propose(now, CallId(1), write, 0).unwrap();
+        let _ = cluster.wait_for_result();
+    }
+    cluster.settle();
+    (1..=3).for_each(|id| cluster.kill(id));
+    cluster
+}
+
+fn start_unverified(cluster: &mut TestCluster, id: u64) {
+    let mut config = Config { is_unverified: true, ..cluster.config(id, OLD) };
+    config.raft.pre_vote = false;
+    let disk = cluster.disks.get_mut(&id).unwrap();
+    let opened = open::open(config, disk, None, cluster.starts << 40, cluster.now).unwrap();
+    cluster.running.insert(id, opened.replica);
+}
+
+fn is_verified(cluster: &TestCluster) -> bool {
+    cluster.running.values().all(|replica| replica.status().rejection().is_none())
+}
+
+#[test]
+fn member_promises_nothing_and_serves_nothing_until_it_has_a_quorum() {
+    let mut cluster = stopped_after(&put(b"a", false));
+    start_unverified(&mut cluster, 3);
+    let term = cluster.replica(3).raft.term();
+    cluster.settle();
+    let waiting = cluster.replica(3);
+    assert_eq!((waiting.raft.term(), waiting.raft.has_participated()), (term, false));
+    assert_eq!(waiting.status().rejection(), Some(ApiError::Switching));
+    assert_eq!(waiting.voters_missing_for_quorum(), 1);
+    for id in [1, 2] {
+        start_unverified(&mut cluster, id);
+        cluster.run_until(is_verified);
+        assert!(cluster.running.values().all(|replica| replica.raft.has_participated()));
+    }
+    assert_eq!(cluster.failures, []);
+}
+
+#[test]
+fn differing_store_is_damage_whether_its_member_follows_or_leads() {
+    // A put that ignores the lease of a missing key fails, and so takes no revision.
+    let writes = [
+        put(b"a", false),
+        put(b"b", false),
+        put(b"c", true),
+        Write::Compact(Compact { revision: 2, physical: false }),
+    ];
+    for (theirs, ours) in [(0, 1), (0, 2), (2, 0), (2, 3), (3, 2)] {
+        for leads in [false, true] {
+            let mut cluster = stopped_after(&writes[theirs]);
+            cluster.disks.insert(3, stopped_after(&writes[ours]).disks.remove(&3).unwrap());
+            [1, 2].into_iter().for_each(|id| start_unverified(&mut cluster, id));
+            cluster.run_until(is_verified);
+            start_unverified(&mut cluster, 3);
+            if leads {
+                let leader = cluster.running.values_mut().find(|replica| replica.raft.is_leader()).unwrap();
+                leader.raft.transfer(raft::MemberId(3)).unwrap();
+                // Member 3 must not get a hash before it has been elected.
+                for step in 0.. {
+                    assert!(step < STEPS_MAX, "member 3 was not elected");
+                    if cluster.replica(3).raft.is_leader() {
+                        break;
+                    }
+                    cluster.replica(3).maintenance.import_check.on_read(false);
+                    let before = cluster.now;
+                    cluster.run_until(|cluster| cluster.now > before);
+                }
+            }
+            cluster.run_until(|cluster| !cluster.failures.is_empty() || is_verified(cluster));
+            assert!(
+                matches!(&cluster.failures[..], [(3, fatal)] if fatal.is_damage()),
+                "writes {theirs} and {ours}, leads: {leads}: {:?}",
+                cluster.failures
+            );
+        }
+    }
+}

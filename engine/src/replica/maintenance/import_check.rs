@@ -1,0 +1,225 @@
+//! Verifies the store of a member that was imported from etcd, before the member serves clients.
+//!
+//! Members are imported at different log indexes, so etcd may have applied an entry on one member and Kontiki
+//! on another. If the two decide it differently, the stores differ although the logs are equal. An
+//! *unverified* member therefore compares its store with that of a verified one:
+//!
+//! 1. It waits for a read index, and notes its applied index, revision and compaction revision.
+//! 2. It asks for the hash of a peer's current revision, to be taken once the peer has applied that index.
+//!    The peer's revisions cannot be lower than the noted ones.
+//! 3. It waits for another read index, after which its own revisions cannot be lower than the peer's.
+//! 4. It hashes the peer's revision. If a compaction has made the hashes incomparable, it starts again.
+//!
+//! The bounds in steps 2 and 3 matter when the last entry took a revision on only one member, which the hash
+//! of a common revision would not show.
+//!
+//! A follower or a learner asks the leader. An unverified leader asks all of its peers, because an earlier
+//! leader may have served from its own store. If no peer that is up is verified, the leader's store becomes
+//! the reference for the cluster.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use raft::Term;
+
+use super::corruption_check::{HashState, index_request_id};
+use crate::mvcc::hash::KvHash;
+use crate::replica::message::HashBody;
+use crate::replica::{Caller, Fatal, InternalCall, ReadStart, Replica};
+use crate::types::Revision;
+
+/// How long a hash request may go without a hash before it is sent again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The progress of an imported member's verification.
+#[derive(Debug)]
+pub(in crate::replica) struct ImportCheck {
+    step: Step,
+    /// The number of local hashes that were begun, which distinguishes their requests.
+    local_hash_count: u64,
+}
+
+#[derive(Debug)]
+enum Step {
+    AwaitingLeader,
+    /// A read index is pending. The hash is the peer's, if it has been received.
+    Reading(Option<KvHash>),
+    /// The read index has been applied.
+    CaughtUp(Option<KvHash>),
+    Asking(HashRequest),
+    /// The local counterpart of the peer's hash is being computed.
+    Hashing(KvHash),
+    Verified,
+}
+
+/// The request of step 2.
+#[derive(Debug)]
+struct HashRequest {
+    id: u64,
+    term: Term,
+    /// This member's revision and compaction revision at the index that the request names.
+    revisions: (Revision, Revision),
+    started_at: Instant,
+    sent_at: Option<Instant>,
+    /// The peers that have responded that they are unverified too.
+    unverified_peers: BTreeSet<u64>,
+    response: Option<KvHash>,
+}
+
+impl ImportCheck {
+    pub fn new(is_unverified: bool) -> ImportCheck {
+        let step = if is_unverified { Step::AwaitingLeader } else { Step::Verified };
+        ImportCheck { step, local_hash_count: 0 }
+    }
+
+    pub fn is_verified(&self) -> bool {
+        matches!(self.step, Step::Verified)
+    }
+
+    /// Returns whether the check can continue without further input.
+    pub fn has_work(&self) -> bool {
+        matches!(self.step, Step::CaughtUp(_))
+    }
+
+    /// Handles the outcome of the check's read index request.
+    pub fn on_read(&mut self, has_succeeded: bool) {
+        if let Step::Reading(theirs) = self.step {
+            self.step = if has_succeeded { Step::CaughtUp(theirs) } else { Step::AwaitingLeader };
+        }
+    }
+
+    /// Handles a peer's response to a hash request. An unverified peer responds with `None`.
+    pub fn on_response(&mut self, from: u64, request_id: u64, hash: Option<KvHash>) {
+        match (&mut self.step, hash) {
+            (Step::Asking(request), Some(_)) if request.id == request_id => request.response = hash,
+            (Step::Asking(request), None) if request.id == request_id => {
+                request.unverified_peers.insert(from);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Replica {
+    /// Continues the verification of an imported store.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Corrupt`] if the store differs from a verified member's, so that it is replaced like
+    /// a damaged one.
+    pub(in crate::replica) fn advance_import_check(&mut self, now: Instant) -> Result<(), Fatal> {
+        if !self.is_unverified() {
+            return Ok(());
+        }
+        let state = self.store.published().1;
+        let revisions = (state.revision, state.compacted);
+        let step = std::mem::replace(&mut self.maintenance.import_check.step, Step::AwaitingLeader);
+        self.maintenance.import_check.step = match step {
+            Step::AwaitingLeader if self.raft.leader().is_some() => self.read_for_import_check(now, None),
+            Step::CaughtUp(None) if !self.has_other_voters() => Step::Verified,
+            Step::CaughtUp(None) => {
+                let request = HashRequest {
+                    id: index_request_id(self.applies.published().index),
+                    term: self.raft.term(),
+                    revisions,
+                    started_at: now,
+                    sent_at: None,
+                    unverified_peers: BTreeSet::new(),
+                    response: None,
+                };
+                self.ask_for_hash(now, request)
+            }
+            Step::Asking(HashRequest { response: Some(theirs), revisions, .. }) => {
+                check_order(revisions, (theirs.revision, theirs.compacted))?;
+                self.read_for_import_check(now, Some(theirs))
+            }
+            Step::Asking(request) if request.term != self.raft.term() => Step::AwaitingLeader,
+            Step::Asking(request) => self.ask_for_hash(now, request),
+            Step::CaughtUp(Some(theirs)) => {
+                check_order((theirs.revision, theirs.compacted), revisions)?;
+                self.maintenance.import_check.local_hash_count += 1;
+                self.compare_with(theirs)?
+            }
+            Step::Hashing(theirs) => self.compare_with(theirs)?,
+            step @ (Step::AwaitingLeader | Step::Reading(_) | Step::Verified) => step,
+        };
+        Ok(())
+    }
+
+    fn read_for_import_check(&mut self, now: Instant, theirs: Option<KvHash>) -> Step {
+        let caller = Caller::Internal(InternalCall::ImportCheck);
+        match self.begin_read(now, caller) {
+            ReadStart::Ready => Step::CaughtUp(theirs),
+            ReadStart::Waiting => Step::Reading(theirs),
+        }
+    }
+
+    /// Sends `request` to the peers that may be verified, if that is due.
+    fn ask_for_hash(&mut self, now: Instant, mut request: HashRequest) -> Step {
+        let mut peers: Vec<u64> = self.raft.leader().map(|leader| leader.0).into_iter().collect();
+        if self.raft.is_leader() {
+            // A new leader may not have had a message from a peer that is running.
+            let is_early = now < request.started_at + self.config.election_timeout();
+            let liveness = &self.cluster.liveness;
+            peers = self.raft.conf_state().members().map(|member| member.0).collect();
+            peers.retain(|peer| {
+                let is_up = !liveness.is_down(now, *peer) || (is_early && liveness.is_connected(*peer));
+                is_up && !request.unverified_peers.contains(peer)
+            });
+            if peers.is_empty() {
+                return Step::Verified;
+            }
+        }
+        if request.sent_at.is_none_or(|at| now >= at + RETRY_INTERVAL) {
+            request.sent_at = Some(now);
+            for peer in peers {
+                self.outbox.send_hash(peer, request.id, HashBody::CURRENT_REVISION);
+            }
+        }
+        Step::Asking(request)
+    }
+
+    fn compare_with(&mut self, theirs: KvHash) -> Result<Step, Fatal> {
+        let super::Maintenance { corruption_checker, hasher, import_check, .. } = &mut self.maintenance;
+        let (member, id) = (self.config.member, index_request_id(import_check.local_hash_count));
+        match corruption_checker.request_hash(member, id, theirs.revision, &self.store, hasher) {
+            HashState::Pending => Ok(Step::Hashing(theirs)),
+            HashState::Ready(ours) if ours == theirs => Ok(Step::Verified),
+            HashState::Ready(ours) if ours.compacted == theirs.compacted => Err(mismatch(&format!(
+                "revision {} has the hash {} here and {} there",
+                ours.revision.0, ours.hash, theirs.hash
+            ))),
+            HashState::Ready(_) | HashState::Compacted => Ok(Step::AwaitingLeader),
+        }
+    }
+
+    /// Returns whether this member was imported from etcd and has not verified its store yet. The driver must
+    /// not serve clients from it.
+    pub fn is_unverified(&self) -> bool {
+        !self.maintenance.import_check.is_verified()
+    }
+
+    /// Returns how many more voters must connect to this member before they can form a quorum.
+    pub fn voters_missing_for_quorum(&self) -> usize {
+        let voters = &self.raft.conf_state().voters;
+        let is_present = |id: u64| id == self.config.member || self.cluster.liveness.is_connected(id);
+        (voters.len() / 2 + 1).saturating_sub(voters.iter().filter(|voter| is_present(voter.0)).count())
+    }
+}
+
+/// Checks that a revision and a compaction revision have not decreased between two points of the log, which
+/// were observed on different members. The compaction revision of a store that was never compacted is not
+/// positive.
+fn check_order(earlier: (Revision, Revision), later: (Revision, Revision)) -> Result<(), Fatal> {
+    if earlier.0 <= later.0 && earlier.1 <= later.1.max(Revision(0)) {
+        return Ok(());
+    }
+    Err(mismatch(&format!(
+        "one of them reached revision {} and compaction {}, and the other only {} and {}",
+        earlier.0.0, earlier.1.0, later.0.0, later.1.0
+    )))
+}
+
+fn mismatch(detail: &str) -> Fatal {
+    Fatal::Corrupt(format!("the data imported from etcd differs from that of another member: {detail}"))
+}
