@@ -48,7 +48,7 @@ pub(crate) enum Command {
 
     /// Delete the files of etcd that an import has kept in the data directory of a stopped member.
     ///
-    /// Kontiki does not need these files. Without them, "kontiki utl rollback" is impossible.
+    /// Kontiki does not need these files. The command refuses while "kontiki utl rollback" is still possible.
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl delete-etcd-files /var/lib/etcd")]
     DeleteEtcdFiles(member::DirArgs),
 }

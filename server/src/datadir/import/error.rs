@@ -107,6 +107,12 @@ pub enum ImportError {
     /// The member directory holds no files of etcd.
     #[error("{0} holds no files that were kept by an import from etcd, so there is nothing to do")]
     NotImported(PathBuf),
+    /// Kontiki has not taken part in the cluster yet, so etcd's files are the only copy known to work.
+    #[error(
+        "cannot delete etcd's files in {0}: Kontiki has not used the imported data yet, and they are needed \
+         for a rollback. Start Kontiki, complete the switch, and then run this command again"
+    )]
+    RollbackOpen(PathBuf),
     /// Kontiki has taken part in the cluster, so etcd's files are out of date.
     #[error(
         "cannot give {0} back to etcd: Kontiki has used the data, so etcd's files may lack acknowledged \

@@ -306,9 +306,13 @@ pub fn roll_back(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Res
             DataDirError::Io(paths.etcd_wal, "find etcd's WAL in", io::ErrorKind::NotFound.into()).into()
         );
     }
+    let _wal_lock = dir.is_none().then(|| lock_dir(&paths.etcd_wal, wait)).transpose()?;
     if let Some(dir) = &dir {
         dir.restore_guard()?;
         rename(member, IDENTITY, IDENTITY_IMPORT)?;
+    } else {
+        // Opening a complete directory has made this check. A wrong `--wal-dir` may belong to another member.
+        inspect::check_wal_is_unused(member, &paths.wal)?;
     }
     if !paths.is_owned_by_etcd() {
         exchange_guard(member)?;
@@ -347,18 +351,21 @@ impl DataDir {
         remove_file(&self.path, UNVERIFIED)
     }
 
-    /// Closes the rollback, and deletes the files of etcd that the import has kept.
+    /// Deletes the files of etcd that the import has kept.
     ///
     /// # Errors
     ///
-    /// Returns [`ImportError::NotImported`] if there are no such files, and another error if a file operation
-    /// fails. Calling it again completes the work.
+    /// Returns [`ImportError::NotImported`] if there are no such files, [`ImportError::RollbackOpen`] if
+    /// Kontiki has not used the imported data yet, and another error if a file operation fails. Calling it
+    /// again completes the work.
     pub fn delete_etcd_files(&self) -> Result<(), ImportError> {
         let snap = self.path.join(ETCD_SNAP);
         if !snap.is_dir() {
             return Err(ImportError::NotImported(self.path.clone()));
         }
-        self.close_rollback()?;
+        if self.path.join(ROLLBACK_OPEN).exists() {
+            return Err(ImportError::RollbackOpen(self.path.clone()));
+        }
         let default_wal = self.path.join(ETCD_WAL);
         for dir in [&default_wal, &self.wal] {
             let is_etcd_file = |name: &&String| {

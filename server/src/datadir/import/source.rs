@@ -162,7 +162,7 @@ impl EtcdMember {
         }
         let applied = stored.applied;
         let tail = tail(&log, applied).map_err(damaged)?;
-        let v2_index = check_v2_snapshot(snap)?;
+        let v2_index = check_v2_snapshot(snap, &log)?;
         let effect_of = |entry: &EtcdEntry| {
             Effect::of(entry, limits)
                 .map_err(|error| ImportError::Entry(wal.to_owned(), entry.id.index, error.to_string()))
@@ -298,17 +298,25 @@ fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<
 
 /// Checks that the v2 store in the newest `.snap` file holds only etcd's own metadata. Returns the index of
 /// that snapshot, or zero if there is none.
-fn check_v2_snapshot(snap: &Path) -> Result<u64, ImportError> {
+///
+/// etcd writes the file before it records the snapshot in its WAL. An unreadable file that `log` does not
+/// mention is therefore an incomplete write, and is skipped.
+fn check_v2_snapshot(snap: &Path, log: &EtcdLog) -> Result<u64, ImportError> {
     let index_of = |name: &str| u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok();
-    let newest = list(snap)?.into_iter().filter_map(|name| Some((index_of(&name)?, name))).max();
-    let Some((index, name)) = newest else { return Ok(0) };
-    let path = snap.join(name);
-    let file = fs::read(&path).map_err(|error| DataDirError::Io(path.clone(), "read", error))?;
-    match decode_v2_store(&file) {
-        None => Err(ImportError::Damaged(path, "it is malformed or has a wrong checksum".into())),
-        Some(store) if has_v2_data(&store) => Err(ImportError::V2Data(path)),
-        Some(_) => Ok(index),
+    let mut files: Vec<_> =
+        list(snap)?.into_iter().filter_map(|name| Some((index_of(&name)?, name))).collect();
+    files.sort();
+    for (index, name) in files.into_iter().rev() {
+        let path = snap.join(name);
+        let file = fs::read(&path).map_err(|error| DataDirError::Io(path.clone(), "read", error))?;
+        return match decode_v2_store(&file) {
+            None if !log.snapshots.iter().any(|snapshot| snapshot.id.index == index) => continue,
+            None => Err(ImportError::Damaged(path, "it is malformed or has a wrong checksum".into())),
+            Some(store) if has_v2_data(&store) => Err(ImportError::V2Data(path)),
+            Some(_) => Ok(index),
+        };
     }
+    Ok(0)
 }
 
 fn decode_v2_store(file: &[u8]) -> Option<Value> {

@@ -415,6 +415,29 @@ fn v2_data_is_rejected_in_the_wal_and_in_a_snapshot() {
 }
 
 #[test]
+fn incomplete_snapshot_file_is_damage_only_if_the_wal_records_it() {
+    let dir = EtcdDir::new(&database(3, 2, &[]), &Segment::new().snapshot(2, 2).puts(3..=3, 2));
+    dir.write("snap/0000000000000002-0000000000000003.snap", &[8]);
+    dir.read();
+    dir.write("snap/0000000000000002-0000000000000002.snap", &[8]);
+    dir.assert_rejected("it is malformed or has a wrong checksum");
+}
+
+#[test]
+fn rollback_of_an_interrupted_import_leaves_another_members_wal_alone() {
+    let (interrupted, other) = (EtcdDir::typical(), EtcdDir::typical());
+    interrupted.import().unwrap();
+    rename(&interrupted.member(), IDENTITY, IDENTITY_IMPORT).unwrap();
+    other.import().unwrap();
+    let wal = other.member().join("log");
+    fs::copy(other.member().join(ETCD_WAL).join(FIRST_SEGMENT), wal.join(FIRST_SEGMENT)).unwrap();
+    let before = other.contents();
+    let outcome = roll_back(interrupted.0.path(), Some(&wal), Duration::ZERO);
+    assert!(matches!(outcome, Err(ImportError::DataDir(DataDirError::LeftoverWal(..)))), "{outcome:?}");
+    assert!(other.contents() == before);
+}
+
+#[test]
 fn members_must_agree_with_raft() {
     let learner = br#"{"id":2,"peerURLs":["http://b:1"],"isLearner":true}"#;
     let promoted =
@@ -454,9 +477,11 @@ fn rollback_restores_the_directory_exactly_until_it_is_closed() {
 }
 
 #[test]
-fn deleting_etcds_files_closes_the_rollback() {
+fn etcds_files_can_be_deleted_only_after_the_rollback_is_closed() {
     let dir = EtcdDir::typical();
     dir.import().unwrap();
+    assert!(matches!(dir.open().delete_etcd_files(), Err(ImportError::RollbackOpen(_))));
+    dir.open().close_rollback().unwrap();
     dir.open().delete_etcd_files().unwrap();
     assert!(!dir.member().join(ETCD_SNAP).exists() && !dir.member().join(ETCD_WAL).exists());
     assert!(matches!(dir.roll_back(), Err(ImportError::RollbackClosed(_))));
