@@ -14,8 +14,8 @@ use crate::conn::Schemes;
 use crate::runtime::Runtime;
 
 /// How long to retry an address that is in use. After a process is killed, the kernel keeps its sockets open
-/// until the last operation on its io_uring has finished.
-const BIND_TIMEOUT: Duration = Duration::from_secs(1);
+/// until the last operation on its io_uring has finished, which can be slow on an overloaded host.
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay between two attempts to bind an address that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
