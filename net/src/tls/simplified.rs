@@ -7,7 +7,7 @@
 //!
 //! No issuer has signed that copy. Its signature field instead holds the whole original certificate, and
 //! [`OriginalSignature`] verifies the original's signature over the original's bytes. The copy is computed
-//! from those bytes alone, so an issuer who vouches for the original vouches for everything in the copy.
+//! from those bytes alone, so an issuer that vouches for the original vouches for everything in the copy.
 //!
 //! webpki reads at most 64 KiB per certificate, so this form limits a certificate to about 32 KiB.
 

@@ -234,9 +234,9 @@ impl Probe {
 struct Outcome {
     /// The [`worst`] state between two steps.
     held: Sample,
-    /// The same for the peaks within steps, after subtracting the scratch memory of one request.
+    /// The worst of the peaks within steps, after subtracting the scratch memory of one request.
     peak: Sample,
-    /// What remains after the client has gone.
+    /// The memory that remains after the client has gone.
     left: Sample,
     status: Option<u32>,
 }

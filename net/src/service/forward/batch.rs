@@ -15,10 +15,10 @@ pub(super) const ITEM_BYTES: usize = 128;
 
 const _: () = assert!(size_of::<Item<Request>>() <= ITEM_BYTES && size_of::<Item<Response>>() <= ITEM_BYTES);
 
-/// What a frontend thread sends to the replica thread.
+/// A batch that a frontend thread sends to the replica thread.
 pub type RequestBatch = Batch<Request>;
 
-/// What the replica thread sends to a frontend thread.
+/// A batch that the replica thread sends to a frontend thread.
 pub type ResponseBatch = Batch<Response>;
 
 /// An item of a [`RequestBatch`].

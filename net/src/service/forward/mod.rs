@@ -3,7 +3,7 @@
 //! A frontend thread serves the calls that need only the store: ranges, read-only transactions and watches.
 //! It admits and authenticates all other calls, and passes them to the replica thread's dispatcher in a
 //! [`RequestBatch`]. The results come back in a [`ResponseBatch`]. The dispatchers only fill and consume
-//! batches. Whoever drives them must deliver every batch once and in order, and may delay it for any time.
+//! batches. The event loop must deliver every batch once and in order, and may delay it for any time.
 //!
 //! | frontend thread | | replica thread |
 //! |---|---|---|

@@ -125,7 +125,7 @@ fn slow_reader_of_a_snapshot_holds_bounded_memory_and_delays_nobody() {
 }
 
 /// Regression test: the streams of one client, and the responses that it did not read, counted against a limit
-/// that all clients of the frontend thread shared. The replica thread then refused everybody's writes.
+/// that all clients of the frontend thread shared. The replica thread then refused all their writes.
 #[test]
 fn client_that_does_not_read_loses_its_own_calls_and_does_not_block_others() {
     let (mut node, _) = frontend_node(96 << 10);
