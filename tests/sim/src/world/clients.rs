@@ -196,7 +196,8 @@ impl World {
     ) -> Result<Reply, RunError> {
         let is_explained = |error| match error {
             ApiError::Reopening => may_be_interrupted,
-            ApiError::Repairing => self.has_corrupt_node(),
+            // A suspended frontend thread keeps the view of the damaged store until the repaired one is ready.
+            ApiError::Repairing => self.has_corrupt_node() || may_be_interrupted && self.has_repaired_store(),
             ApiError::NotSupportedForLearner => self.membership.enabled,
             // Enabling auth or changing a user invalidates the requests that were admitted before.
             ApiError::UserEmpty | ApiError::AuthOldRevision => self.administrator.may_have_enabled_auth,

@@ -169,6 +169,11 @@ impl World {
         self.coverage_probes.coverage.record(point, true);
     }
 
+    /// Returns whether any node has replaced a damaged store in this run.
+    pub(super) fn has_repaired_store(&self) -> bool {
+        self.coverage_probes.coverage.count(CoveragePoint::StoreRepaired) > 0
+    }
+
     pub(super) fn probe_event(&mut self) {
         let World { coverage_probes, nodes, selected, checker, .. } = self;
         let is_leader = |node: &super::Node| {

@@ -135,6 +135,10 @@ impl World {
         let (frontend, thread) = (&mut frontends[index], &mut threads[index + 1]);
         frontend.iteration_scheduled = false;
         thread.read_sockets(now, &mut frontend.read_view.pin())?;
+        // A suspension can end below, before the responses to these requests are sent.
+        if thread.dispatcher.is_suspended() {
+            thread.sockets.values_mut().for_each(|socket| socket.may_be_interrupted = true);
+        }
 
         let dispatcher = &mut thread.dispatcher;
         frontend.responses.drain(..).for_each(|mut batch| dispatcher.handle_responses(now, &mut batch));
