@@ -290,7 +290,7 @@ pub fn roll_back(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Res
     let member = &paths.member;
     let is_complete = member.join(IDENTITY).exists();
     let dir = is_complete.then(|| DataDir::open(data_dir, wal_dir, wait)).transpose()?;
-    if is_complete && !member.join(ROLLBACK_OPEN).exists() {
+    if dir.as_ref().is_some_and(|dir| !dir.is_rollback_open()) {
         return Err(ImportError::RollbackClosed(data_dir.to_owned()));
     } else if !is_complete && !member.join(IDENTITY_IMPORT).exists() {
         return Err(ImportError::NotImported(data_dir.to_owned()));
@@ -363,7 +363,7 @@ impl DataDir {
         if !snap.is_dir() {
             return Err(ImportError::NotImported(self.path.clone()));
         }
-        if self.path.join(ROLLBACK_OPEN).exists() {
+        if self.is_rollback_open() {
             return Err(ImportError::RollbackOpen(self.path.clone()));
         }
         let default_wal = self.path.join(ETCD_WAL);
