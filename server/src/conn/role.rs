@@ -1,4 +1,4 @@
-//! What a listener serves, to connections with and without TLS.
+//! The services that a listener offers to connections with and without TLS.
 
 use net::gocompat::url::Url;
 use net::http::endpoints::Port;

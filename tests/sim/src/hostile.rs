@@ -63,7 +63,7 @@ impl Tactic {
 /// One attack of a hostile client.
 #[derive(Clone, Debug)]
 pub struct Attack {
-    /// What the client sends.
+    /// The kind of requests that the client sends.
     pub tactic: Tactic,
     /// The number of bursts that remain to be sent.
     pub bursts_left: u64,

@@ -172,7 +172,7 @@ fn request_effect(message: &[u8], limits: ApplyLimits) -> Result<Effect, Convert
     };
     let password_hash;
     // etcd authorizes compactions, grants, alarms and checkpoints before it proposes them, or not at all. They
-    // take effect whoever is named in their header, so they must not be authorized again.
+    // take effect for any user in their header, so they must not be authorized again.
     let (principal, write) = match number {
         4 => (user, Write::Put(hot::decode_put(body)?)),
         5 => (user, Write::DeleteRange(hot::decode_delete_range(body)?)),

@@ -1,6 +1,6 @@
 //! The event loop of a simulated frontend thread, which serves clients from a [`ReadView`].
 //!
-//! Its iterations are events with a random delay, so it often lags behind the replica thread. As in the
+//! Each iteration is an event with a random delay, so the thread often lags behind the replica thread. As in the
 //! server, it runs only when a client has written to it, when the replica thread wakes it, and on a slow timer.
 
 use std::collections::VecDeque;
