@@ -1,7 +1,11 @@
 //! Checks that a copy of the data directory, taken with `cp -r` under write load, is usable.
 //!
-//! A server must start on the copy, and must hold every write that was acknowledged before the copy began.
+//! The copy must hold every write that was acknowledged before the copy began. `cp` does not copy all files at
+//! the same moment, so the WAL of a copy can be older than its manifest or its index. That looks exactly like
+//! a WAL whose end was lost. The server must then refuse to start and name the command that accepts the loss,
+//! and it must start after that command.
 
+use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -15,39 +19,49 @@ use crate::harness::server::{Binary, Server, Site};
 
 use super::load::{Acknowledged, ClientWrites, Load};
 use super::model::Model;
-use super::{CheckResult, Failure, ensure, expect_ok};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
 const CLIENTS: u64 = 2;
 const PAUSE_MS_MAX: u64 = 400;
+const CUT_COMMAND: [&str; 4] = ["utl", "wal", "cut", "--accept-data-loss"];
 
-/// Takes and verifies `count` copies, each under a new load. `seed` chooses when each copy begins.
+/// Takes and verifies `count` copies, each under a new load. `seed` chooses when each copy begins. One more
+/// copy of Kontiki's directory is always inconsistent, so that this case does not depend on timing.
 ///
 /// # Errors
 ///
 /// Fails if a copy does not open, or if its contents differ from the original at the same revision.
 pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     let mut random = Random::new(seed);
-    let server = Server::start(binary, &[])?;
-    let mut model = Model::default();
-    for round in 0..count {
+    let mut server = Server::start(binary, &[])?;
+    let (mut model, mut cuts) = (Model::default(), 0);
+    let copies = count + u64::from(server.site().member_dir().join("log").is_dir());
+    for round in 0..copies {
         let load = Load::start(server.client(), CLIENTS, round);
         thread::sleep(Duration::from_millis(50 + random.below(PAUSE_MS_MAX)));
         let before = revision(&mut Client::open(server.client())?)?;
-        let copy = copy(&server)?;
+        let site = Site::with_scratch(Scratch::new("copy")?)?;
+        copy(&server.site().data_dir(), &site.data_dir())?;
         record_writes(&mut model, load.stop())?;
-        verify_copy(binary, copy, &model, before)
+        let is_inconsistent = round == count;
+        if is_inconsistent {
+            // A restart begins a new segment, which the manifest lists and the copy lacks.
+            server.kill_and_restart(binary)?;
+            copy(&server.site().member_dir().join("wal.manifest"), &site.member_dir())?;
+        }
+        let was_cut = verify_copy(binary, site, &model, before)
             .inspect_err(|_| println!("copies: failed at copy {round} with seed {seed}"))?;
+        ensure(was_cut || !is_inconsistent, || "a copy with a missing segment was not refused".into())?;
+        cuts += u64::from(was_cut);
     }
-    Ok(format!("{count} copies opened, {} revisions", model.newest()))
+    Ok(format!("{copies} copies opened, {cuts} of them after a cut; {} revisions", model.newest()))
 }
 
-fn copy(server: &Server) -> Result<Scratch, Failure> {
-    let scratch = Scratch::new("copy")?;
-    let status = Command::new("cp").arg("-r").arg(server.site().data_dir()).arg(scratch.path()).output()?;
+fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
+    let status = Command::new("cp").arg("-r").arg(from).arg(to).output()?;
     // `cp` exits non-zero if the server deletes a file during the copy. That is part of the scenario, so only
     // termination by a signal counts as a failure.
-    ensure(status.status.code().is_some(), || format!("cp: {status:?}"))?;
-    Ok(scratch)
+    ensure(status.status.code().is_some(), || format!("cp: {status:?}"))
 }
 
 /// Adds the acknowledged writes to `model`. The server was never stopped, so every write must have succeeded.
@@ -62,12 +76,27 @@ fn record_writes(model: &mut Model, written: Vec<ClientWrites>) -> Result<(), Fa
     Ok(())
 }
 
-/// Starts a server on the copy. It must be at revision `before` or later, and match the model at its
-/// revision.
-fn verify_copy(binary: &Binary, copy: Scratch, model: &Model, before: i64) -> Result<(), Failure> {
-    let server = Server::start_at(binary, Site::with_scratch(copy)?, &[]).map_err(|(error, mut site)| {
+/// Starts a server on the copy. If the server advises cutting the WAL, follows the advice and starts it again.
+/// Returns the server and whether the WAL was cut.
+fn open_copy(binary: &Binary, site: Site) -> Result<(Server, bool), Failure> {
+    let started = match Server::start_at(binary, site, &[]) {
+        Err((error, site)) if error.to_string().contains(&CUT_COMMAND.join(" ")) => {
+            let directory = site.data_dir().display().to_string();
+            let cut = binary.run(&[&CUT_COMMAND[..], &[&directory]].concat(), HANG_TIMEOUT)?;
+            ensure(cut.status.success(), || format!("cutting the WAL of the copy failed: {cut:?}"))?;
+            Server::start_at(binary, site, &[]).map(|server| (server, true))
+        }
+        started => started.map(|server| (server, false)),
+    };
+    started.map_err(|(error, mut site)| {
         Failure::Violation(format!("the copy in {} does not open: {error}", site.scratch().keep().display()))
-    })?;
+    })
+}
+
+/// Opens the copy, which must be at revision `before` or later, and match the model at its revision. Returns
+/// whether its WAL had to be cut.
+fn verify_copy(binary: &Binary, site: Site, model: &Model, before: i64) -> Result<bool, Failure> {
+    let (server, was_cut) = open_copy(binary, site)?;
     let mut client = Client::open(server.client())?;
     let current = revision(&mut client)?;
     ensure(current >= before, || {
@@ -76,7 +105,8 @@ fn verify_copy(binary: &Binary, copy: Scratch, model: &Model, before: i64) -> Re
     let found = client.range(&range("load/", "load0"))?;
     let found = found.map_err(|status| Failure::Violation(format!("{status:?}")))?.kvs;
     let expected = model.at(current).into_values().collect::<Vec<_>>();
-    ensure(found == expected, || format!("the copy differs from the original at revision {current}"))
+    ensure(found == expected, || format!("the copy differs from the original at revision {current}"))?;
+    Ok(was_cut)
 }
 
 fn revision(client: &mut Client) -> Result<i64, Failure> {
