@@ -3,14 +3,15 @@
 use core::net::IpAddr;
 
 use rustls::pki_types::ServerName;
-use x509_cert::der::Decode;
+use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
+use x509_cert::der::{self, Decode, Tag, Tagged};
 use x509_cert::ext::pkix::SubjectAltName;
-use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
-use x509_cert::name::Name;
+use x509_cert::ext::pkix::name::GeneralName;
 
 use super::certificate::X509;
 use super::rejection::Rejection;
+use super::simplified;
 
 /// The names that identify the subject of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,9 +29,10 @@ impl CertNames {
     /// Extracts the names from a DER-encoded certificate without verifying it. Names that cannot be parsed
     /// are omitted.
     pub fn of(certificate: &[u8]) -> CertNames {
+        let common_name = simplified::subject(certificate).and_then(common_name).unwrap_or_default();
         let Ok(certificate) = X509::from_der(certificate) else { return CertNames::default() };
         let certificate = certificate.tbs_certificate();
-        let mut names = CertNames { common_name: common_name(certificate.subject()), ..CertNames::default() };
+        let mut names = CertNames { common_name, ..CertNames::default() };
         let alternatives = certificate.get_extension::<SubjectAltName>().ok().flatten();
         for name in alternatives.map(|(_, names)| names.0).unwrap_or_default() {
             match name {
@@ -68,10 +70,38 @@ fn matches(pattern: &str, host: &str) -> bool {
 }
 
 /// Selects the common name as Go does, so that a certificate identifies the same user in Kontiki as in etcd.
-fn common_name(subject: &Name) -> String {
-    let commons = subject.iter().filter(|attribute| attribute.oid == COMMON_NAME);
-    let texts = commons.filter_map(|attribute| DirectoryString::try_from(&attribute.value).ok());
-    texts.last().map(String::from).unwrap_or_default()
+///
+/// The attributes are read in their encoded order, because the decoder of `x509_cert` sorts those of one set.
+/// If the last common name is not text, the result is empty. An earlier name never takes its place.
+fn common_name(subject: AnyRef<'_>) -> der::Result<String> {
+    let mut last = None;
+    for set in subject.decode_as::<Vec<AnyRef<'_>>>()? {
+        for attribute in AnyRef::new(Tag::Sequence, set.value())?.decode_as::<Vec<Vec<AnyRef<'_>>>>()? {
+            if attribute.first().is_some_and(|id| id.value() == COMMON_NAME.as_bytes()) {
+                last = attribute.get(1).copied();
+            }
+        }
+    }
+    Ok(last.and_then(text).unwrap_or_default())
+}
+
+/// Decodes the string types that Go allows in a name.
+fn text(value: AnyRef<'_>) -> Option<String> {
+    let bytes = value.value();
+    match value.tag() {
+        Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
+        Tag::PrintableString | Tag::Ia5String | Tag::NumericString if !bytes.is_ascii() => None,
+        // Go reads a TeletexString as Latin-1, of which ASCII is a subset.
+        Tag::PrintableString | Tag::Ia5String | Tag::NumericString | Tag::TeletexString => {
+            Some(bytes.iter().copied().map(char::from).collect())
+        }
+        Tag::BmpString => {
+            let (units, []) = bytes.as_chunks::<2>() else { return None };
+            let units = units.strip_suffix(&[[0, 0]]).unwrap_or(units);
+            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
+        }
+        _ => None,
+    }
 }
 
 fn address(octets: &[u8]) -> Option<IpAddr> {
@@ -112,6 +142,38 @@ mod tests {
         for host in ["kube", "b", "x.a.b", "c", "xc", "x.y.c", "x.c.d", "127.0.0.2", "::1"] {
             let expected = format!("certificate is valid for a.b, *.c, 127.0.0.1, not {host}");
             assert_eq!(check(host).unwrap_err().to_string(), expected);
+        }
+    }
+
+    /// Returns the common name of a subject that has the given sets of common names.
+    fn common_name_of(sets: &[&[(Tag, &[u8])]]) -> String {
+        let encode = |tag, value: &[u8]| der::Encode::to_der(&AnyRef::new(tag, value).unwrap()).unwrap();
+        let attribute = |(tag, value): &(Tag, &[u8])| {
+            let parts = [encode(Tag::ObjectIdentifier, COMMON_NAME.as_bytes()), encode(*tag, value)];
+            encode(Tag::Sequence, &parts.concat())
+        };
+        let set =
+            |set: &&[(Tag, &[u8])]| encode(Tag::Set, &set.iter().flat_map(attribute).collect::<Vec<_>>());
+        let subject: Vec<u8> = sets.iter().flat_map(set).collect();
+        common_name(AnyRef::new(Tag::Sequence, &subject).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn last_common_name_is_used_whatever_its_string_type_and_position() {
+        let first = (Tag::Utf8String, &b"the first name"[..]);
+        for (tag, value, expected) in [
+            (Tag::Ia5String, &b"alice"[..], "alice"),
+            (Tag::NumericString, b"1", "1"),
+            (Tag::PrintableString, b"*.a.b", "*.a.b"),
+            (Tag::TeletexString, b"Zo\xeb", "Zo\u{eb}"),
+            (Tag::BmpString, b"\0b\0o\0b", "bob"),
+            (Tag::BmpString, b"\0b\0", ""),
+            (Tag::Ia5String, b"\xff", ""),
+            (Tag::OctetString, b"bob", ""),
+        ] {
+            assert_eq!(common_name_of(&[&[(tag, value)]]), expected);
+            assert_eq!(common_name_of(&[&[first], &[(tag, value)]]), expected);
+            assert_eq!(common_name_of(&[&[first, (tag, value)]]), expected);
         }
     }
 

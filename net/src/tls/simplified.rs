@@ -27,6 +27,9 @@ const EXTENSIONS_TAG: Tag = Tag::ContextSpecific { constructed: true, number: Ta
 /// subject and public key.
 const COMMON_FIELDS: usize = 6;
 
+/// The position of the subject among those fields.
+const SUBJECT_FIELD: usize = 4;
+
 /// Returns the simplified form of the certificate `original`, with those of its `extensions` that are listed
 /// in `kept`.
 pub(super) fn encode(
@@ -37,13 +40,22 @@ pub(super) fn encode(
     let [signed, algorithm, _] = split(original)?;
     let extensions = extensions.iter().filter(|extension| kept.contains(&extension.extn_id));
     let (version, extensions) = (Version::V3.to_der()?, extensions.cloned().collect::<Vec<_>>().to_der()?);
-    let common =
-        signed.decode_as::<Vec<AnyRef<'_>>>()?.into_iter().filter(|field| field.tag() != VERSION_TAG);
     let mut fields = vec![AnyRef::new(VERSION_TAG, &version)?];
-    fields.extend(common.take(COMMON_FIELDS));
+    fields.extend(common_fields(signed)?);
     fields.push(AnyRef::new(EXTENSIONS_TAG, &extensions)?);
     let parts = [fields.to_der()?, algorithm.to_der()?, BitStringRef::from_bytes(original)?.to_der()?];
     Ok(AnyRef::new(Tag::Sequence, &parts.concat())?.to_der()?.into())
+}
+
+/// Returns the subject of `certificate`, still encoded.
+pub(super) fn subject(certificate: &[u8]) -> der::Result<AnyRef<'_>> {
+    let [signed, ..] = split(certificate)?;
+    common_fields(signed)?.nth(SUBJECT_FIELD).ok_or_else(|| Tag::Sequence.length_error().into())
+}
+
+fn common_fields(signed: AnyRef<'_>) -> der::Result<impl Iterator<Item = AnyRef<'_>>> {
+    let fields = signed.decode_as::<Vec<AnyRef<'_>>>()?;
+    Ok(fields.into_iter().filter(|field| field.tag() != VERSION_TAG).take(COMMON_FIELDS))
 }
 
 /// Splits a certificate into the signed part, the signature algorithm and the signature.
