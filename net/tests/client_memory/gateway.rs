@@ -3,26 +3,16 @@
 use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
-use net::grpc::{LocalCall, Status};
+use net::grpc::LocalCall;
 use net::h2::frame::{self, flag, kind};
 use net::hpack::Encoder;
-use net::http::gateway::{self, GatewayResponse, Host};
-use net::service::{ConnKind, LocalCaller};
+use net::http::gateway::{self, GatewayResponse};
+use net::service::ConnKind;
 
-use crate::probe::{Member, Probe, Scenario, check};
+use crate::node::Member;
+use crate::probe::{Probe, Scenario, check};
 use crate::routes::SNAPSHOT_SCRATCH_BYTES;
 use crate::store;
-
-impl Host for Member {
-    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
-        let node = &mut *self.0.borrow_mut();
-        node.dispatcher.call_local(node.now, path, caller)
-    }
-
-    async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        work()
-    }
-}
 
 /// Handles a request up to the point where its response would be written to a socket that is full. A stream
 /// stops at its second line, because the first line of a watch has no events.

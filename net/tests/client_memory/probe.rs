@@ -12,7 +12,7 @@ use net::grpc::{self, LocalCall, Status};
 use net::h2::frame::PAYLOAD_LEN_MAX;
 use net::service::{ConcurrencyCall, Dispatcher, LocalCaller};
 
-use crate::node::{Node, ON_FRONTEND};
+use crate::node::{Member, Node, ON_FRONTEND};
 use crate::store;
 
 /// The runs of each scenario: the factor by which it multiplies its numbers of calls and its sizes, and whether
@@ -33,10 +33,6 @@ fn constant_bytes() -> i64 {
 /// Number of copies of a request that may exist during one step without being charged. A thread handles one
 /// request at a time, so this scratch memory does not add up.
 const REQUEST_COPIES: usize = 3;
-
-/// A member, and the services that its event loop provides to locks, elections and the JSON gateway.
-#[derive(Clone)]
-pub struct Member(pub Rc<RefCell<Node>>);
 
 impl concurrency::Host for Member {
     fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {

@@ -13,9 +13,9 @@ use engine::error::ApiError;
 use hyper::body::{Body, Frame};
 use hyper::rt::{Read, ReadBufCursor, Write};
 
-use super::node::{CLIENT_MEMORY, Node};
+use super::node::{CLIENT_MEMORY, Member, Node};
 use super::{PUT, WINDOW, put};
-use crate::grpc::{Code, LocalCall, Metadata, Status};
+use crate::grpc::{Code, LocalCall, Metadata};
 use crate::http::access::AccessPolicy;
 use crate::http::endpoints::{Port, Probe, Traffic, tests::FakeProbe};
 use crate::http::gateway::{self, GatewayResponse, Host};
@@ -26,20 +26,6 @@ use crate::service::{ClientMemory, LocalCaller};
 /// The memory that each of the other clients holds.
 const SHARE_BYTES: usize = 128 << 10;
 const LIMIT_BYTES: usize = 32 * SHARE_BYTES;
-
-#[derive(Clone)]
-struct Member(Rc<RefCell<Node>>);
-
-impl Host for Member {
-    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
-        let node = &mut *self.0.borrow_mut();
-        node.dispatcher.call_local(node.now, path, caller)
-    }
-
-    async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        work()
-    }
-}
 
 impl HttpBackend for Member {
     type Host = Member;

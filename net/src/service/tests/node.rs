@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,7 @@ use crate::grpc;
 use crate::h2::frame::{self, Frame, flag, kind};
 use crate::h2::{self};
 use crate::hpack::{Decoder, Encoder, FieldList};
+use crate::http::gateway;
 use crate::jwt::Jwt;
 use crate::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher, RequestBatch, ResponseBatch, lookup};
 
@@ -43,6 +45,21 @@ thread_local! {
 fn shared_secret() -> Jwt {
     let read = |_: &str| Ok(b"secret".to_vec());
     Jwt::open("sign-method=HS256,priv-key=x", |_| unreachable!("the options contain no TTL"), read).unwrap()
+}
+
+/// A shared [`Node`], which provides the services of an event loop to tasks such as those of the JSON gateway.
+#[derive(Clone)]
+pub struct Member(pub Rc<RefCell<Node>>);
+
+impl gateway::Host for Member {
+    fn call_local(&self, path: &str, caller: service::LocalCaller) -> Result<grpc::LocalCall, grpc::Status> {
+        let node = &mut *self.0.borrow_mut();
+        node.dispatcher.call_local(node.now, path, caller)
+    }
+
+    async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        work()
+    }
 }
 
 /// A member under test, together with its clients. Clients are identified by their index.
