@@ -6,6 +6,7 @@
 //! therefore treat it like any other call. It needs no file descriptor and does not count against the limit
 //! on client connections.
 
+use core::net::SocketAddr;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Instant;
@@ -72,6 +73,24 @@ impl Dispatcher {
     /// Returns `Unimplemented` if there is no such method.
     pub fn call_local(&mut self, now: Instant, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
         self.open_local(now, path, caller).map(|(_, call)| call)
+    }
+
+    /// Works like [`Dispatcher::call_local`] for a client at the address `remote`, which
+    /// [`Dispatcher::take_evicted_calls`] reports if the call is evicted.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Unimplemented` if there is no such method.
+    pub fn call_local_from(
+        &mut self,
+        now: Instant,
+        path: &str,
+        caller: LocalCaller,
+        remote: Option<SocketAddr>,
+    ) -> Result<LocalCall, Status> {
+        let (conn, call) = self.open_local(now, path, caller)?;
+        self.conns[conn.0].remote = remote;
+        Ok(call)
     }
 
     /// Does the work of [`Dispatcher::call_local`], and also returns the call's entry in the connection table.

@@ -14,6 +14,7 @@
 //! step. To find the thread with the largest connection, each one also publishes the *size class* of its own
 //! largest connection, which is the number of bits in its size.
 
+use core::net::SocketAddr;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -94,6 +95,8 @@ pub(super) struct MemoryAccount {
     published_bytes: usize,
     published_class: usize,
     evicted: VecDeque<ConnId>,
+    /// The client addresses of the local calls that were evicted since the last timer tick.
+    evicted_calls: Vec<Option<SocketAddr>>,
 }
 
 impl MemoryAccount {
@@ -107,6 +110,7 @@ impl MemoryAccount {
             published_bytes: 0,
             published_class: 0,
             evicted: VecDeque::new(),
+            evicted_calls: Vec::new(),
         }
     }
 
@@ -228,6 +232,12 @@ impl Dispatcher {
         }
     }
 
+    /// Returns the client address of each local call that was evicted since the previous call of this method. The
+    /// event loop logs them on every timer tick. The holder of a call learns of its eviction by itself.
+    pub fn take_evicted_calls(&mut self) -> Vec<Option<SocketAddr>> {
+        std::mem::take(&mut self.memory.evicted_calls)
+    }
+
     /// Frees at least half of a connection's memory, by ending its largest calls or else by evicting it.
     fn shrink_connection(&mut self, conn: ConnId) {
         let Some(mut connection) = self.take_connection(conn) else { return };
@@ -242,7 +252,10 @@ impl Dispatcher {
             self.memory.record(std::mem::take(&mut connection.accounted_bytes), 0);
             connection.is_evicted = true;
             connection.server.evict();
-            self.memory.evicted.push_back(conn);
+            match connection.server {
+                Transport::Local(_) => self.memory.evicted_calls.push(connection.remote),
+                _ => self.memory.evicted.push_back(conn),
+            }
         }
         self.restore_connection(conn, connection);
     }

@@ -189,6 +189,8 @@ struct Connection {
     accounted_bytes: usize,
     /// Whether the connection was evicted to free memory, and only waits to be closed.
     is_evicted: bool,
+    /// For a local call of the JSON gateway, the address of its client, if that is known.
+    remote: Option<core::net::SocketAddr>,
 }
 
 impl Connection {
@@ -201,6 +203,7 @@ impl Connection {
             dirty: false,
             accounted_bytes: 0,
             is_evicted: false,
+            remote: None,
         }
     }
 }
@@ -502,8 +505,8 @@ impl Dispatcher {
     }
 
     /// Returns the next connection that was evicted because all connections together used too much memory.
-    /// The caller must send its remaining output and then close it. The connection may also be a local call,
-    /// whose holder learns of the eviction by itself.
+    /// The caller must send its remaining output and then close it. Local calls are reported by
+    /// [`Dispatcher::take_evicted_calls`] instead.
     pub fn poll_evicted(&mut self) -> Option<ConnId> {
         self.memory.poll_evicted()
     }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
 use engine::replica::view::StoreHandle;
-use net::service::ConnKind;
+use net::h2::abuse::MEMORY_FULL_ALL;
+use net::service::{ConnId, ConnKind};
 
 use super::flush::Flusher;
 use super::http1::Http1Timeouts;
@@ -71,6 +72,11 @@ impl<S: StoreHandle> Connections<S> {
         let socket = Rc::new(Http2Socket::new(id, stream, remote));
         self.table.borrow_mut().insert(Rc::clone(&socket));
         socket
+    }
+
+    /// Returns the client address of an HTTP/2 connection, or `None` if it is closed or uses a Unix socket.
+    pub fn remote(&self, conn: ConnId) -> Option<SocketAddr> {
+        self.table.borrow().get(conn)?.remote
     }
 
     /// Removes an HTTP/2 connection whose reading task has finished.
@@ -141,6 +147,9 @@ impl<S: StoreHandle> Connections<S> {
             self.context.wake();
         }
         state.dispatcher.handle_local_timeouts(now);
+        for remote in state.dispatcher.take_evicted_calls() {
+            rejections.record(MEMORY_FULL_ALL, remote);
+        }
         drop((state, table));
         self.http1_timeouts.expire(now, |reason, remote| rejections.record(reason, remote));
     }

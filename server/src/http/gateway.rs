@@ -4,7 +4,9 @@
 //! request into a gRPC call, but cannot reach the dispatcher or start a thread itself. [`GatewayHost`] does both
 //! for it. The call goes to the dispatcher of the thread that received the HTTP request.
 
+use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Instant;
 
 use net::grpc::{LocalCall, Status};
 use net::service::LocalCaller;
@@ -32,17 +34,20 @@ pub(crate) struct GatewayHost<H> {
     /// The thread's connection handler, which leads to its dispatcher.
     pub handler: Rc<H>,
     pub gateway: Gateway,
+    /// The client's address, or `None` for a Unix socket.
+    pub remote: Option<SocketAddr>,
 }
 
 impl<H> Clone for GatewayHost<H> {
     fn clone(&self) -> Self {
-        GatewayHost { handler: Rc::clone(&self.handler), gateway: self.gateway.clone() }
+        GatewayHost { handler: Rc::clone(&self.handler), gateway: self.gateway.clone(), remote: self.remote }
     }
 }
 
 impl<H: ConnectionHandler> net::http::gateway::Host for GatewayHost<H> {
     fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
-        self.handler.connections().context.call_local(path, caller)
+        let dispatcher = &mut self.handler.connections().context.state.borrow_mut().dispatcher;
+        dispatcher.call_local_from(Instant::now(), path, caller, self.remote)
     }
 
     async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -4,6 +4,7 @@
 //! how they reach the replica (see [`ReplicaQueries`]), and in that peers connect to the replica thread alone.
 
 use std::io;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -30,8 +31,8 @@ pub(crate) struct ReplicaHandler {
 }
 
 impl ReplicaHandler {
-    fn probes(self: &Rc<Self>) -> HealthProbes<ReplicaHandler> {
-        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone() } }
+    fn probes(self: &Rc<Self>, remote: Option<SocketAddr>) -> HealthProbes<ReplicaHandler> {
+        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote } }
     }
 }
 
@@ -60,11 +61,11 @@ impl ConnectionHandler for ReplicaHandler {
             drop(deadline);
             return self.transport.serve_peer(stream, remote, &head).await;
         }
-        http1::serve(stream, head, deadline, &port, &self.probes()).await
+        http1::serve(stream, head, deadline, &port, &self.probes(remote)).await
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        serve_http2_request(&self.probes(), conn, &port, request).await;
+        serve_http2_request(&self.probes(self.connections.remote(conn)), conn, &port, request).await;
     }
 }
 
@@ -77,8 +78,8 @@ pub(super) struct FrontendHandler {
 }
 
 impl FrontendHandler {
-    fn probes(self: &Rc<Self>) -> HealthProbes<FrontendHandler> {
-        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone() } }
+    fn probes(self: &Rc<Self>, remote: Option<SocketAddr>) -> HealthProbes<FrontendHandler> {
+        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote } }
     }
 }
 
@@ -102,10 +103,10 @@ impl ConnectionHandler for FrontendHandler {
 
     async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         // Frontend threads have only client ports, so the connection is not from a peer.
-        http1::serve(conn.stream, conn.head, conn.deadline, &conn.port, &self.probes()).await
+        http1::serve(conn.stream, conn.head, conn.deadline, &conn.port, &self.probes(conn.remote)).await
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        serve_http2_request(&self.probes(), conn, &port, request).await;
+        serve_http2_request(&self.probes(self.connections.remote(conn)), conn, &port, request).await;
     }
 }

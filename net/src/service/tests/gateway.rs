@@ -173,6 +173,20 @@ fn request_body_over_the_memory_limit_gets_status_429() {
 }
 
 #[test]
+fn evicted_request_is_reported_with_the_address_of_its_client() {
+    let (member, remote) = (Member::with_value(1), "192.0.2.1:5000".parse().ok());
+    let others = member.fill_memory();
+    let node = &mut *member.0.borrow_mut();
+    let caller = LocalCaller::Client(Metadata::default());
+    let call = node.dispatcher.call_local_from(node.now, PUT, caller, remote).unwrap();
+    call.charge(3 * SHARE_BYTES);
+    node.run_until_idle();
+    assert_eq!(node.dispatcher.take_evicted_calls(), [remote]);
+    assert_eq!((node.dispatcher.take_evicted_calls(), node.dispatcher.poll_evicted()), (vec![], None));
+    drop(others);
+}
+
+#[test]
 fn response_over_the_memory_limit_gets_status_429() {
     // The shorter value fits as a message, but not while it is converted to JSON.
     for len in [SHARE_BYTES, 3 * SHARE_BYTES] {
