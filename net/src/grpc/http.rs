@@ -24,6 +24,8 @@ pub struct HttpRequest {
     pub host: String,
     /// The `origin` header, or an empty string.
     pub origin: String,
+    /// The `accept-encoding` header, or an empty string.
+    pub accept_encoding: String,
     /// The headers that the JSON gateway forwards to its gRPC call, with lowercase names.
     pub forwarded_headers: Vec<(&'static str, Vec<u8>)>,
     /// The request body. An oversized body is cut off just after it exceeds the size limit.
@@ -44,6 +46,7 @@ impl HttpRequest {
             target: String::new(),
             host: String::new(),
             origin: String::new(),
+            accept_encoding: String::new(),
             forwarded_headers: Vec::new(),
             body: Vec::new(),
         };
@@ -55,7 +58,9 @@ impl HttpRequest {
                 FieldName::Authority => request.host = text(),
                 FieldName::Host if request.host.is_empty() => request.host = text(),
                 FieldName::Origin => request.origin = text(),
+                FieldName::AcceptEncoding => request.accept_encoding = text(),
                 FieldName::Authorization
+                | FieldName::MetadataAuthorization
                 | FieldName::MetadataToken
                 | FieldName::MetadataHasLeader
                 | FieldName::GrpcTimeout => {
@@ -69,7 +74,8 @@ impl HttpRequest {
 
     /// Returns the heap memory that the request holds apart from its body, in bytes.
     fn header_bytes(&self) -> usize {
-        let texts = [&self.method, &self.target, &self.host, &self.origin].map(String::capacity);
+        let texts = [&self.method, &self.target, &self.host, &self.origin, &self.accept_encoding]
+            .map(String::capacity);
         let forwarded = self.forwarded_headers.iter().map(|header| size_of_val(header) + header.1.len());
         forwarded.chain(texts).sum()
     }

@@ -75,6 +75,22 @@ impl Metadata {
         Ok(metadata)
     }
 
+    /// Sets the timeout from the `Grpc-Timeout` header of a request to the JSON gateway. Unlike in gRPC, the number
+    /// may have any length or a sign, and zero or an empty `value` means that there is no timeout.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidArgument`, as grpc-gateway does, if `value` is malformed.
+    pub fn with_gateway_timeout(self, value: &[u8]) -> Result<Metadata, Status> {
+        let Some((unit, number)) = value.split_last() else { return Ok(self) };
+        let count = str::from_utf8(number).ok().and_then(|number| number.parse::<i64>().ok());
+        let Some((count, nanos)) = count.zip(unit_nanos(*unit)) else {
+            let text = format!("invalid grpc-timeout: {}", String::from_utf8_lossy(value));
+            return Err(Status::new(Code::InvalidArgument, text));
+        };
+        Ok(Metadata { timeout: (count != 0).then(|| timeout_of(count.max(0) as u64, nanos)), ..self })
+    }
+
     /// Returns whether the client sent `hasleader: true`, which asks for the call to fail if this member has
     /// no leader.
     pub fn requires_leader(&self) -> bool {
@@ -260,20 +276,30 @@ fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
     if value.len() > TIMEOUT_LEN_MAX {
         return fail("string is too long");
     }
-    let nanos = match unit {
-        b'H' => 3_600_000_000_000,
-        b'M' => 60_000_000_000,
-        b'S' => 1_000_000_000,
-        b'm' => 1_000_000,
-        b'u' => 1_000,
-        b'n' => 1u64,
-        _ => return fail("unit is not recognized"),
-    };
+    let Some(nanos) = unit_nanos(*unit) else { return fail("unit is not recognized") };
     if !digits.iter().all(u8::is_ascii_digit) {
         return Err(format!("strconv.ParseUint: parsing {}: invalid syntax", quoted(digits)));
     }
     let count = digits.iter().fold(0u64, |count, digit| count * 10 + u64::from(digit - b'0'));
-    Ok(Duration::from_nanos(count.saturating_mul(nanos).min(i64::MAX as u64)))
+    Ok(timeout_of(count, nanos))
+}
+
+/// Returns the length of a unit of the `grpc-timeout` header, in nanoseconds.
+fn unit_nanos(unit: u8) -> Option<u64> {
+    match unit {
+        b'H' => Some(3_600_000_000_000),
+        b'M' => Some(60_000_000_000),
+        b'S' => Some(1_000_000_000),
+        b'm' => Some(1_000_000),
+        b'u' => Some(1_000),
+        b'n' => Some(1),
+        _ => None,
+    }
+}
+
+/// Returns `count` units of `nanos` nanoseconds, but at most the longest duration that Go can represent.
+fn timeout_of(count: u64, nanos: u64) -> Duration {
+    Duration::from_nanos(count.saturating_mul(nanos).min(i64::MAX as u64))
 }
 
 /// Quotes `bytes` like Go's `%q`, with backslash escapes for unprintable bytes.

@@ -28,6 +28,8 @@ pub enum FieldName {
     UserAgent,
     /// The `origin` header.
     Origin,
+    /// The `accept-encoding` header.
+    AcceptEncoding,
     /// The `grpc-timeout` header.
     GrpcTimeout,
     /// The `grpc-encoding` header.
@@ -50,6 +52,8 @@ pub enum FieldName {
     MetadataToken,
     /// `grpc-metadata-hasleader`, which the JSON gateway forwards as `hasleader`.
     MetadataHasLeader,
+    /// `grpc-metadata-authorization`, which the JSON gateway forwards as `authorization`.
+    MetadataAuthorization,
     /// A well-formed name that the server does not use.
     Other,
     /// A connection-specific header such as `connection` or `upgrade`, which HTTP/2 forbids (RFC 9113
@@ -76,6 +80,7 @@ impl FieldName {
             b"content-length" => FieldName::ContentLength,
             b"te" => FieldName::Te,
             b"user-agent" => FieldName::UserAgent,
+            b"accept-encoding" => FieldName::AcceptEncoding,
             b"origin" => FieldName::Origin,
             b"grpc-timeout" => FieldName::GrpcTimeout,
             b"grpc-encoding" => FieldName::GrpcEncoding,
@@ -85,6 +90,7 @@ impl FieldName {
             b"authorization" => FieldName::Authorization,
             b"client-api-version" => FieldName::ClientApiVersion,
             b"grpcgateway-accept" => FieldName::GatewayAccept,
+            b"grpc-metadata-authorization" => FieldName::MetadataAuthorization,
             b"grpc-metadata-token" => FieldName::MetadataToken,
             b"grpc-metadata-hasleader" => FieldName::MetadataHasLeader,
             b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => {
@@ -110,6 +116,7 @@ impl FieldName {
             FieldName::ContentLength => "content-length",
             FieldName::Te => "te",
             FieldName::UserAgent => "user-agent",
+            FieldName::AcceptEncoding => "accept-encoding",
             FieldName::Origin => "origin",
             FieldName::GrpcTimeout => "grpc-timeout",
             FieldName::GrpcEncoding => "grpc-encoding",
@@ -119,6 +126,7 @@ impl FieldName {
             FieldName::Authorization => "authorization",
             FieldName::ClientApiVersion => "client-api-version",
             FieldName::GatewayAccept => "grpcgateway-accept",
+            FieldName::MetadataAuthorization => "grpc-metadata-authorization",
             FieldName::MetadataToken => "grpc-metadata-token",
             FieldName::MetadataHasLeader => "grpc-metadata-hasleader",
             FieldName::Other

@@ -60,7 +60,7 @@ static STATIC: [StaticField; STATIC_COUNT] = [
     row(FieldName::Status, ":status", "404"),
     row(FieldName::Status, ":status", "500"),
     row(FieldName::Other, "accept-charset", ""),
-    row(FieldName::Other, "accept-encoding", "gzip, deflate"),
+    row(FieldName::AcceptEncoding, "accept-encoding", "gzip, deflate"),
     row(FieldName::Other, "accept-language", ""),
     row(FieldName::Other, "accept-ranges", ""),
     row(FieldName::Other, "accept", ""),

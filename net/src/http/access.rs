@@ -81,7 +81,7 @@ mod tests {
         for (host, len) in [("evil.com", 370), ("evil.com:80", 370), ("[::1]", 367), ("", 362), (":80", 362)]
         {
             let response = access(false).check_host(host).unwrap_err();
-            assert_eq!((response.status, response.body.len()), (421, len), "{}", response.body);
+            assert_eq!((response.status, response.body.len()), (421, len), "{}", response.body_text());
             assert_eq!(access(true).check_host(host), Ok(()));
         }
         for host in ["127.0.0.1", "localhost:1:2", "LOCALHOST"] {

@@ -1,8 +1,8 @@
 //! The health, version and metrics endpoints, as functions from a request to a response that do no I/O.
 //!
 //! The bodies, status codes and headers were recorded from etcd 3.6 (see `server/etcdserver/api/etcdhttp` and
-//! `server/embed/serve.go` in its source). Unlike Go's router, this one does not redirect non-canonical
-//! paths. Paths under `/v3/` are handled by [`super::gateway`].
+//! `server/embed/serve.go` in its source). Like Go's router, this one redirects paths that are not canonical.
+//! Paths under `/v3/` are handled by [`super::gateway`].
 //!
 //! | Path | Meaning |
 //! |---|---|
@@ -27,7 +27,7 @@ use engine::types::Member;
 
 use super::access::AccessPolicy;
 use super::checks::{Checks, ChecksOutcome, PendingChecks};
-use super::peer;
+use super::{gateway, path, peer};
 use crate::gocompat::query;
 use crate::grpc::HttpRequest;
 
@@ -126,7 +126,7 @@ impl Traffic {
 pub struct Request<'a> {
     /// The request method, such as `GET`.
     pub method: &'a str,
-    /// The path, without the query string.
+    /// The path as the client sent it, without the query string.
     pub path: &'a str,
     /// The query string without the `?`, or an empty string.
     pub query: &'a str,
@@ -134,13 +134,50 @@ pub struct Request<'a> {
     pub host: &'a str,
     /// The `Origin` header, or an empty string.
     pub origin: &'a str,
+    /// The `Accept-Encoding` header, or an empty string.
+    pub accept_encoding: &'a str,
 }
 
 impl<'a> Request<'a> {
     /// Borrows the relevant parts of a request that arrived over HTTP/2.
     pub fn from_http2(request: &'a HttpRequest) -> Request<'a> {
         let (path, query) = request.target.split_once('?').unwrap_or((&request.target, ""));
-        Request { method: &request.method, path, query, host: &request.host, origin: &request.origin }
+        Request {
+            method: &request.method,
+            path,
+            query,
+            host: &request.host,
+            origin: &request.origin,
+            accept_encoding: &request.accept_encoding,
+        }
+    }
+
+    /// Returns whether the client prefers gzip to an uncompressed body. As in the Prometheus library for Go, a tie
+    /// goes to the uncompressed body.
+    pub(super) fn prefers_gzip(&self) -> bool {
+        let quality_of = |wanted: &str| {
+            let qualities = self.accept_encoding.split(',').filter_map(|entry| {
+                let (name, quality) = entry.split_once(';').unwrap_or((entry, "q=1"));
+                let quality = quality.trim().strip_prefix("q=")?.parse::<f32>().ok();
+                quality.filter(|_| [wanted, "*"].contains(&name.trim()))
+            });
+            qualities.fold(0.0, f32::max)
+        };
+        quality_of("gzip") > quality_of("identity")
+    }
+
+    /// Builds Go's redirect of this request to `path`. Status 307 makes the client repeat the method and the body.
+    fn redirect(&self, path: &str) -> Response {
+        let location = path::location(path, self.query);
+        let response = match self.method {
+            "GET" | "HEAD" => {
+                let link =
+                    format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", location.replace('&', "&amp;"));
+                Response::new(307, link).with("content-type", "text/html; charset=utf-8")
+            }
+            _ => Response::new(307, ""),
+        };
+        response.with("location", location)
     }
 }
 
@@ -152,7 +189,7 @@ pub struct Response {
     /// The headers other than `Date` and `Content-Length`. Names are lowercase, as HTTP/2 requires.
     pub headers: Vec<(&'static str, Cow<'static, str>)>,
     /// The response body.
-    pub body: String,
+    pub body: Vec<u8>,
 }
 
 /// The result of [`Port::respond`].
@@ -183,11 +220,7 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=unders
 impl Port {
     /// Handles a request received on this port. On a client port, it also applies the access policy.
     pub fn respond(&self, request: &Request<'_>, probe: &impl Probe) -> Reply {
-        let access = match self {
-            Port::Client(access, _) => access,
-            Port::Metrics => return route(request, probe, false),
-            Port::Peer => return Reply::Done(peer::respond(request, probe)),
-        };
+        let Port::Client(access, _) = self else { return self.route(request, probe) };
         if let Err(response) = access.check_host(request.host) {
             return Reply::Done(response);
         }
@@ -195,9 +228,28 @@ impl Port {
         if request.method == "OPTIONS" {
             return Reply::Done(Response::new(200, String::new()).with_cors(cors));
         }
-        match route(request, probe, true) {
+        match self.route(request, probe) {
             Reply::Done(response) => Reply::Done(response.with_cors(cors)),
             Reply::NeedsRead(pending) => Reply::NeedsRead(PendingResponse { cors, ..pending }),
+        }
+    }
+
+    /// Redirects a path that is not canonical, and passes any other request to the endpoints of this port.
+    fn route(&self, request: &Request<'_>, probe: &impl Probe) -> Reply {
+        let is_client = matches!(self, Port::Client(..));
+        // etcd replaces the gateway's old prefix before its router sees the path.
+        let renamed =
+            gateway::path_of(request.path).filter(|_| is_client).map(|rest| [gateway::ROOT, rest].concat());
+        if let Some(canonical) = path::clean(renamed.as_deref().unwrap_or(request.path)) {
+            return Reply::Done(request.redirect(&canonical));
+        }
+        if is_client && Some(request.path) == gateway::ROOT.strip_suffix('/') {
+            return Reply::Done(request.redirect(gateway::ROOT));
+        }
+        let request = &Request { path: &path::decode(request.path), ..*request };
+        match self {
+            Port::Peer => Reply::Done(peer::respond(request, probe)),
+            _ => route(request, probe, is_client),
         }
     }
 }
@@ -268,7 +320,7 @@ fn health<P: Probe>(request: &Request<'_>, probe: &P) -> Reply {
 
 fn health_after_read(read: Result<(), ApiError>) -> Response {
     match read {
-        Ok(()) => Response::new(200, r#"{"health":"true","reason":""}"#.into()).with("content-type", PLAIN),
+        Ok(()) => Response::new(200, r#"{"health":"true","reason":""}"#).with("content-type", PLAIN),
         Err(error) => unhealthy(&format!("RANGE ERROR:{error}")),
     }
 }
@@ -290,8 +342,8 @@ impl PendingResponse {
 }
 
 impl Response {
-    pub(super) fn new(status: u16, body: String) -> Response {
-        Response { status, headers: Vec::new(), body }
+    pub(super) fn new(status: u16, body: impl Into<Vec<u8>>) -> Response {
+        Response { status, headers: Vec::new(), body: body.into() }
     }
 
     /// Builds a plain-text response with a trailing newline and the same headers as Go's `http.Error`.
@@ -304,6 +356,12 @@ impl Response {
     pub(super) fn with(mut self, name: &'static str, value: impl Into<Cow<'static, str>>) -> Response {
         self.headers.push((name, value.into()));
         self
+    }
+
+    /// Returns the body as text, for assertions.
+    #[cfg(test)]
+    pub(crate) fn body_text(&self) -> &str {
+        str::from_utf8(&self.body).unwrap()
     }
 
     pub(super) fn with_cors(self, origin: Option<String>) -> Response {
@@ -388,7 +446,7 @@ pub(crate) mod tests {
 
     fn request<'a>(method: &'a str, target: &'a str) -> Request<'a> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        Request { method, path, query, host: "localhost:2379", origin: "" }
+        Request { method, path, query, host: "localhost:2379", origin: "", accept_encoding: "" }
     }
 
     /// Completes `reply`, using `read` as the result of any linearizable read. Also returns whether a read
@@ -414,7 +472,7 @@ pub(crate) mod tests {
         let check = |target: &str, status: u16, body: &str, reads: bool| {
             let reply = client().respond(&request("GET", target), &FakeProbe::default());
             let (response, read) = finish(reply, Ok(()));
-            assert_eq!((response.status, response.body.as_str(), read), (status, body, reads), "{target}");
+            assert_eq!((response.status, response.body_text(), read), (status, body, reads), "{target}");
         };
         let versions = r#"{"etcdserver":"3.6.16","etcdcluster":"3.6.0","storage":"3.6.0","kontiki":"1.2.3"}"#;
         check("/version", 200, versions, false);
@@ -466,7 +524,7 @@ pub(crate) mod tests {
     fn unhealthy_member_reports_the_failing_check() {
         let check = |probe: &FakeProbe, read: Result<(), ApiError>, target: &str, status: u16, body: &str| {
             let (response, _) = finish(client().respond(&request("GET", target), probe), read);
-            assert_eq!((response.status, response.body.as_str()), (status, body), "{target} {probe:?}");
+            assert_eq!((response.status, response.body_text()), (status, body), "{target} {probe:?}");
         };
         let alarms = |alarms: &[AlarmKind]| FakeProbe { alarms: alarms.to_vec(), ..FakeProbe::default() };
         let full = alarms(&[AlarmKind::NoSpace]);
@@ -530,7 +588,7 @@ pub(crate) mod tests {
             |port: &Port, method: &str, target: &str, status: u16, body: &str, headers: &[(&str, &str)]| {
                 let (response, _) =
                     finish(port.respond(&request(method, target), &FakeProbe::default()), Ok(()));
-                assert_eq!((response.status, response.body.as_str()), (status, body), "{method} {target}");
+                assert_eq!((response.status, response.body_text()), (status, body), "{method} {target}");
                 let got: Vec<_> =
                     response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();
                 assert_eq!(got, headers, "{method} {target}");

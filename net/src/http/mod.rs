@@ -6,12 +6,14 @@
 //!
 //! The handlers are [`endpoints`] for health, version and metrics, [`gateway`] for the JSON API under `/v3/`,
 //! and [`peer`] for the peer port. [`access`] checks the `Host` and `Origin` headers on the client port.
+//! `path.rs` normalizes request paths.
 
 pub mod access;
 mod checks;
 pub mod endpoints;
 pub mod gateway;
 pub mod io;
+mod path;
 pub mod peer;
 pub mod serve;
 pub mod sniff;

@@ -94,7 +94,8 @@ mod tests {
     use crate::http::endpoints::{Port, Reply};
 
     fn send(method: &str, path: &str) -> Response {
-        let request = Request { method, path, query: "", host: "10.0.0.1:2380", origin: "" };
+        let request =
+            Request { method, path, query: "", host: "10.0.0.1:2380", origin: "", accept_encoding: "" };
         match Port::Peer.respond(&request, &FakeProbe::default()) {
             Reply::Done(response) => response,
             Reply::NeedsRead(_) => panic!("{path} must not need a linearizable read"),
@@ -106,7 +107,7 @@ mod tests {
     fn members_response_matches_etcd() {
         let response = send("GET", "/members");
         let body = r#"[{"id":10501334649042878790,"peerURLs":["http://127.0.0.1:2380"],"name":"a","clientURLs":["http://127.0.0.1:2379"]},{"id":10501334649042878791,"peerURLs":["http://127.0.0.1:2390"],"isLearner":true}]"#;
-        assert_eq!((response.status, response.body), (200, format!("{body}\n")));
+        assert_eq!((response.status, response.body_text().to_owned()), (200, format!("{body}\n")));
         let headers: Vec<_> = response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();
         let expected =
             [("content-type", "application/json"), ("x-etcd-cluster-id", "cdf8a0b1"), ("server", SERVER)];
@@ -118,7 +119,7 @@ mod tests {
     #[test]
     fn downgrade_is_reported_as_disabled() {
         let response = send("GET", "/downgrade/enabled");
-        assert_eq!((response.status, response.body.as_str()), (200, "false"));
+        assert_eq!((response.status, response.body_text()), (200, "false"));
         let headers: Vec<_> = response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();
         assert_eq!(
             headers,
@@ -132,7 +133,7 @@ mod tests {
         for path in ["/raft", "/raft/stream/msgapp/8e9e05c52164694d", "/raft/snapshot", "/raft/probing"] {
             let response = send("POST", path);
             assert_eq!(
-                (response.status, response.body),
+                (response.status, response.body_text().to_owned()),
                 (412, format!("{INCOMPATIBLE_VERSION}\n")),
                 "{path}"
             );
@@ -142,13 +143,13 @@ mod tests {
 
     #[test]
     fn other_paths_and_methods_are_rejected() {
-        assert!(send("GET", "/version").body.starts_with(r#"{"etcdserver":"3.6.16""#));
+        assert!(send("GET", "/version").body_text().starts_with(r#"{"etcdserver":"3.6.16""#));
         for path in ["/members", "/version"] {
             assert_eq!(send("POST", path).status, 405);
         }
         for path in ["/", "/health", "/metrics", "/members/", "/rafts", "/v3/kv/range"] {
             assert_eq!(
-                (send("GET", path).status, &*send("GET", path).body),
+                (send("GET", path).status, send("GET", path).body_text()),
                 (404, "404 page not found\n"),
                 "{path}"
             );

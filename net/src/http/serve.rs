@@ -5,15 +5,18 @@
 //! needs to be `Send`. The caller enforces timeouts (see [`super::timeouts`]), because it owns the clock.
 
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use engine::error::ApiError;
+use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{HOST, HeaderName, HeaderValue, ORIGIN};
+use hyper::header::{ACCEPT_ENCODING, EXPECT, HOST, HeaderName, HeaderValue, ORIGIN};
+use hyper::http::request::Parts;
 use hyper::rt::{Read, Write};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -21,7 +24,8 @@ use hyper::service::service_fn;
 use super::access::AccessPolicy;
 use super::endpoints::{Port, Probe, Reply, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, JsonStream};
-use crate::grpc::{HttpRequest, LocalCall, Status};
+use super::path;
+use crate::grpc::{Code, HttpRequest, LocalCall, Status, gzip};
 
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
@@ -67,6 +71,8 @@ pub enum RequestPhase {
     Call,
     /// A streamed JSON response is being sent. It lasts as long as the call does.
     Streaming,
+    /// An unused request body has been discarded, or a streamed response has produced its last line.
+    Responding,
 }
 
 /// Serves one connection until it closes, and reports the progress of each request to `on_phase`.
@@ -80,12 +86,13 @@ pub async fn serve<I, N>(
     io: I,
     port: &Port,
     backend: &N,
-    on_phase: impl Fn(RequestPhase),
+    on_phase: impl Fn(RequestPhase) + 'static,
 ) -> Result<(), hyper::Error>
 where
     I: Read + Write + Unpin,
     N: HttpBackend,
 {
+    let on_phase: Rc<dyn Fn(RequestPhase)> = Rc::new(on_phase);
     let service = service_fn(async |request| {
         on_phase(RequestPhase::Headers);
         let response = respond(request, port, backend, &on_phase).await;
@@ -106,9 +113,14 @@ async fn respond<N: HttpBackend>(
     request: hyper::Request<Incoming>,
     port: &Port,
     backend: &N,
-    on_phase: &impl Fn(RequestPhase),
+    on_phase: &Rc<dyn Fn(RequestPhase)>,
 ) -> hyper::Response<HttpBody<N::Host>> {
-    let (head, body) = request.into_parts();
+    let (head, incoming) = request.into_parts();
+    if let Err(response) = check_head(&head) {
+        return closing_response(response, head.version);
+    }
+    let is_withheld = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
+    let mut body = RequestBody { incoming, is_skippable: !is_withheld, has_ended: false };
     let header = |name: HeaderName| head.headers.get(name).and_then(|value| value.to_str().ok());
     let request = Request {
         method: head.method.as_str(),
@@ -117,31 +129,107 @@ async fn respond<N: HttpBackend>(
         // An absolute URI in the request line takes precedence over the `Host` header.
         host: head.uri.authority().map(|host| host.as_str()).or_else(|| header(HOST)).unwrap_or_default(),
         origin: header(ORIGIN).unwrap_or_default(),
+        accept_encoding: header(ACCEPT_ENCODING).unwrap_or_default(),
     };
     let Some((access, len_max)) = gateway_access(&request, port, backend.gateway_len_max()) else {
-        return to_hyper_response(call_endpoint(&request, port, backend).await);
+        let is_reusable = body.skip_rest(&**on_phase).await;
+        let response = call_endpoint(&request, port, backend).await;
+        return if is_reusable {
+            to_hyper_response(response)
+        } else {
+            closing_response(response, head.version)
+        };
     };
+    let request = Request { path: &path::decode(request.path), ..request };
     let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
-    let body = async |call: &LocalCall| {
+    let read_body = async |call: &LocalCall| {
         on_phase(RequestPhase::Body);
-        let read = gateway::read_body(body, len_max, call).await;
+        let read = body.read(len_max, call).await;
         on_phase(RequestPhase::Call);
         read
     };
-    match call_gateway(&request, access, header, body, &backend.host()).await {
-        GatewayResponse::Complete(response) => to_hyper_response(response),
+    match call_gateway(&request, access, header, read_body, &backend.host()).await {
+        GatewayResponse::Complete(response) => match body.skip_rest(&**on_phase).await {
+            true => to_hyper_response(response),
+            false => closing_response(response, head.version),
+        },
         GatewayResponse::Large(mut response, call) => {
-            let text = std::mem::take(&mut response.body).into_bytes();
+            let text = std::mem::take(&mut response.body);
             let (head, _) = to_hyper_response::<N::Host>(response).into_parts();
             let left = text.len();
             call.store(text);
             hyper::Response::from_parts(head, HttpBody::Large { call, left })
         }
-        GatewayResponse::Streamed(head, lines) => {
-            let (head, _) = to_hyper_response::<N::Host>(head.with("connection", "close")).into_parts();
-            hyper::Response::from_parts(head, HttpBody::Streamed { lines, left: 0 })
+        GatewayResponse::Streamed(response, lines) => {
+            let (mut parts, _) = to_hyper_response::<N::Host>(response).into_parts();
+            // HTTP/1.0 has no chunks, so its stream ends with the connection. This keeps `hyper` from promising
+            // otherwise.
+            parts.version = head.version;
+            hyper::Response::from_parts(
+                parts,
+                HttpBody::Streamed { lines, left: 0, on_phase: Rc::clone(on_phase) },
+            )
         }
     }
+}
+
+/// Applies the rules of HTTP/1.1 that Go's server enforces and `hyper` does not. The error is the response to send.
+fn check_head(head: &Parts) -> Result<(), Response> {
+    let bad_request = |text| Err(Response::new(400, text).with("content-type", "text/plain; charset=utf-8"));
+    let is_unsupported =
+        |expectation: &HeaderValue| !expectation.as_bytes().eq_ignore_ascii_case(b"100-continue");
+    match head.headers.get_all(HOST).iter().count() {
+        0 if head.version == Version::HTTP_11 => bad_request("400 Bad Request: missing required Host header"),
+        2.. => bad_request("400 Bad Request"),
+        _ if head.headers.get(EXPECT).is_some_and(is_unsupported) => Err(Response::new(417, "")),
+        _ => Ok(()),
+    }
+}
+
+/// The body of an HTTP/1 request. The connection can serve another request only after all of it has been received.
+struct RequestBody {
+    incoming: Incoming,
+    /// Whether the rest of the body can be received. That is not so while the client waits for `100 Continue`, or
+    /// after invalid framing.
+    is_skippable: bool,
+    has_ended: bool,
+}
+
+impl RequestBody {
+    /// Reads the body with [`gateway::read_body`].
+    async fn read(&mut self, len_max: usize, call: &LocalCall) -> Result<Vec<u8>, Status> {
+        let read = gateway::read_body(&mut self.incoming, len_max, call).await;
+        self.has_ended = read.is_ok();
+        self.is_skippable = !matches!(&read, Err(status) if status.code == Code::InvalidArgument);
+        read
+    }
+
+    /// Receives and discards what is left of the body, and returns whether the connection can be reused.
+    ///
+    /// Closing the connection instead would reset it while the client is still sending, and most clients then report
+    /// that failure in place of the response.
+    async fn skip_rest(&mut self, on_phase: &dyn Fn(RequestPhase)) -> bool {
+        self.has_ended |= self.incoming.is_end_stream();
+        if self.is_skippable && !self.has_ended {
+            on_phase(RequestPhase::Body);
+            let mut next = async || poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context)).await;
+            self.has_ended = loop {
+                match next().await {
+                    Some(Ok(_)) => {}
+                    end => break end.is_none(),
+                }
+            };
+            on_phase(RequestPhase::Responding);
+        }
+        self.has_ended
+    }
+}
+
+/// Converts a response after which the connection is closed. `version` is that of the request.
+fn closing_response<H: Host>(response: Response, version: Version) -> hyper::Response<HttpBody<H>> {
+    let mut response = to_hyper_response(response.with("connection", "close"));
+    *response.version_mut() = version;
+    response
 }
 
 /// Returns the access policy and the body size limit if the gateway is enabled and should handle this
@@ -152,11 +240,13 @@ fn gateway_access<'a>(
     len_max: Option<usize>,
 ) -> Option<(&'a AccessPolicy, usize)> {
     let Port::Client(access, _) = port else { return None };
-    let is_gateway_request = request.method != "OPTIONS" && gateway::path_of(request.path).is_some();
+    let is_gateway_path =
+        path::clean(request.path).is_none() && gateway::path_of(&path::decode(request.path)).is_some();
+    let is_gateway_request = request.method != "OPTIONS" && is_gateway_path;
     Some((access, len_max.filter(|_| is_gateway_request)?))
 }
 
-/// Applies the access policy to a gateway request and runs it. Used for both HTTP/1.1 and HTTP/2.
+/// Applies the access policy to a gateway request, whose path has been decoded, and runs it. Used for both HTTP/1.1 and HTTP/2.
 async fn call_gateway<'a, H: Host>(
     request: &Request<'_>,
     access: &AccessPolicy,
@@ -189,6 +279,7 @@ pub async fn call_gateway_http2<H: Host>(
 ) -> Option<GatewayResponse<H>> {
     let request = Request::from_http2(http_request);
     let (access, len_max) = gateway_access(&request, port, len_max)?;
+    let request = Request { path: &path::decode(request.path), ..request };
     let header = |header_name| {
         let found = http_request.forwarded_headers.iter().find(|(name, _)| *name == header_name);
         found.map(|(_, value)| &value[..])
@@ -200,14 +291,25 @@ pub async fn call_gateway_http2<H: Host>(
 /// Handles a request that is not for the gateway, performing a linearizable read if the endpoint needs one.
 /// Used for both HTTP/1.1 and HTTP/2.
 pub async fn call_endpoint(request: &Request<'_>, port: &Port, backend: &impl HttpBackend) -> Response {
-    let response = match backend.probe(request.path).await {
+    let path = path::decode(request.path);
+    let mut response = match backend.probe(&path).await {
         None => Response::text(503, &ApiError::Stopped.to_string()),
         Some(probe) => match port.respond(request, &probe) {
             Reply::Done(response) => response,
             Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
         },
     };
-    backend.on_response(request.path, response.status);
+    backend.on_response(&path, response.status);
+    if path == "/metrics" && response.status == 200 && !response.body.is_empty() && request.prefers_gzip() {
+        let text = std::mem::take(&mut response.body);
+        let compress = move || {
+            let mut compressed = Vec::new();
+            gzip::deflate(&text, &mut compressed);
+            compressed
+        };
+        response.body = backend.host().in_background(compress).await;
+        response = response.with("content-encoding", "gzip");
+    }
     response
 }
 
@@ -216,8 +318,8 @@ fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>
     for (name, value) in response.headers {
         builder = builder.header(name, &*value);
     }
-    // The only header value that comes from the request is the origin, and it is echoed only if it equals an
-    // entry of `--cors`.
+    // Two header values come from the request. The origin is echoed only if it equals an entry of `--cors`, and the
+    // target of a redirect is escaped.
     builder.body(HttpBody::Complete(Bytes::from(response.body))).expect("response headers are always valid")
 }
 
@@ -228,7 +330,7 @@ enum HttpBody<H: Host> {
     /// A large JSON response, of which `left` bytes are still stored in its call.
     Large { call: LocalCall, left: usize },
     /// A streamed JSON response, sent one line at a time. `left` bytes of a long line are stored in its call.
-    Streamed { lines: Box<JsonStream<H>>, left: usize },
+    Streamed { lines: Box<JsonStream<H>>, left: usize, on_phase: Rc<dyn Fn(RequestPhase)> },
 }
 
 /// Takes the next part of the `left` bytes that are stored in `call`. If the call has been evicted, the error
@@ -251,14 +353,18 @@ impl<H: Host> Body for HttpBody<H> {
             HttpBody::Complete(data) => Some(std::mem::take(data)).filter(|data| !data.is_empty()),
             HttpBody::Large { left: 0, .. } => None,
             HttpBody::Large { call, left } => Some(take_part(call, left)?),
-            HttpBody::Streamed { lines, left: left @ 1.. } => Some(take_part(lines.call(), left)?),
-            HttpBody::Streamed { lines, left } => match ready!(lines.poll_line(context)) {
+            HttpBody::Streamed { lines, left: left @ 1.., .. } => Some(take_part(lines.call(), left)?),
+            HttpBody::Streamed { lines, left, on_phase } => match ready!(lines.poll_line(context)) {
                 Some(line) if line.len() > BODY_PART_LEN => {
                     *left = line.len();
                     lines.call().store(line.into_bytes());
                     Some(take_part(lines.call(), left)?)
                 }
-                line => line.map(Bytes::from),
+                Some(line) => Some(Bytes::from(line)),
+                None => {
+                    on_phase(RequestPhase::Responding);
+                    None
+                }
             },
         };
         Poll::Ready(data.map(|data| Ok(Frame::data(data))))
@@ -361,7 +467,7 @@ mod tests {
 
         async fn linearizable_read(&self) -> Result<(), ApiError> {
             let mut has_yielded = false;
-            std::future::poll_fn(|context| {
+            poll_fn(|context| {
                 context.waker().wake_by_ref();
                 if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
             })
@@ -416,6 +522,14 @@ mod tests {
             0,
             "a response to HEAD must have no body: {output}"
         );
+    }
+
+    #[test]
+    fn connection_is_reused_after_a_body_that_no_endpoint_reads() {
+        let len = 2 * HEAD_LEN_MAX;
+        let post = format!("POST /nope HTTP/1.1\r\nHost: a\r\nContent-Length: {len}\r\n\r\n");
+        let output = exchange(&post, &("x".repeat(len) + "GET /version HTTP/1.1\r\nHost: a\r\n\r\n"));
+        assert!(output.starts_with("HTTP/1.1 404") && output.contains("HTTP/1.1 200"), "{output}");
     }
 
     #[test]

@@ -5,9 +5,7 @@
 //!          first byte         headers complete               response sent
 //!   Idle ─────────────► Head ──────────────────────► Response ────────────────────► Idle
 //! ```
-//! Only the JSON gateway reads request bodies, and it does so before it responds. A body has the same time
-//! limit as a response. For any other endpoint, the connection is closed after the response if part of the
-//! body is still unread.
+//! A request body is read before the response starts, and has the same time limit as a response.
 
 use std::time::{Duration, Instant};
 
@@ -113,9 +111,15 @@ impl Http1Timer {
         }
     }
 
-    /// Records the start of a streamed response. The connection closes when that response ends.
+    /// Records the start of a streamed response.
     pub fn on_streaming(&mut self, now: Instant) {
         self.enter(State::Streaming, now);
+    }
+
+    /// Records that the request waits for nothing but the sending of its response, or of the end of its streamed
+    /// response. The connection is idle once that has been flushed.
+    pub fn on_responding(&mut self, now: Instant) {
+        self.enter(State::Response { started: false }, now);
     }
 
     /// Returns the name of the timeout that has expired, if any. It is a limit name that
@@ -191,6 +195,19 @@ mod tests {
         check(&[DETECTED, REQUEST, SENT, FLUSHED, BYTE], 10, Some("header timeout"));
         // A flush before the response has started does not make the connection idle.
         check(&[DETECTED, REQUEST, FLUSHED], 60, Some("write stalled"));
+    }
+
+    #[test]
+    fn connection_is_idle_after_a_streamed_response() {
+        let mut events: Vec<(u64, TimerEvent)> = vec![
+            (0, Http1Timer::on_streaming),
+            (0, Http1Timer::on_responding),
+            (0, |timer, now| timer.on_sent(now, false)),
+            (0, |timer, now| timer.on_flushed(now, false)),
+        ];
+        check(&events, 100_000, None);
+        events.push((0, Http1Timer::on_received));
+        check(&events, 10, Some("header timeout"));
     }
 
     #[test]

@@ -27,7 +27,7 @@ async fn post(member: Member, path: &str, text: Rc<str>, status: u16) {
     let (GatewayResponse::Complete(head)
     | GatewayResponse::Large(head, _)
     | GatewayResponse::Streamed(head, _)) = &response;
-    assert_eq!(head.status, status, "{path}: {}", head.body);
+    assert_eq!(head.status, status, "{path}: {}", head.body.escape_ascii());
     let mut _unsent_line = None;
     if let GatewayResponse::Streamed(_, lines) = &mut response {
         for _ in 0..2 {

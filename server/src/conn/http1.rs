@@ -41,13 +41,15 @@ pub(crate) async fn serve(
     deadline.update(Http1Timer::on_http1_detected);
     let stream = TimedStream { stream, deadline: Rc::clone(&deadline) };
     let io = http_io::Rewind::new(Bytes::from(head), http_io::Stream(stream));
-    let on_progress = |progress| {
+    let updated = Rc::clone(&deadline);
+    let on_progress = move |progress| {
         let now = Instant::now();
-        deadline.update(|timer| match progress {
+        updated.update(|timer| match progress {
             RequestPhase::Headers => timer.on_request(now),
             RequestPhase::Body => timer.on_body(now),
             RequestPhase::Call => timer.on_call(now),
             RequestPhase::Streaming => timer.on_streaming(now),
+            RequestPhase::Responding => timer.on_responding(now),
         });
     };
     let served = serve::serve(io, port, endpoints, on_progress);

@@ -4,11 +4,10 @@
 use std::io;
 use std::sync::OnceLock;
 
-use prost::Message;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor};
-use serde::de::IgnoredAny;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use super::paths::PATHS;
+use super::request::{self, JsonError};
 use super::transcode;
 use crate::pb::DESCRIPTORS;
 
@@ -18,17 +17,6 @@ pub struct Method {
     /// The gRPC path, such as `/etcdserverpb.KV/Range`.
     pub path: &'static str,
     descriptor: MethodDescriptor,
-}
-
-/// An error from converting a request body to protobuf.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JsonError {
-    /// The body is not valid JSON.
-    #[error("{0}")]
-    Syntax(String),
-    /// The JSON does not match the method's request type.
-    #[error("proto: {0}")]
-    Schema(String),
 }
 
 pub(super) fn pool() -> &'static DescriptorPool {
@@ -53,35 +41,19 @@ impl Method {
 
     /// Converts a request body to encoded protobuf messages.
     ///
-    /// A client-streaming method accepts a sequence of JSON values; other methods read only the first. An
-    /// empty body yields one default message. Unknown fields are ignored.
+    /// A client-streaming method accepts a sequence of JSON values, which ends before the first invalid one, as in
+    /// etcd. Other methods read only the first value, and take an empty body for a default message.
     ///
     /// # Errors
     ///
-    /// Returns [`JsonError`] if the body is not valid JSON or does not match the request type.
-    pub fn parse_request(&self, text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
-        let count_max = if self.descriptor.is_client_streaming() { usize::MAX } else { 1 };
-        // The values are only delimited here, because a tree of them would be far larger than their text.
-        let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
-        let (mut messages, mut start) = (Vec::new(), 0);
-        while messages.len() < count_max
-            && let Some(value) = values.next()
-        {
-            value.map_err(|error| JsonError::Syntax(error.to_string()))?;
-            messages.push(self.encode_message(&text[start..values.byte_offset()])?);
-            start = values.byte_offset();
+    /// Returns [`JsonError`] if the first value is not valid JSON or does not match the request type.
+    pub fn parse_request(&self, mut text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
+        let descriptor = self.descriptor.input();
+        let first = request::encode_next(&descriptor, &mut text)?;
+        if !self.descriptor.is_client_streaming() {
+            return Ok(vec![first.unwrap_or_default()]);
         }
-        if messages.is_empty() {
-            messages.push(Vec::new());
-        }
-        Ok(messages)
-    }
-
-    fn encode_message(&self, text: &[u8]) -> Result<Vec<u8>, JsonError> {
-        let options = DeserializeOptions::new().deny_unknown_fields(false);
-        let value = &mut serde_json::Deserializer::from_slice(text);
-        let read = DynamicMessage::deserialize_with_options(self.descriptor.input(), value, &options);
-        Ok(read.map_err(|error| JsonError::Schema(error.to_string()))?.encode_to_vec())
+        Ok(std::iter::successors(first, |_| request::encode_next(&descriptor, &mut text).ok()?).collect())
     }
 
     /// Returns the length in bytes of the text that [`Method::response_to_json`] returns.
@@ -118,13 +90,13 @@ impl Method {
 
 /// Returns an upper bound on the memory that [`Method::parse_request`] needs, in bytes, including `text`.
 ///
-/// Every JSON object becomes a map, and every element of a list takes a slot, however short their texts are. A
-/// long string exists as text, unescaped, decoded and in the encoded message.
+/// A long string exists as text, unescaped, decoded and in the encoded message. An object may become a message of
+/// its own, and a short number in a list may grow when it is encoded.
 pub fn parse_memory_bytes(text: &[u8]) -> usize {
-    const OBJECT_BYTES: usize = 1024;
-    const ELEMENT_BYTES: usize = 192;
+    const OBJECT_BYTES: usize = 128;
+    const ELEMENT_BYTES: usize = 32;
     let count = |wanted: u8| text.iter().filter(|&&byte| byte == wanted).count();
-    3 * text.len() + OBJECT_BYTES * count(b'{') + ELEMENT_BYTES * count(b',')
+    4 * text.len() + OBJECT_BYTES * count(b'{') + ELEMENT_BYTES * count(b',')
 }
 
 /// A writer that only counts bytes.

@@ -9,10 +9,11 @@
 //! clients. A request that is evicted gets HTTP 429, unless its response has already started.
 //!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
-//! `transcode.rs` for responses.
+//! `request.rs` for requests and `transcode.rs` for responses.
 
 mod json;
 mod paths;
+mod request;
 mod transcode;
 
 use std::future::poll_fn;
@@ -29,7 +30,7 @@ use crate::service::LocalCaller;
 use json::Method;
 
 /// The path prefix of the gateway.
-const ROOT: &str = "/v3/";
+pub(super) const ROOT: &str = "/v3/";
 
 /// An older path prefix that etcd still serves.
 const OLD_ROOT: &str = "/v3beta/";
@@ -105,6 +106,8 @@ pub async fn respond<'a, H: Host>(
             Some(Err(status)) => return GatewayResponse::Complete(stream_error_response(&status)),
             first => first.and_then(Result::ok),
         };
+        // etcd sends no content type for a stream without messages.
+        let head = if first.is_some() { success_response(String::new()) } else { Response::new(200, "") };
         let lines = JsonStream {
             call: Rc::new(call),
             method: grpc_method,
@@ -113,7 +116,7 @@ pub async fn respond<'a, H: Host>(
             converting: None,
             has_failed: false,
         };
-        return GatewayResponse::Streamed(success_response(String::new()), Box::new(lines));
+        return GatewayResponse::Streamed(head, Box::new(lines));
     }
     let text = match poll_fn(|context| call.poll_unary(context)).await {
         Ok(message) => to_json(&call, &grpc_method, message, host).await,
@@ -155,11 +158,12 @@ async fn start_call<'a, H: Host>(
     host: &H,
 ) -> Result<LocalCall, Status> {
     let metadata = Metadata::from_headers(|name| match name {
-        "authorization" | "grpc-timeout" => header(name),
+        "authorization" => header(name).or_else(|| header("grpc-metadata-authorization")),
         "token" => header("grpc-metadata-token"),
         "hasleader" => header("grpc-metadata-hasleader"),
         _ => None,
-    })?;
+    })?
+    .with_gateway_timeout(header("grpc-timeout").unwrap_or_default())?;
     let call = host.call_local(method.path, LocalCaller::Client(metadata))?;
     let text = body(&call).await?;
     let memory_bytes = json::parse_memory_bytes(&text);
@@ -203,7 +207,8 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
         call.charge(text.capacity());
         let next = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
         let Some(frame) = unless_evicted(call, next).await? else { break };
-        let frame = frame.map_err(|_| Status::new(Code::Canceled, "failed to read the request body"))?;
+        let frame =
+            frame.map_err(|_| Status::new(Code::InvalidArgument, "failed to read the request body"))?;
         text.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
         text = check_body_len(text, len_max)?;
     }

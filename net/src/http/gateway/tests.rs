@@ -8,6 +8,7 @@ use super::json::{Method, pool};
 use super::path_of;
 use super::paths::PATHS;
 use crate::pb::etcdserverpb as pb;
+use crate::pb::hot::TXN_DEPTH_MAX;
 use crate::pb::mvccpb::KeyValue;
 
 #[test]
@@ -98,6 +99,57 @@ fn every_response_is_written_as_prost_reflect_writes_it() {
             assert_eq!(method.response_to_json(&encoded, 0), expected, "{path}");
             assert_eq!(method.json_len(&encoded), expected.len(), "{path}");
         }
+    }
+}
+
+#[test]
+fn every_request_is_read_as_prost_reflect_wrote_it() {
+    for (path, grpc_path) in PATHS {
+        let (service, name) = grpc_path[1..].split_once('/').unwrap();
+        let service = pool().get_service_by_name(service).unwrap();
+        let input = service.methods().find(|method| method.name() == name).unwrap().input();
+        for (number, use_proto_names) in [(0, true), (1, false), (-2, true), (300, false)] {
+            let (message, mut text) = (filled(&input, number, 3), Vec::new());
+            let options = SerializeOptions::new().use_proto_field_name(use_proto_names);
+            message.serialize_with_options(&mut serde_json::Serializer::pretty(&mut text), &options).unwrap();
+            let parsed = Method::find(path).unwrap().parse_request(&text).unwrap();
+            let decoded = DynamicMessage::decode(input.clone(), &parsed[0][..]).unwrap();
+            assert_eq!(decoded.encode_to_vec(), message.encode_to_vec(), "{path}");
+        }
+    }
+}
+
+#[test]
+fn integers_are_never_rounded() {
+    let parse = |number: &str| {
+        let messages =
+            Method::find("lease/revoke").unwrap().parse_request(format!(r#"{{"ID":{number}}}"#).as_bytes());
+        Some(pb::LeaseRevokeRequest::decode(&messages.ok()?[0][..]).unwrap().id)
+    };
+    assert_eq!(parse("7.587862072907e+18"), Some(7_587_862_072_907_000_000));
+    assert_eq!(parse("9007199254740993.0"), Some(9_007_199_254_740_993));
+    assert_eq!(parse("\"-922337203685477580.8e1\""), Some(i64::MIN));
+    for number in ["9007199254740993.5", "9223372036854775808", "1e39", "1e-1", "\"1e\"", "\"-\"", "\"1 \""] {
+        assert_eq!(parse(number), None, "{number}");
+    }
+}
+
+#[test]
+fn transactions_can_be_nested_as_deeply_as_over_grpc() {
+    let parse = |depth| {
+        let text = r#"{"success":[{"request_txn":"#.repeat(depth) + "{}" + &"}]}".repeat(depth);
+        Method::find("kv/txn").unwrap().parse_request(text.as_bytes())
+    };
+    assert!(parse(TXN_DEPTH_MAX).is_ok());
+    assert!(parse(2 * TXN_DEPTH_MAX).unwrap_err().to_string().contains("recursion depth"));
+}
+
+proptest::proptest! {
+    #[test]
+    fn no_body_causes_a_panic(
+        text in r#"\{("(key|limit|sort_order|x)":("?-?[0-9]{0,3}(\.[0-9])?(e-?[0-9]{1,11})?"?|"[é=A\\nu]{0,5}"|\[\]|\{\}|null),? ?){0,3}\}"#,
+    ) {
+        _ = Method::find("kv/range").unwrap().parse_request(text.as_bytes());
     }
 }
 

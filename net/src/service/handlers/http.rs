@@ -36,7 +36,7 @@ impl Dispatcher {
             &[("content-length", length.as_bytes()), ("date", date.as_bytes())],
         );
         if request.method != "HEAD" {
-            self.push_http_body(conn, request.call, response.body.as_bytes());
+            self.push_http_body(conn, request.call, &response.body);
         }
         self.end_http_response(conn, request.call);
     }
