@@ -1,7 +1,9 @@
-//! A minimal HTTP/1.1 client that sends each request on a new connection.
+//! A minimal HTTP/1.1 client that sends requests as they are written.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+
+use flate2::read::GzDecoder;
 
 use crate::harness::wire::RESPONSE_TIMEOUT;
 
@@ -13,7 +15,7 @@ pub struct HttpResponse {
     /// The header fields, sorted and with lowercase names. `date`, `content-length` and `transfer-encoding`
     /// are omitted.
     pub headers: Vec<(String, String)>,
-    /// The body, with any chunked encoding removed.
+    /// The body, with any chunked encoding and gzip compression removed.
     pub body: String,
 }
 
@@ -31,7 +33,7 @@ pub fn http1(
     http1_with_body(address, method, path, headers, "")
 }
 
-/// Sends a request with `body` and returns the response.
+/// Sends a request with `body` on a new connection and returns the response.
 ///
 /// # Errors
 ///
@@ -43,8 +45,7 @@ pub fn http1_with_body(
     headers: &[(&str, &str)],
     body: &str,
 ) -> io::Result<HttpResponse> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    let mut connection = Http1Connection::open(address)?;
     let mut text = format!("{method} {path} HTTP/1.1\r\nConnection: close\r\n");
     if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
         text += &format!("Host: {address}\r\n");
@@ -55,45 +56,102 @@ pub fn http1_with_body(
     if method != "GET" && method != "HEAD" {
         text += &format!("Content-Length: {}\r\n", body.len());
     }
-    stream.write_all((text + "\r\n" + body).as_bytes())?;
-    let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes)?;
-    parse(&bytes).ok_or_else(|| {
-        let text = String::from_utf8_lossy(&bytes);
-        io::Error::new(io::ErrorKind::InvalidData, format!("malformed HTTP/1.1 response: {text:?}"))
-    })
+    connection.send(&(text + "\r\n" + body))?;
+    connection.receive(method, false)
 }
 
-fn parse(bytes: &[u8]) -> Option<HttpResponse> {
-    let split = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let head = std::str::from_utf8(&bytes[..split]).ok()?;
-    let body = &bytes[split + 4..];
-    let (status, fields) = head.split_once("\r\n").unwrap_or((head, ""));
-    let mut headers = Vec::new();
-    for line in fields.lines() {
-        let (name, value) = line.split_once(':')?;
-        headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
+/// A connection on which several requests can be sent.
+#[derive(Debug)]
+pub struct Http1Connection(BufReader<TcpStream>);
+
+impl Http1Connection {
+    /// Connects to `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server does not accept the connection.
+    pub fn open(address: SocketAddr) -> io::Result<Http1Connection> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        Ok(Http1Connection(BufReader::new(stream)))
     }
-    let chunked = headers.iter().any(|(name, value)| name == "transfer-encoding" && value == "chunked");
-    let body = if chunked { dechunk(body)? } else { body.to_vec() };
-    let body = String::from_utf8_lossy(&body).into_owned();
+
+    /// Sends `text` unchanged.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server has closed the connection.
+    pub fn send(&mut self, text: &str) -> io::Result<()> {
+        self.0.get_mut().write_all(text.as_bytes())
+    }
+
+    /// Receives the next response to a request with `method`, which may be an interim response. With
+    /// `first_line_only`, it stops at the first chunk that ends a line.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or timeout, or if the response is not valid HTTP/1.
+    pub fn receive(&mut self, method: &str, first_line_only: bool) -> io::Result<HttpResponse> {
+        read_response(&mut self.0, method, first_line_only)
+    }
+}
+
+fn read_response(input: &mut impl BufRead, method: &str, first_line_only: bool) -> io::Result<HttpResponse> {
+    let status = read_line(input)?;
+    let mut headers = Vec::new();
+    loop {
+        match read_line(input)?.as_str() {
+            "" => break,
+            line => {
+                let (name, value) = line.split_once(':').ok_or_else(|| malformed(line))?;
+                headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
+            }
+        }
+    }
+    let header = |wanted| headers.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
+    let mut body = Vec::new();
+    if method == "HEAD" || status.ends_with("100 Continue") {
+        // Such a response has no body, whatever its headers say.
+    } else if header("transfer-encoding") == Some("chunked") {
+        body = read_chunks(input, first_line_only)?;
+    } else if let Some(len) = header("content-length") {
+        body.resize(len.parse().map_err(|_| malformed(len))?, 0);
+        input.read_exact(&mut body)?;
+    } else {
+        input.read_to_end(&mut body)?;
+    }
+    let body = match header("content-encoding") {
+        Some("gzip") => io::read_to_string(GzDecoder::new(&body[..]))?,
+        _ => String::from_utf8_lossy(&body).into_owned(),
+    };
     headers.retain(|(name, _)| !["date", "content-length", "transfer-encoding"].contains(&name.as_str()));
     headers.sort();
-    Some(HttpResponse { status: status.to_owned(), headers, body })
+    Ok(HttpResponse { status, headers, body })
 }
 
-fn dechunk(mut rest: &[u8]) -> Option<Vec<u8>> {
+fn read_chunks(input: &mut impl BufRead, first_line_only: bool) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
-    loop {
-        let line = rest.windows(2).position(|window| window == b"\r\n")?;
-        let size = usize::from_str_radix(std::str::from_utf8(&rest[..line]).ok()?.trim(), 16).ok()?;
-        rest = &rest[line + 2..];
+    while !(first_line_only && body.ends_with(b"\n")) {
+        let line = read_line(input)?;
+        let size = u64::from_str_radix(&line, 16).map_err(|_| malformed(&line))?;
+        input.take(size).read_to_end(&mut body)?;
+        // An empty line follows every chunk. Trailers may precede the last one.
+        while !read_line(input)?.is_empty() {}
         if size == 0 {
-            return Some(body);
+            break;
         }
-        body.extend_from_slice(rest.get(..size)?);
-        rest = rest.get(size + 2..)?;
     }
+    Ok(body)
+}
+
+fn read_line(input: &mut impl BufRead) -> io::Result<String> {
+    let mut line = String::new();
+    input.read_line(&mut line)?;
+    line.strip_suffix("\r\n").map(str::to_owned).ok_or_else(|| malformed(&line))
+}
+
+fn malformed(text: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("malformed or incomplete HTTP/1 response at {text:?}"))
 }
 
 #[cfg(test)]
@@ -102,6 +160,7 @@ mod tests {
 
     #[test]
     fn parse_normalizes_headers_and_decodes_chunks() {
+        let parse = |mut bytes: &[u8]| read_response(&mut bytes, "GET", false).ok();
         let response = parse(b"HTTP/1.1 200 OK\r\nB: 2\r\nDate: now\r\nA: 1\r\n\r\nbody").unwrap();
         assert_eq!(response.status, "HTTP/1.1 200 OK");
         assert_eq!(response.headers, [("a".into(), "1".into()), ("b".into(), "2".into())]);

@@ -597,6 +597,11 @@ impl Pair {
         self.sides.each_ref().map(|side| side.server.client())
     }
 
+    /// Returns the default token of each server for a request to `path`, or `None` if requests need no token.
+    pub fn tokens(&self, path: &str) -> [Option<&str>; 2] {
+        self.sides.each_ref().map(|side| side.token(path))
+    }
+
     /// Returns the client address of each server, like [`Pair::addresses`], together with `request` as that
     /// server must receive it. Cases that open their own connections use this to get the default token.
     pub fn requests(&self, request: &Request) -> [(SocketAddr, Request); 2] {

@@ -80,7 +80,7 @@ pub const AUTH: &[Case] = &[Case {
         let _ = p.post("/v3/auth/enable", &[], "{}", normalize_json);
         let range = r#"{"key":"YQ=="}"#;
         let _ = p.post("/v3/kv/range", &[], range, normalize_json);
-        for header in ["Authorization", "Grpc-Metadata-Token"] {
+        for header in ["Authorization", "Grpc-Metadata-Token", "Grpc-Metadata-Authorization"] {
             let _ = p.post("/v3/kv/range", &[(header, "wrong")], range, normalize_json);
         }
         let _ = p.post("/v3/auth/authenticate", &[], root, |response| {
@@ -93,7 +93,7 @@ pub const AUTH: &[Case] = &[Case {
 
 /// Removes the parts of a JSON response that may differ: whitespace, the cluster ID, member ID and term, and
 /// the wording of parse errors.
-fn normalize_json(response: &mut HttpResponse) {
+pub fn normalize_json(response: &mut HttpResponse) {
     let lines = response.body.lines().map(|line| {
         let Ok(mut value) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
         mask(&mut value);
@@ -121,6 +121,7 @@ fn mask(value: &mut Value) {
     }
     if let Some(Value::String(text)) = fields.get_mut("message")
         && !text.starts_with("etcdserver")
+        && !text.starts_with("invalid grpc-timeout")
         && !["Not Found", "Method Not Allowed"].contains(&text.as_str())
     {
         *text = "parse error".into();

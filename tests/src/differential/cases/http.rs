@@ -136,7 +136,7 @@ pub const HOSTS: &[Case] = &[Case {
 
 /// Reformats a JSON body, because etcd's whitespace deliberately varies between builds. Also removes the field
 /// in which `/version` reports Kontiki's own version.
-fn canonical_json(response: &mut HttpResponse) {
+pub fn canonical_json(response: &mut HttpResponse) {
     if let Ok(mut value) = serde_json::from_str::<serde_json::Value>(&response.body) {
         value.as_object_mut().and_then(|fields| fields.remove("kontiki"));
         response.body = value.to_string();

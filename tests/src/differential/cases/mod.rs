@@ -18,6 +18,7 @@ mod gateway;
 mod hash;
 mod header;
 mod http;
+mod http_forms;
 mod lease;
 mod lock;
 mod members;
@@ -80,6 +81,12 @@ const GROUPS: &[Group] = &[
     },
     Group { name: "http", flags: &[], cases: http::CASES },
     Group { name: "JSON gateway", flags: &[], cases: gateway::CASES },
+    Group { name: "http, forms", flags: &[], cases: http_forms::CASES },
+    Group {
+        name: "http, flags",
+        flags: &["--cors=http://one.example:80", "--max-request-bytes=1000"],
+        cases: http_forms::WITH_FLAGS,
+    },
     Group { name: "http, hosts", flags: &["--host-whitelist=one.host,two.host"], cases: http::HOSTS },
     Group { name: "members", flags: &[], cases: members::CASES },
     Group {
