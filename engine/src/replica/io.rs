@@ -288,7 +288,9 @@ impl Replica {
     fn step_hash(&mut self, from: u64, request_id: u64, body: HashBody) {
         let Maintenance { corruption_checker, hasher, import_check, .. } = &mut self.maintenance;
         match body {
-            HashBody::CURRENT_REVISION if !import_check.is_verified() => {
+            // An unverified store replaces itself if it differs, so its hash must not raise an alarm or stop
+            // a peer that is starting.
+            HashBody::Request(_) if !import_check.is_verified() => {
                 return self.outbox.send_hash(from, request_id, HashBody::Response(None));
             }
             // The peer repeats its request until this member has applied the index that the ID names.

@@ -125,13 +125,14 @@ impl MembershipBody {
 pub enum HashBody {
     /// Requests the recipient's hash at this revision. The recipient responds once it has computed the hash.
     Request(Revision),
-    /// The requested hash, or `None` if the revision has been compacted.
+    /// The requested hash, or `None` if the revision has been compacted or the sender's imported store is
+    /// unverified.
     Response(Option<KvHash>),
 }
 
 impl HashBody {
     /// Requests the hash of the recipient's current revision, once it has applied the entry whose index is
-    /// half the request ID. A recipient whose imported store is unverified responds with `None`.
+    /// half the request ID.
     pub const CURRENT_REVISION: HashBody = HashBody::Request(Revision(0));
 }
 

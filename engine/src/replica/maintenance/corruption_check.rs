@@ -99,7 +99,7 @@ struct Check {
     local_hash: Option<KvHash>,
     /// When the requests were first sent, and when they were last sent.
     sent_at: Option<(Instant, Instant)>,
-    /// The responses by member ID. `None` means that the member has compacted the revision.
+    /// The responses by member ID. `None` means that the member has compacted the revision or is unverified.
     responses: BTreeMap<u64, Option<KvHash>>,
 }
 

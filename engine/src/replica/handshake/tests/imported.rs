@@ -1,7 +1,8 @@
 //! Tests of members whose stores are unverified, as after an import from etcd.
 
 use super::*;
-use crate::request::{Compact, Put};
+use crate::replica::maintenance::corruption_check::CheckSchedule;
+use crate::request::{AlarmKind, Compact, Put};
 
 fn put(value: &[u8], ignore_lease: bool) -> Write<'_> {
     Write::Put(Put {
@@ -31,6 +32,8 @@ fn stopped_after(last: &Write<'_>) -> TestCluster {
 fn start_unverified(cluster: &mut TestCluster, id: u64) {
     let mut config = Config { is_unverified: true, ..cluster.config(id, OLD) };
     config.raft.pre_vote = false;
+    let interval = Some(Duration::from_secs(1));
+    config.corruption_checks = CheckSchedule { revision_interval: interval, compaction_interval: interval };
     let disk = cluster.disks.get_mut(&id).unwrap();
     let opened = open::open(config, disk, None, cluster.starts << 40, cluster.now).unwrap();
     cluster.running.insert(id, opened.replica);
@@ -96,4 +99,24 @@ fn differing_store_is_damage_whether_its_member_follows_or_leads() {
             );
         }
     }
+}
+
+#[test]
+fn differing_store_raises_no_alarm_while_it_is_unverified() {
+    let mut cluster = stopped_after(&put(b"a", false));
+    cluster.disks.insert(3, stopped_after(&put(b"b", false)).disks.remove(&3).unwrap());
+    [1, 2].into_iter().for_each(|id| start_unverified(&mut cluster, id));
+    cluster.run_until(is_verified);
+    start_unverified(&mut cluster, 3);
+    // Without its disk, member 3 cannot catch up, and so cannot complete its verification.
+    cluster.stalled = Some(3);
+    cluster.settle();
+    assert!(cluster.replica(3).is_unverified());
+    assert!(!cluster.replica(1).store.has_alarm(AlarmKind::Corrupt));
+
+    cluster.stalled = None;
+    cluster.run_until(|cluster| !cluster.failures.is_empty());
+    assert!(matches!(&cluster.failures[..], [(3, fatal)] if fatal.is_damage()), "{:?}", cluster.failures);
+    cluster.settle();
+    assert!(!cluster.replica(1).store.has_alarm(AlarmKind::Corrupt));
 }
