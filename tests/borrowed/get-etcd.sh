@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Builds the etcd releases that tests and benchmarks compare with, from their Go modules.
 #
-#   get-etcd.sh [etcd36] [etcd37] [benchmark]      default: etcd36 etcd37
+#   get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark]      default: etcd36 etcd37
 #
-# etcd36 and etcd37 build etcd, etcdctl and etcdutl into bin/etcd36 and bin/etcd37. benchmark builds etcd's
+# etcd35, etcd36 and etcd37 build etcd, etcdctl and etcdutl into bin/NAME. benchmark builds etcd's
 # benchmark tool into bin. Programs that already exist are kept. The first run needs Go and takes a few minutes.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -38,10 +38,11 @@ build_release() { # DIRECTORY VERSION
 [ $# -gt 0 ] || set -- etcd36 etcd37
 for name in "$@"; do
   case $name in
+    etcd35) build_release etcd35 v3.5.37 ;;
     etcd36) build_release etcd36 v3.6.16 ;;
     etcd37) build_release etcd37 v3.7.2 ;;
     # The module of the benchmark tool was last published at this version.
     benchmark) build "$here/bin/benchmark" go.etcd.io/etcd/v3/tools/benchmark v3.6.8 ;;
-    *) echo "usage: get-etcd.sh [etcd36] [etcd37] [benchmark]" >&2; exit 2 ;;
+    *) echo "usage: get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark]" >&2; exit 2 ;;
   esac
 done

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use kontiki_tests::harness::network::{self, Network};
-use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::server::{Binary, StartError};
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
     hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory,
     no_io_uring, peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall,
-    start, tls, watch,
+    start, switch_outage, tls, watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -70,6 +70,7 @@ struct Args {
     ///   foreign-peers    corrupted replays   200      2000
     ///   resource-limits  MiB of values       20       3072
     ///   switch           clusters of three   1        50
+    ///   switch-outage    MiB of database     1024     1024
     #[arg(long, visible_alias = "images", value_name = "N", verbatim_doc_comment)]
     count: Option<u64>,
 
@@ -86,6 +87,10 @@ struct Args {
     /// For damage: run only the cells whose name matches, as in wal-active/leader,identity/missing
     #[arg(long, value_name = "TEXT,...")]
     only: Option<String>,
+
+    /// For import: the releases of etcd to import from [default: 3.7, or all with --full]
+    #[arg(long, value_name = "RELEASE,...", value_delimiter = ',')]
+    releases: Vec<Release>,
 
     /// For soak: the number of requests per second
     #[arg(long, value_name = "N", default_value_t = 500)]
@@ -169,6 +174,8 @@ enum Check {
     Start,
     /// An etcd cluster under load is switched member by member, with a rollback (Kontiki only)
     Switch,
+    /// Measures the pause in writes during a switch from etcd, and a restart of etcd (Kontiki only)
+    SwitchOutage,
     /// TLS clients are verified, and certificates rotate without a restart
     Tls,
     /// Thousands of watchers receive every event once and in order
@@ -184,7 +191,30 @@ enum Backend {
     Epoll,
 }
 
+/// A release of etcd that `tests/borrowed/get-etcd.sh` can build.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Release {
+    #[value(name = "3.5")]
+    V3_5,
+    #[value(name = "3.6")]
+    V3_6,
+    #[value(name = "3.7")]
+    V3_7,
+}
+
 impl Args {
+    /// Returns etcd in each release of `--releases`, or in the default ones.
+    fn etcds(&self) -> Result<Vec<Binary>, StartError> {
+        let default = self.scale(&[Release::V3_7][..], Release::value_variants());
+        let releases = if self.releases.is_empty() { default } else { &self.releases };
+        let find = |release: &Release| match release {
+            Release::V3_5 => Binary::etcd_3_5(),
+            Release::V3_6 => Binary::etcd_3_6(),
+            Release::V3_7 => Binary::etcd(),
+        };
+        releases.iter().map(find).collect()
+    }
+
     /// Returns `full` if `--full` was given, and `default` otherwise.
     fn scale<T>(&self, default: T, full: T) -> T {
         if self.full { full } else { default }
@@ -203,7 +233,8 @@ fn main() -> ExitCode {
     }
     let args = Args::parse();
     let name = value_name(args.check);
-    if matches!(args.check, Check::Damage | Check::Floods | Check::Switch) && args.etcd {
+    if matches!(args.check, Check::Damage | Check::Floods | Check::Switch | Check::SwitchOutage) && args.etcd
+    {
         eprintln!("process: {name} tests only Kontiki and cannot be used with --etcd");
         return ExitCode::from(EXIT_USAGE);
     }
@@ -295,10 +326,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
         Check::LeaderTransfer => leader_transfer::run(subject),
-        Check::Import => {
-            let imports = args.count_or(4, 200);
-            import::run(subject, imports, imports / 2, args.seed)
-        }
+        Check::Import => import::run(subject, &args.etcds()?, args.count_or(4, 200), args.seed),
         Check::Locks => locks::run(subject, args.count_or(600, 10_000)),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
         Check::LostMember => lost_member::run(subject),
@@ -326,6 +354,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Stall => stall::run(subject, targets),
         Check::Start => start::run(subject, targets),
         Check::Switch => cluster::switch::run(subject, args.count_or(1, 50), args.seed),
+        Check::SwitchOutage => switch_outage::run(subject, args.count_or(1024, 1024)),
         Check::Tls => tls::run(subject, args.full, args.etcd, targets),
         Check::Watch => watch::run(subject, args.scale(watch::Size::DEFAULT, watch::Size::FULL), targets),
     }

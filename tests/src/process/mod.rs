@@ -51,6 +51,7 @@ pub mod snapshot;
 pub mod soak;
 pub mod stall;
 pub mod start;
+pub mod switch_outage;
 pub mod targets;
 pub mod tls;
 pub mod watch;

@@ -62,6 +62,16 @@ impl Binary {
         Binary::etcd_in("ETCD36_DIR", "etcd36")
     }
 
+    /// Returns etcd 3.5: the program `etcd` in `ETCD35_DIR` if set, and in `tests/borrowed/bin/etcd35`
+    /// otherwise.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError::Missing`] if the file does not exist.
+    pub fn etcd_3_5() -> Result<Binary, StartError> {
+        Binary::etcd_in("ETCD35_DIR", "etcd35")
+    }
+
     fn etcd_in(variable: &str, release: &str) -> Result<Binary, StartError> {
         let dir = match std::env::var_os(variable) {
             Some(dir) => PathBuf::from(dir),

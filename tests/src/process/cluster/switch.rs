@@ -23,8 +23,10 @@ use super::{Check, ELECTION_TIMEOUT, LOAD_AFTER_FAULT, LOAD_BEFORE_FAULT, add_co
 
 /// A value that is written before the switch, and the one that replaces it in one member's file.
 const VALUES: [&[u8]; 2] = [b"the value before the switch", b"a value that differs from it"];
-const WAITING: &str = "waiting for more members to be switched";
-const MISMATCH: &str = "the data imported from etcd differs";
+/// Part of the message that an imported member logs while it has no quorum.
+pub(in crate::process) const WAITING: &str = "waiting for more members to be switched";
+/// Part of the message that an imported member logs if its store differs from a verified one.
+pub(in crate::process) const MISMATCH: &str = "the data imported from etcd differs";
 
 /// The variant of one switch.
 #[derive(Clone, Copy, Debug)]

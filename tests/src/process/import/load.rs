@@ -118,6 +118,15 @@ pub fn check_acknowledged(client: &mut Client, acknowledged: &[String]) -> Resul
 
 /// Writes one key, and then describes everything that an import must preserve, one item in each line.
 pub fn describe_state(client: &mut Client) -> Result<Vec<String>, Failure> {
+    // etcd responds from a cache if the current revision is that of a compaction.
+    let header = expect_ok(client.put(b"last", b""))?.header.unwrap_or_default();
+    let mut lines = vec![format!("member {:x} of cluster {:x}", header.member_id, header.cluster_id)];
+    lines.extend(describe_replicated_state(client)?);
+    Ok(lines)
+}
+
+/// Describes the state that all members share, one item in each line.
+pub fn describe_replicated_state(client: &mut Client) -> Result<Vec<String>, Failure> {
     fn ask<R: Message + Default>(
         client: &mut Client,
         method: &str,
@@ -125,15 +134,14 @@ pub fn describe_state(client: &mut Client) -> Result<Vec<String>, Failure> {
     ) -> Result<R, Failure> {
         expect_ok(client.call(&format!("/etcdserverpb.{method}"), request))
     }
-    // etcd responds from a cache if the current revision is that of a compaction.
-    let header = expect_ok(client.put(b"last", b""))?.header.unwrap_or_default();
+    // The linearizable read makes the member catch up.
+    let header = expect_ok(client.range(&get("last")))?.header.unwrap_or_default();
     let hash = expect_ok(client.hash_kv(0))?;
     let leases: pb::LeaseLeasesResponse = ask(client, "Lease/LeaseLeases", &())?;
     let mut leases: Vec<i64> = leases.leases.iter().map(|lease| lease.id).collect();
     leases.sort_unstable();
     let auth: pb::AuthStatusResponse = ask(client, "Auth/AuthStatus", &())?;
     let mut lines = vec![
-        format!("member {:x} of cluster {:x}", header.member_id, header.cluster_id),
         format!("revision {}, compacted at {}, hash {}", header.revision, hash.compact_revision, hash.hash),
         format!("leases {leases:?}"),
         format!("auth enabled: {}, at revision {}", auth.enabled, auth.auth_revision),
@@ -146,14 +154,23 @@ pub fn describe_state(client: &mut Client) -> Result<Vec<String>, Failure> {
     for role in ask::<pb::AuthRoleListResponse>(client, "Auth/RoleList", &())?.roles {
         let request = pb::AuthRoleGetRequest { role: role.clone() };
         let response: pb::AuthRoleGetResponse = ask(client, "Auth/RoleGet", &request)?;
-        lines.push(format!("role {role} has {:?}", response.perm));
+        // Since etcd 3.6, the response for `root` is a fixed permission for all keys, whatever is stored.
+        lines.push(format!("role {role} has {:?}", (role != "root").then_some(response.perm)));
     }
-    let mut members = ask::<pb::MemberListResponse>(client, "Cluster/MemberList", &())?.members;
-    members.sort_by_key(|member| member.id);
-    lines.extend(members.into_iter().map(|member| {
-        format!("{:x} {} at {:?}, learner: {}", member.id, member.name, member.peer_ur_ls, member.is_learner)
-    }));
+    lines.extend(describe_members(client)?);
     Ok(lines)
+}
+
+/// Describes the members of the cluster, one in each line.
+pub fn describe_members(client: &mut Client) -> Result<Vec<String>, Failure> {
+    let request = pb::MemberListRequest { linearizable: true };
+    let mut list: pb::MemberListResponse =
+        expect_ok(client.call("/etcdserverpb.Cluster/MemberList", &request))?;
+    list.members.sort_by_key(|member| member.id);
+    let describe = |member: &pb::Member| {
+        format!("{:x} {} at {:?}, learner: {}", member.id, member.name, member.peer_ur_ls, member.is_learner)
+    };
+    Ok(list.members.iter().map(describe).collect())
 }
 
 /// Adds two learners that never start, and removes the first. The cluster keeps its quorum.

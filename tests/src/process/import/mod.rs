@@ -1,20 +1,19 @@
 //! Checks that Kontiki starts on the data directory of real etcd, and serves what etcd would have served.
 //!
 //! Each round loads a single etcd member, stops it, and copies its directory. etcd is then restarted on the
-//! copy and Kontiki on the original, and the two must agree. A last scenario switches a whole cluster.
+//! copy and Kontiki on the original, and the two must agree. `clusters` switches whole clusters.
 
+mod clusters;
 mod load;
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
 use crate::harness::random::Random;
-use crate::harness::scratch::{Scratch, workspace};
 use crate::harness::server::{Binary, Server, Site, StartError};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
@@ -49,34 +48,34 @@ struct Round {
     seed: u64,
 }
 
-/// Imports `imports` killed members, of which `kills` have their first import killed as well. It also imports
-/// a stopped member, a restored one and a cluster. The rounds alternate between etcd 3.6 and, if it is built,
-/// etcd 3.7.
+/// Imports `imports` killed members, which are divided among the releases `etcds`. Half of them have their
+/// first import killed as well. For each release, it also imports a stopped member and a restored one, and
+/// switches three clusters.
 ///
 /// # Errors
 ///
 /// Returns the failure of the first round that does not pass.
-pub fn run(binary: &Binary, imports: u64, kills: u64, seed: u64) -> CheckResult {
-    let mut etcds = vec![Binary::etcd()?];
-    etcds.extend(Binary::at("etcd37", &workspace().join("tests/borrowed/bin/etcd37/etcd"), "").ok());
+pub fn run(binary: &Binary, etcds: &[Binary], imports: u64, seed: u64) -> CheckResult {
     let mut random = Random::new(seed);
-    let killed =
-        (0..imports).map(|number| [Ending::KilledFarBehind, Ending::Killed][number as usize / 2 % 2]);
-    let mut etcd_runs = 0;
-    for (number, ending) in killed.chain([Ending::Stopped, Ending::Restored]).enumerate() {
-        let is_interrupted = (number as u64) < kills;
-        let round = Round { ending, has_wal_dir: number % 3 == 1, is_interrupted, seed: random.bits() >> 8 };
-        let etcd = &etcds[number % etcds.len()];
-        let has_etcd_run = run_round(binary, etcd, round)
-            .inspect_err(|_| println!("import: failed in {round:?} with {}", etcd.name))?;
-        etcd_runs += u64::from(has_etcd_run);
+    let (mut kills, mut etcd_runs) = (0, 0);
+    for (position, etcd) in etcds.iter().enumerate() {
+        let (share, path) = ((position as u64..imports).step_by(etcds.len()).count(), etcd.path.display());
+        let killed = (0..share).map(|number| [Ending::KilledFarBehind, Ending::Killed][number / 2 % 2]);
+        for (number, ending) in killed.chain([Ending::Stopped, Ending::Restored]).enumerate() {
+            let is_interrupted = number < share && number % 2 == 0;
+            let round =
+                Round { ending, has_wal_dir: number % 3 == 1, is_interrupted, seed: random.bits() >> 8 };
+            let has_etcd_run = run_round(binary, etcd, round)
+                .inspect_err(|_| println!("import: failed in {round:?} with {path}"))?;
+            (kills, etcd_runs) = (kills + u64::from(is_interrupted), etcd_runs + u64::from(has_etcd_run));
+        }
+        clusters::run(binary, etcd).inspect_err(|_| println!("import: failed with a cluster of {path}"))?;
     }
-    switch_cluster(binary, &etcds[0])?;
+    let releases = etcds.len();
     Ok(format!(
-        "{imports} killed members of {} versions of etcd, a stopped one, a restored one and a cluster; etcd ran \
-         again after {etcd_runs} of {} killed imports, and exited after the others",
-        etcds.len(),
-        kills.min(imports + 2)
+        "{imports} killed members, {releases} stopped, {releases} restored and {} clusters; etcd ran again after \
+         {etcd_runs} of {kills} killed imports, and exited after the others",
+        3 * releases
     ))
 }
 
@@ -110,6 +109,19 @@ fn run_tool(tool: &Binary, args: &[String], code: i32) -> Result<(), Failure> {
 
 fn etcd_tool(etcd: &Binary, name: &str) -> Result<Binary, StartError> {
     Binary::at(name, &etcd.path.with_file_name(name), "run tests/borrowed/get-etcd.sh")
+}
+
+fn save_snapshot(etcd: &Binary, address: SocketAddr, path: &Path) -> Result<(), Failure> {
+    let args =
+        [format!("--endpoints={address}"), "snapshot".into(), "save".into(), path.display().to_string()];
+    run_tool(&etcd_tool(etcd, "etcdctl")?, &args, 0)
+}
+
+/// Replaces the database of a stopped etcd member with a `snapshot` that was saved from that member. All later
+/// entries in its WAL are then unapplied.
+fn rewind_database(data_dir: &Path, snapshot: &Path) -> Result<(), Failure> {
+    let file = fs::read(snapshot)?;
+    Ok(fs::write(data_dir.join("member/snap/db"), &file[..file.len() - SNAPSHOT_HASH_BYTES])?)
 }
 
 /// Returns whether etcd ran again after a killed import.
@@ -158,12 +170,10 @@ fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>),
     let mut client = load::connect(address, "root")?;
     let mut acknowledged = load::run(&mut client, round.seed, 30, &AtomicU64::new(0));
     let snapshot = server.site().data_dir().with_file_name("snapshot.db");
-    let snapshot_arg = snapshot.display().to_string();
-    let save = [format!("--endpoints={address}"), "snapshot".into(), "save".into(), snapshot_arg.clone()];
-    run_tool(&etcd_tool(etcd, "etcdctl")?, &save, 0)?;
+    save_snapshot(etcd, address, &snapshot)?;
     if round.ending == Ending::Restored {
         let site = Site::new("import-restored")?;
-        let mut args = vec!["snapshot".into(), "restore".into(), snapshot_arg];
+        let mut args = vec!["snapshot".into(), "restore".into(), snapshot.display().to_string()];
         args.extend(
             site.flags().into_iter().filter(|flag| !flag.contains("client") && !flag.contains("listen")),
         );
@@ -193,8 +203,7 @@ fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>),
         site
     })?;
     if round.ending == Ending::KilledFarBehind {
-        let file = fs::read(&snapshot)?;
-        fs::write(site.member_dir().join("snap/db"), &file[..file.len() - SNAPSHOT_HASH_BYTES])?;
+        rewind_database(&site.data_dir(), &snapshot)?;
     }
     Ok((site, acknowledged))
 }
@@ -244,29 +253,4 @@ fn check_after_import(
     check_etcd_was_stopped(error)?;
     let server = start(binary, site, round)?;
     load::check_acknowledged(&mut load::connect(server.client(), "root")?, acknowledged)
-}
-
-/// Kills three etcd members at different points of their log, and starts Kontiki on all three.
-fn switch_cluster(binary: &Binary, etcd: &Binary) -> Result<(), Failure> {
-    let scratch = Scratch::new("import-cluster")?;
-    let mut cluster = Cluster::start(etcd, Network::Loopback, scratch.path(), 3)?;
-    let leader = cluster.wait_leader()?;
-    let mut client = load::connect(cluster.clients()[leader], "root")?;
-    let mut acknowledged = Vec::new();
-    for (seed, index) in [(1, (leader + 1) % 3), (2, leader)] {
-        acknowledged.extend(load::run(&mut client, seed, 40, &AtomicU64::new(0)));
-        cluster.kill(index)?;
-    }
-    cluster.kill((leader + 2) % 3)?;
-    cluster.use_binary(binary.clone());
-    (0..3).try_for_each(|index| cluster.launch(index))?;
-    (0..3).try_for_each(|index| cluster.wait_ready(index))?;
-    let mut hashes = Vec::new();
-    for address in cluster.clients() {
-        let mut client = load::connect(address, "root")?;
-        load::check_acknowledged(&mut client, &acknowledged)?;
-        let hash = expect_ok(client.hash_kv(0))?;
-        hashes.push((hash.hash, hash.compact_revision));
-    }
-    ensure(hashes.iter().all(|hash| *hash == hashes[0]), || format!("the members differ: {hashes:?}"))
 }
