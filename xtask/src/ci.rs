@@ -41,8 +41,8 @@ const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9"
 const NIGHTLY_EACH_BACKEND: [&str; 4] = ["foreign-peers", "resource-limits", "watch", "tls"];
 
 /// Process checks that run nightly on the default I/O backend.
-const NIGHTLY_DEFAULT_BACKEND: [&str; 8] =
-    ["h2spec", "floods", "leases", "stall", "reclaim", "lists", "cgroup", "switch"];
+const NIGHTLY_DEFAULT_BACKEND: [&str; 7] =
+    ["h2spec", "floods", "leases", "stall", "reclaim", "lists", "cgroup"];
 
 /// Process checks that also run nightly with a frontend thread.
 const NIGHTLY_FRONTEND_THREAD: [&str; 3] = ["watch", "tls", "lists"];
@@ -94,8 +94,8 @@ pub fn run_nightly(filter: &str, list: bool) -> bool {
         checks.iter().for_each(|check| println!("{check}"));
         return true;
     }
-    let setup =
-        [build_programs(), script("borrowed/get-etcd.sh", &[]), script("borrowed/get-h2spec.sh", &[])];
+    let get_etcd = script("borrowed/get-etcd.sh", &["etcd35", "etcd36", "etcd37"]);
+    let setup = [build_programs(), get_etcd, script("borrowed/get-h2spec.sh", &[])];
     if !setup.iter().all(Step::run) {
         return report("nightly", start, false);
     }
@@ -145,6 +145,9 @@ fn nightly_checks() -> Vec<Step> {
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));
     steps.push(process(&["damage"]));
     steps.push(process(&["import", "--full"]));
+    // Five is the lowest count that includes a cluster of five voters and a learner.
+    steps.push(process(&["switch", "--count", "5"]));
+    steps.push(script("borrowed/envtest/switch.sh", &[SERVER]));
     steps.push(script("clients/run.sh", &[SERVER, "go", "etcdctl"]));
     steps.extend(suite_matrix());
     let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];

@@ -3,7 +3,7 @@
 #
 #   [ONLY=REGEX] run.sh [--threads N] [--auth] [--reference | SUBJECT]
 #
-# ../suite.sh describes the options, and auth_test.go implements --auth.
+# ../suite.sh describes the options, and auth_test.go implements --auth. switch.sh runs the test that is left out here.
 # kube-apiserver is built from its Go module, so no binary is downloaded. The first run takes about eight
 # minutes and 2 GiB of build cache. To use an existing program instead, set KUBE_APISERVER to its path.
 set -euo pipefail
@@ -29,7 +29,7 @@ log="$root/target/tmp/envtest-$configuration.log"
 export TMPDIR="$scratch" KUBEBUILDER_ASSETS="$scratch"
 # envtest's own limits of 20 s are too short for kube-apiserver on a busy machine.
 export KUBEBUILDER_CONTROLPLANE_START_TIMEOUT=2m KUBEBUILDER_CONTROLPLANE_STOP_TIMEOUT=1m
-if ! "$program" -test.v -test.timeout 5m -test.run "${ONLY:-.}" >"$log" 2>&1; then
+if ! "$program" -test.v -test.timeout 10m -test.run "${ONLY:-TestAPIServer}" >"$log" 2>&1; then
   grep -E '^ *(---|[a-z_]+\.go:)' "$log" || tail -n 20 "$log"
   echo "log: $log" >&2
   exit 1
