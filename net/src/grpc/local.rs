@@ -104,6 +104,8 @@ struct Shared {
     /// Whether `key` is in `ready_calls`.
     is_ready: bool,
     requests: MessageQueue,
+    /// Whether [`LocalCall::start`] has been called and the service layer has not been told yet.
+    is_starting: bool,
     half_closed: bool,
     responses: MessageQueue,
     /// The outcome of the call, once it has ended.
@@ -113,7 +115,9 @@ struct Shared {
     is_dropped: bool,
     /// The memory that the caller holds, in bytes.
     caller_bytes: usize,
-    /// Whether `caller_bytes` has grown since the service layer last compared it with the memory limit.
+    /// The memory that the caller holds for requests that it has not sent yet, in bytes.
+    input_bytes: usize,
+    /// Whether either of these has grown since the service layer last compared it with the memory limit.
     is_charge_unchecked: bool,
     /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
     stored: Vec<u8>,
@@ -140,8 +144,8 @@ impl Shared {
 
 /// The caller's end of a local call. Dropping it cancels the call.
 ///
-/// The call starts with the first [`LocalCall::send`] or [`LocalCall::close_send`]. No method borrows the
-/// dispatcher. A caller without an executor can poll with [`Waker::noop`].
+/// The call starts with [`LocalCall::start`], [`LocalCall::send`] or [`LocalCall::close_send`]. No method
+/// borrows the dispatcher. A caller without an executor can poll with [`Waker::noop`].
 #[derive(Debug)]
 pub struct LocalCall {
     shared: Rc<RefCell<Shared>>,
@@ -150,6 +154,14 @@ pub struct LocalCall {
 }
 
 impl LocalCall {
+    /// Starts a call that takes a stream of requests before its first request, so that a shutdown can end it.
+    /// This has no effect on a method that takes one message.
+    pub fn start(&self) {
+        let mut shared = self.shared.borrow_mut();
+        shared.is_starting = true;
+        shared.wake_server();
+    }
+
     /// Queues an encoded request message. The message is discarded if the call has ended, if
     /// [`Self::close_send`] was called, or if the method takes one message and already has it.
     pub fn send(&self, message: Vec<u8>) {
@@ -208,6 +220,17 @@ impl LocalCall {
         if !shared.is_evicted && bytes != shared.caller_bytes {
             shared.is_charge_unchecked |= bytes > shared.caller_bytes;
             shared.caller_bytes = bytes;
+            shared.wake_server();
+        }
+    }
+
+    /// Works like [`Self::charge`], but sets a separate amount. A caller that receives requests while it sends
+    /// responses uses it for the requests.
+    pub fn charge_input(&self, bytes: usize) {
+        let mut shared = self.shared.borrow_mut();
+        if !shared.is_evicted && bytes != shared.input_bytes {
+            shared.is_charge_unchecked |= bytes > shared.input_bytes;
+            shared.input_bytes = bytes;
             shared.wake_server();
         }
     }
@@ -348,12 +371,13 @@ impl LocalServer {
         }
         let mut shared = self.shared.borrow_mut();
         let has_input = !shared.requests.messages.is_empty() || shared.half_closed && !self.call.half_closed;
-        if self.call.phase == CallPhase::Done || !has_input {
-            return None;
-        }
-        if self.call.kind == MethodKind::Streaming && self.call.phase == CallPhase::Receiving {
+        let is_started = std::mem::take(&mut shared.is_starting) || has_input;
+        if is_started && self.call.kind == MethodKind::Streaming && self.call.phase == CallPhase::Receiving {
             self.call.mark_reported(&self.stats);
             return Some(Event::Call { call, method, metadata: &self.call.metadata });
+        }
+        if self.call.phase == CallPhase::Done || !has_input {
+            return None;
         }
         if self.messages_left == 0 {
             shared.wake_server();
@@ -500,7 +524,8 @@ impl LocalServer {
         self.abort(&status);
         let mut shared = self.shared.borrow_mut();
         (shared.responses, shared.status) = (MessageQueue::default(), Some(status));
-        (shared.is_evicted, shared.caller_bytes, shared.stored) = (true, 0, Vec::new());
+        (shared.is_evicted, shared.stored) = (true, Vec::new());
+        (shared.caller_bytes, shared.input_bytes) = (0, 0);
         shared.wake_caller();
     }
 
@@ -554,6 +579,7 @@ impl LocalServer {
             + self.call.charged_bytes
             + self.call.metadata.text.len()
             + shared.caller_bytes
+            + shared.input_bytes
     }
 
     /// Sets the memory, in bytes, that the service layer holds for the call.

@@ -4,6 +4,7 @@
 //! A connection can use any stream that implements hyper's I/O traits. It stays on one thread, so nothing
 //! needs to be `Send`. The caller enforces timeouts (see [`super::timeouts`]), because it owns the clock.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
@@ -23,7 +24,8 @@ use hyper::service::service_fn;
 
 use super::access::AccessPolicy;
 use super::endpoints::{Port, Probe, Reply, Request, Response};
-use super::gateway::{self, GatewayResponse, Host, JsonStream};
+use super::gateway::{self, GatewayResponse, Host, JsonStream, websocket};
+use super::io::Rewind;
 use super::path;
 use crate::grpc::{Code, HttpRequest, LocalCall, Status, gzip};
 
@@ -69,7 +71,7 @@ pub enum RequestPhase {
     /// The request is complete and is waiting for its gRPC call, which may block indefinitely, for example on
     /// a lock.
     Call,
-    /// A streamed JSON response is being sent. It lasts as long as the call does.
+    /// A streamed JSON response is being sent, or the connection is a WebSocket. It lasts as long as the call does.
     Streaming,
     /// An unused request body has been discarded, or a streamed response has produced its last line.
     Responding,
@@ -87,33 +89,41 @@ pub async fn serve<I, N>(
     port: &Port,
     backend: &N,
     on_phase: impl Fn(RequestPhase) + 'static,
-) -> Result<(), hyper::Error>
+) -> io::Result<()>
 where
     I: Read + Write + Unpin,
     N: HttpBackend,
 {
     let on_phase: Rc<dyn Fn(RequestPhase)> = Rc::new(on_phase);
+    let upgrade = Cell::new(None);
     let service = service_fn(async |request| {
         on_phase(RequestPhase::Headers);
-        let response = respond(request, port, backend, &on_phase).await;
+        let response = respond(request, port, backend, &on_phase, &upgrade).await;
         if matches!(response.body(), HttpBody::Streamed { .. }) {
             on_phase(RequestPhase::Streaming);
         }
         Ok::<_, Infallible>(response)
     });
-    http1::Builder::new()
+    let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_buf_size(HEAD_LEN_MAX)
         .title_case_headers(true)
-        .serve_connection(io, service)
-        .await
+        .serve_connection(io, service);
+    (&mut connection).await.map_err(io::Error::other)?;
+    let Some((upgrade, len_max)) = upgrade.take() else { return Ok(()) };
+    let http1::Parts { io, read_buf, .. } = connection.into_parts();
+    // The box keeps the state of a WebSocket out of every other connection.
+    Box::pin(websocket::serve(Rewind::new(read_buf, io), upgrade, len_max, &backend.host())).await
 }
 
+/// Responds to one request. If it opens a WebSocket, `upgrade` receives the accepted handshake and the maximum
+/// size of a message in bytes.
 async fn respond<N: HttpBackend>(
     request: hyper::Request<Incoming>,
     port: &Port,
     backend: &N,
     on_phase: &Rc<dyn Fn(RequestPhase)>,
+    upgrade: &Cell<Option<(websocket::Upgrade, usize)>>,
 ) -> hyper::Response<HttpBody<N::Host>> {
     let (head, incoming) = request.into_parts();
     if let Err(response) = check_head(&head) {
@@ -141,6 +151,14 @@ async fn respond<N: HttpBackend>(
         };
     };
     let request = Request { path: &path::decode(request.path), ..request };
+    if websocket::is_requested(&head.headers) {
+        let response = websocket::accept(&request, &head, access).map(|(response, accepted)| {
+            upgrade.set(Some((accepted, len_max)));
+            on_phase(RequestPhase::Streaming);
+            response
+        });
+        return to_hyper_response(response.unwrap_or_else(|rejection| rejection));
+    }
     let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
     let read_body = async |call: &LocalCall| {
         on_phase(RequestPhase::Body);

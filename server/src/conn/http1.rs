@@ -53,7 +53,7 @@ pub(crate) async fn serve(
         });
     };
     let served = serve::serve(io, port, endpoints, on_progress);
-    deadline.timeout(served).await.transpose().map_err(io::Error::other)?;
+    deadline.timeout(served).await.transpose()?;
     Ok(())
 }
 

@@ -16,11 +16,13 @@ use super::call::Call;
 /// The flags for both servers. Logins are cheap, and a token outlasts the longest pause of any case.
 pub const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--auth-token-ttl=3600"];
 
-const ROOT: &str = "root";
+/// The name of the user that has the role `root`.
+pub const ROOT: &str = "root";
 const ORDINARY_USER: &str = "tester";
 /// The names of the users. Each has a role of the same name.
 const USERS: [&str; 2] = [ROOT, ORDINARY_USER];
-const PASSWORD: &str = "password";
+/// The password of every user.
+pub const PASSWORD: &str = "password";
 
 /// Returns the calls that create the users and their roles on an empty store, and enable authentication.
 pub fn setup_calls() -> Vec<Call> {

@@ -26,4 +26,5 @@ pub mod secure;
 pub mod server;
 pub mod tunnel;
 pub mod watch;
+pub mod websocket;
 pub mod wire;

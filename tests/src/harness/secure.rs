@@ -68,6 +68,11 @@ impl<S: Read + Write> HttpsConn<S> {
         Some(String::from_utf8_lossy(protocol).into_owned())
     }
 
+    /// Returns the encrypted stream of a connection that has not sent a request yet.
+    pub fn into_stream(self) -> impl Read + Write {
+        self.stream.into_inner()
+    }
+
     /// Sends a GET request and returns the status code and the body. The connection stays open.
     ///
     /// # Errors

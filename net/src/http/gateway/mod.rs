@@ -10,11 +10,14 @@
 //!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
 //! `request.rs` for requests and `transcode.rs` for responses.
+//!
+//! [`websocket`] serves the same paths with streaming in both directions.
 
 mod json;
 mod paths;
 mod request;
 mod transcode;
+pub mod websocket;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -255,7 +258,7 @@ impl<H: Host> JsonStream<H> {
             if let Some(converting) = &mut self.converting {
                 let line = ready!(converting.as_mut().poll(context));
                 (self.converting, self.has_failed) = (None, line.is_err());
-                return Poll::Ready(Some(line.unwrap_or_else(|status| error_line(&status))));
+                return Poll::Ready(Some(line.unwrap_or_else(|status| error_text(&self.method, &status))));
             }
             self.call.charge(0);
             let next = match self.first.take() {
@@ -267,12 +270,21 @@ impl<H: Host> JsonStream<H> {
             };
             let message = match next {
                 Some(Ok(message)) => message,
-                end => return Poll::Ready(end.and_then(Result::err).map(|status| error_line(&status))),
+                end => {
+                    return Poll::Ready(
+                        end.and_then(Result::err).map(|status| error_text(&self.method, &status)),
+                    );
+                }
             };
             let (call, method, host) = (Rc::clone(&self.call), self.method.clone(), self.host.clone());
             self.converting = Some(Box::pin(async move { to_json(&call, &method, message, &host).await }));
         }
     }
+}
+
+/// Formats the error of a call of `method`, in the form that goes with the method's responses.
+fn error_text(method: &Method, status: &Status) -> String {
+    if method.is_server_streaming() { error_line(status) } else { status_json(status) }
 }
 
 /// Formats the last line of a stream that failed.

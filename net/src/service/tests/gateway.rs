@@ -1,5 +1,7 @@
 //! Tests that the JSON gateway's requests and responses count against the memory limit for clients.
 
+mod websocket;
+
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::io;
@@ -39,7 +41,7 @@ impl HttpBackend for Member {
     }
 
     fn gateway_len_max(&self) -> Option<usize> {
-        Some(usize::MAX)
+        Some(LIMIT_BYTES)
     }
 
     fn host(&self) -> Member {

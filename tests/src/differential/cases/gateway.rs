@@ -112,7 +112,7 @@ fn mask_remaining_ttl(response: &mut HttpResponse) {
     }
 }
 
-fn mask(value: &mut Value) {
+pub(super) fn mask(value: &mut Value) {
     let Value::Object(fields) = value else { return };
     for name in ["cluster_id", "member_id", "raft_term"] {
         if let Some(field) = fields.get_mut(name) {

@@ -29,6 +29,7 @@ mod time;
 mod txn;
 mod version;
 mod watch;
+mod websocket;
 mod wire;
 
 use std::time::Instant;
@@ -87,6 +88,7 @@ const GROUPS: &[Group] = &[
         flags: &["--cors=http://one.example:80", "--max-request-bytes=1000"],
         cases: http_forms::WITH_FLAGS,
     },
+    Group { name: "WebSockets", flags: &["--host-whitelist=one.host"], cases: websocket::CASES },
     Group { name: "http, hosts", flags: &["--host-whitelist=one.host,two.host"], cases: http::HOSTS },
     Group { name: "members", flags: &[], cases: members::CASES },
     Group {
@@ -115,6 +117,7 @@ const GROUPS: &[Group] = &[
 const AUTH_GROUPS: &[Group] = &[
     Group { name: "auth", flags: &["--bcrypt-cost=4"], cases: auth::CASES },
     Group { name: "auth, JSON gateway", flags: &["--bcrypt-cost=4"], cases: gateway::AUTH },
+    Group { name: "auth, WebSockets", flags: &["--bcrypt-cost=4"], cases: websocket::AUTH },
 ];
 
 /// Groups that cannot be made independent of the speed of the machine, and run only in [`Suite::Timing`].

@@ -2,14 +2,15 @@
 //!
 //! This module covers serving over TLS and `--auto-tls`. `rejections` covers clients that must not get in,
 //! `rotation` replaces certificates on a running server, and `handshakes` covers the handshake timeout and
-//! the cost of many handshakes.
+//! the cost of many handshakes. `websockets` covers watches over WebSockets.
 //!
 //! The expected log messages are those of etcd 3.6.16. etcd passes the check too, except for the rotation of
-//! the CA.
+//! the CA and the WebSockets.
 
 mod handshakes;
 mod rejections;
 mod rotation;
+mod websockets;
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -28,7 +29,8 @@ use crate::harness::wire::Request;
 use super::targets::Targets;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
-/// Runs all TLS scenarios. `full` uses more connections, and `is_etcd` skips the rotation of the CA.
+/// Runs all TLS scenarios. `full` uses more connections, and `is_etcd` skips the rotation of the CA and
+/// the WebSockets.
 ///
 /// # Errors
 ///
@@ -39,6 +41,9 @@ pub fn run(binary: &Binary, full: bool, is_etcd: bool, targets: &mut Targets) ->
     summaries.push(rejections::invalid_peers_are_rejected(binary)?);
     summaries.push(rejections::every_listener_enforces_the_crl(binary)?);
     summaries.push(auto_tls(binary)?);
+    if !is_etcd {
+        summaries.push(websockets::serve_watches(binary)?);
+    }
     summaries.push(shares_a_wildcard_port(binary)?);
     summaries.push(self_signed_p521(binary)?);
     summaries.push(rotation::rotates_without_restart(
