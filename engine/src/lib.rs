@@ -98,6 +98,7 @@ pub mod pager;
 pub mod quarantine;
 pub mod replica;
 pub mod request;
+pub mod request_type;
 pub mod response;
 pub mod sched;
 pub mod seeded;

@@ -20,7 +20,7 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 11] = [
+const CI_DEFAULT_BACKEND: [&str; 12] = [
     "flags",
     "data-dir",
     "import",
@@ -30,6 +30,7 @@ const CI_DEFAULT_BACKEND: [&str; 11] = [
     "bootstrap",
     "lost-member",
     "reopen",
+    "metrics",
     "tls",
     "locks",
 ];

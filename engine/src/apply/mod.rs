@@ -38,6 +38,7 @@ use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
 use crate::pager::page::WritePages;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
+use crate::request_type::RequestType;
 use crate::response::{OpResponse, Response};
 use crate::types::{LeaseId, Revision};
 use authorize::AuthorizeTask;
@@ -55,8 +56,8 @@ pub struct ApplyTask {
     /// The encoded command.
     entry: Bytes,
     id: RequestId,
-    /// Whether the first slice has run.
-    has_started: bool,
+    /// The type of the command, once the first slice has run.
+    request_type: Option<RequestType>,
     /// The decoded command, from the second slice on.
     decoded: Option<OwnedCommand>,
     /// Whether the permission checks have passed. Like the check of the alarms, they run only once, because
@@ -97,7 +98,7 @@ impl ApplyTask {
         Ok(ApplyTask {
             entry,
             id,
-            has_started: false,
+            request_type: None,
             decoded: None,
             is_allowed: false,
             authorization: AuthorizeTask::default(),
@@ -117,6 +118,11 @@ impl ApplyTask {
     /// Returns the request ID of the command.
     pub fn id(&self) -> RequestId {
         self.id
+    }
+
+    /// Returns the type of the command, or `None` before the first call of [`ApplyTask::advance`].
+    pub fn request_type(&self) -> Option<RequestType> {
+        self.request_type
     }
 
     /// Returns whether the command has stored a value or a lease.
@@ -161,7 +167,7 @@ impl ApplyTask {
         budget: &mut Budget,
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
         let before = *budget;
-        let is_first = !std::mem::replace(&mut self.has_started, true);
+        let is_first = self.request_type.is_none();
         let progress = if is_first { self.start(store, budget) } else { self.resume(store, budget) }?;
         self.has_added_data |=
             matches!(progress, Progress::Done(Ok(Response::Put(_) | Response::LeaseGrant { .. })));
@@ -180,6 +186,7 @@ impl ApplyTask {
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
         let entry = self.entry.clone();
         let mut decoded = Decoded::new(&entry).map_err(|Undecodable| self.decode_error())?;
+        self.request_type = Some(RequestType::of(&decoded.command.write));
         if let Some(error) = check_alarms(store, &decoded.command.write) {
             return Ok(Progress::Done(Err(error)));
         }

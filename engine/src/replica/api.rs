@@ -10,7 +10,9 @@ use raft::{MemberId, Raft};
 
 use super::lease::Authority;
 use super::view::MemberStatus;
-use super::{CallId, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, Urgency};
+use super::{
+    CallId, Direction, EndedTransfer, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, Urgency,
+};
 use crate::auth::Auth;
 use crate::error::ApiError;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
@@ -152,6 +154,23 @@ impl Replica {
     /// operations in flight complete, drop this replica, and open the data directory again.
     pub fn needs_reopen(&self) -> bool {
         self.snapshot_receiver.is_committed()
+    }
+
+    /// Returns whether this member has accepted a Raft snapshot that its store does not contain yet.
+    pub fn is_installing_snapshot(&self) -> bool {
+        self.snapshot_receiver.is_installing()
+    }
+
+    /// Returns the direction and the other member's ID of each snapshot transfer in progress.
+    pub fn snapshot_transfers(&self) -> impl Iterator<Item = (Direction, u64)> {
+        let sends = self.snapshot_sender.recipients().map(|to| (Direction::Send, to));
+        sends.chain(self.snapshot_receiver.sender().map(|from| (Direction::Receive, from)))
+    }
+
+    /// Returns the next snapshot transfer that has ended. Only a limited number is kept, so a driver that
+    /// counts them calls this in every iteration.
+    pub fn poll_ended_transfer(&mut self) -> Option<EndedTransfer> {
+        self.snapshot_sender.poll_ended().or_else(|| self.snapshot_receiver.poll_ended())
     }
 
     /// Takes over the simple auth tokens of the replica that this one replaces, so that clients stay logged

@@ -21,12 +21,14 @@ use super::{CallId, Config, Fatal, Replica, WritableStore, tokens};
 use crate::apply::{ApplyResult, ApplyTask};
 use crate::auth::AuthResponse;
 use crate::command::RequestId;
+use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
 use crate::request::AlarmKind;
+use crate::request_type::RequestType;
 use crate::response::Response;
 use crate::sched::Task;
 use crate::seeded::{self, Bug};
@@ -36,12 +38,28 @@ use crate::wal::EntryId;
 /// memory until then.
 const REPLAY_BATCH_ENTRIES: u64 = 1 << 17;
 
+/// The record of one applied command, from which the driver derives metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AppliedCommand {
+    /// The type of the command.
+    pub request_type: RequestType,
+    /// Whether the command succeeded. As in etcd, a command that asks for a compacted revision counts as
+    /// successful.
+    pub is_success: bool,
+    /// The time of the iteration in which applying the command began.
+    pub started_at: Instant,
+}
+
 /// The committed entries that wait to be applied, and the results that wait to be published.
 #[derive(Debug)]
 pub struct ApplyQueue {
     entries: VecDeque<Entry>,
     /// The partly applied command of the first entry.
     current: Option<ApplyTask>,
+    /// The time of the iteration in which `current` began.
+    current_started_at: Option<Instant>,
+    /// The commands that the latest batch has completed. One slice bounds their number.
+    completed: Vec<AppliedCommand>,
     /// Whether applying waits for a load after a cache miss.
     blocked: bool,
     /// The results of the commands that are applied but not yet published.
@@ -63,7 +81,7 @@ enum EntryProgress {
     /// A configuration change or an empty entry was applied.
     Applied,
     /// A command was applied, and its result was queued.
-    AppliedCommand,
+    AppliedCommand(RequestType),
     /// The budget ran out in the middle of the command.
     OutOfBudget,
     Missed(CacheMiss),
@@ -76,6 +94,8 @@ impl ApplyQueue {
         ApplyQueue {
             entries: VecDeque::new(),
             current: None,
+            current_started_at: None,
+            completed: Vec::new(),
             blocked: false,
             results: Vec::new(),
             has_unchecked_growth: false,
@@ -176,8 +196,9 @@ impl ApplyQueue {
                         }
                         self.has_unchecked_growth |= current.has_added_data() && !is_awaited;
                         self.results.push((current.id(), result));
+                        let request_type = current.request_type().expect("the command has been decoded");
                         self.current = None;
-                        progress = EntryProgress::AppliedCommand;
+                        progress = EntryProgress::AppliedCommand(request_type);
                     }
                     Ok(Progress::More) => return Ok(EntryProgress::OutOfBudget),
                     Err(miss) => return Ok(EntryProgress::Missed(miss)),
@@ -187,6 +208,15 @@ impl ApplyQueue {
         self.entries.pop_front();
         self.applied = id;
         Ok(progress)
+    }
+
+    /// Records the command that `apply_first` has just completed in the iteration at `now`.
+    fn record_completed(&mut self, now: Instant, request_type: RequestType) {
+        let (_, result) = self.results.last().expect("an applied command has a result");
+        // A dropped response is no failure: members drop every response that no client is waiting for.
+        let is_success = matches!(result, Ok(_) | Err(ApiError::ResponseDropped | ApiError::Compacted));
+        let started_at = self.current_started_at.take().unwrap_or(now);
+        self.completed.push(AppliedCommand { request_type, is_success, started_at });
     }
 
     /// Requests the data behind `miss`, and pauses applying until it is loaded.
@@ -224,11 +254,18 @@ impl Replica {
         }
     }
 
+    /// Removes and returns the commands that the latest [`Replica::advance`] has finished applying, in log
+    /// order. A driver that does not need them may leave them, and the next batch replaces them.
+    pub fn drain_applied(&mut self) -> std::vec::Drain<'_, AppliedCommand> {
+        self.applies.completed.drain(..)
+    }
+
     /// Applies committed entries until the iteration's budget is used up, and publishes the result. The
     /// batch is at most one slice, because its first response waits for its last entry.
     pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
         let granted = Budget(self.scheduler.grant(Task::Apply).0.min(Budget::SLICE.0));
         let mut budget = granted;
+        self.applies.completed.clear();
         while self.can_apply() && budget.0 > 0 {
             self.store.pages().check_capacity().map_err(Fatal::Index)?;
             let was_partly_applied = self.applies.current.is_some();
@@ -242,11 +279,13 @@ impl Replica {
                 proposals,
             )? {
                 EntryProgress::Applied => {}
-                EntryProgress::AppliedCommand if seeded::is(Bug::RespondBeforePublish) => {
-                    let (id, result) = applies.results.pop().expect("an applied command has a result");
-                    self.deliver(now, id, result);
+                EntryProgress::AppliedCommand(request_type) => {
+                    applies.record_completed(now, request_type);
+                    if seeded::is(Bug::RespondBeforePublish) {
+                        let (id, result) = applies.results.pop().expect("an applied command has a result");
+                        self.deliver(now, id, result);
+                    }
                 }
-                EntryProgress::AppliedCommand => {}
                 EntryProgress::OutOfBudget => break,
                 EntryProgress::Missed(miss) => applies.wait_for(&miss, store, loader)?,
             }
@@ -255,6 +294,9 @@ impl Replica {
                 // the middle of the next command, no response would ever be released.
                 self.publish_applied(now)?;
             }
+        }
+        if self.applies.current.is_some() {
+            self.applies.current_started_at.get_or_insert(now);
         }
         self.scheduler.charge(Task::Apply, granted.0 - budget.0);
         if self.applies.current.is_none() && !self.applies.is_fully_published() && !self.defers_publishing() {

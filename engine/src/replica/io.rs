@@ -249,7 +249,14 @@ impl Replica {
                 let Replica { snapshot_receiver, raft, store, outbox, next_tick, .. } = self;
                 raft.check_term_increase(meta.term)?;
                 if snapshot_receiver.accepts(*next_tick, from, &meta) {
-                    snapshot_receiver.on_chunk(request_id, meta, &bytes, raft, store.history(), outbox);
+                    snapshot_receiver.on_chunk(
+                        now,
+                        (request_id, meta),
+                        &bytes,
+                        raft,
+                        store.history(),
+                        outbox,
+                    );
                 }
             }
             Message::Snapshot { body: SnapshotBody::Request, .. } => {

@@ -113,12 +113,14 @@ use snapshot::send::SnapshotSender;
 use view::ViewPublisher;
 
 pub use crate::auth::tokens::TokenLookup;
+pub use apply::AppliedCommand;
 pub use cluster::recovery::{NoOtherVoter, Notice};
 pub use config::Config;
 pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
 pub use maintenance::checkpoint::{CheckpointJob, Urgency};
 pub use maintenance::scrub::ScrubStatus;
 pub use read_index::{READ_INDEX_RETRY_INTERVAL, ReadStart};
+pub use snapshot::transfers::{Direction, EndedTransfer};
 
 /// Maximum bytes of committed entries to take from Raft in one batch.
 const APPLY_BYTES_MAX: u64 = 16 << 20;

@@ -31,6 +31,18 @@ pub struct MethodCounts {
     pub handled: [u64; CODE_COUNT],
 }
 
+/// How far the service layer has taken a call before responding to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CallProgress {
+    /// The call was answered or rejected at once, or it has not been handled yet.
+    #[default]
+    Received,
+    /// The call had to wait, for example for a read index, and was not proposed.
+    Waited,
+    /// The call was proposed to the Raft log.
+    Proposed,
+}
+
 /// The times at which a call reached each processing stage, with the resolution of an event-loop iteration. A
 /// field is `None` if the call did not reach that stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +54,8 @@ pub struct CallTimings {
     pub durable: Option<Instant>,
     /// The time at which the response was built from applied and published state.
     pub responded: Option<Instant>,
+    /// How far the call got. Among other things, it tells a writing transaction from a read-only one.
+    pub progress: CallProgress,
 }
 
 /// The record of one completed call.

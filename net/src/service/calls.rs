@@ -55,6 +55,8 @@ pub(super) enum PendingCall {
     Write(CallKey),
     /// `MemberAdd` waits to be applied. The new member is kept because the response includes it.
     MemberAdd(CallKey, Box<Member>),
+    /// `MemberPromote` waits to be applied.
+    MemberPromote(CallKey),
     /// `MoveLeader` waits for the leader transfer to complete.
     MoveLeader(CallKey),
     /// A physical compaction at this revision waits to be applied. It then also waits for reclaim.
@@ -84,6 +86,7 @@ impl PendingCall {
         match self {
             PendingCall::Write(call_key)
             | PendingCall::MemberAdd(call_key, _)
+            | PendingCall::MemberPromote(call_key)
             | PendingCall::MoveLeader(call_key)
             | PendingCall::PhysicalCompaction(call_key, _)
             | PendingCall::Retry { call_key, .. }

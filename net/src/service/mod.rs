@@ -106,7 +106,7 @@ use memory::MemoryAccount;
 pub use memory::{ClientMemory, Usage};
 pub use pins::Pin;
 use pins::Pins;
-use stats::{ClientVersionCounts, OperationCounts};
+use stats::{ClientVersionCounts, OperationCounts, PromotionCounts};
 use table::{CallState, CallTable};
 use transport::Transport;
 pub use turns::SYSTEM_CALL_BYTES;
@@ -256,6 +256,7 @@ pub struct Dispatcher {
     concurrency_calls: VecDeque<ConcurrencyCall>,
     call_stats: Rc<grpc::CallStats>,
     operation_counts: OperationCounts,
+    promotions: PromotionCounts,
     client_versions: ClientVersionCounts,
 }
 
@@ -287,6 +288,7 @@ impl Dispatcher {
             concurrency_calls: VecDeque::new(),
             call_stats: Rc::default(),
             operation_counts: OperationCounts::default(),
+            promotions: PromotionCounts::default(),
             client_versions: ClientVersionCounts::default(),
         }
     }
@@ -494,6 +496,16 @@ impl Dispatcher {
         self.operation_counts
     }
 
+    /// Returns the outcomes of the `MemberPromote` calls that this dispatcher has passed to the replica.
+    pub fn promotions(&self) -> &PromotionCounts {
+        &self.promotions
+    }
+
+    /// Returns the number of scans and streamed responses that are holding on to a revision.
+    pub fn open_reads(&self) -> u64 {
+        self.pins.count()
+    }
+
     /// Returns the number of calls per client API version.
     pub fn client_versions(&self) -> &ClientVersionCounts {
         &self.client_versions
@@ -555,6 +567,10 @@ impl Dispatcher {
                 handlers::cluster::member_add_result(Dispatcher::header_ids(store), &added, response),
                 store,
             ),
+            (PendingCall::MemberPromote(call_key), Some(response)) => {
+                self.promotions.count(response.as_ref().err());
+                self.deliver_response(call_key, response, store)
+            }
             (PendingCall::MoveLeader(call_key), None) => self.deliver_result(
                 call_key,
                 dispatch::HandlerResult::Message(maintenance::move_leader()),

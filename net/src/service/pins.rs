@@ -32,6 +32,11 @@ impl Pins {
         Pin { pins: self.clone(), revision }
     }
 
+    /// Returns the number of pins.
+    pub fn count(&self) -> u64 {
+        self.0.borrow().values().sum()
+    }
+
     /// Returns the oldest pinned revision.
     pub fn oldest(&self) -> Option<Revision> {
         self.0.borrow().keys().next().copied()

@@ -29,6 +29,7 @@ use crate::api::encoder::{Encoder, FillStatus};
 use crate::api::records::{self, RecordRef, Records};
 use crate::api::snapshot::{Snapshot, SnapshotStep};
 use crate::api::{RpcError, kv};
+use crate::grpc::stats::CallProgress;
 use crate::grpc::{self, Status};
 
 /// Number of records that a large range response looks up in the index at a time.
@@ -154,10 +155,12 @@ impl Dispatcher {
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        if !matches!(result, HandlerResult::Pending | HandlerResult::Proposed)
-            && let Some(stages) = server.timings(call_key.call)
-        {
-            stages.responded = stages.responded.or(self.call_stats.now());
+        if let Some(stages) = server.timings(call_key.call) {
+            match result {
+                HandlerResult::Proposed => stages.progress = CallProgress::Proposed,
+                HandlerResult::Pending => stages.progress = stages.progress.max(CallProgress::Waited),
+                _ => stages.responded = stages.responded.or(self.call_stats.now()),
+            }
         }
         match result {
             HandlerResult::Proposed => server.charge(call_key.call, 0),

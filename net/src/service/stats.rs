@@ -1,8 +1,11 @@
-//! Counters that each dispatcher keeps for etcd's metrics: KV operations by kind, and calls by client API
-//! version.
+//! Counters that each dispatcher keeps for etcd's metrics: KV operations by kind, learner promotions by
+//! outcome, and calls by client API version.
 //!
 //! The counters are plain integers that belong to one thread. The server reads them and exports the metrics.
 
+use std::collections::BTreeMap;
+
+use engine::error::ApiError;
 use engine::response::{OpResponse, Response, TxnResponse};
 
 use crate::api::route::RpcKind;
@@ -58,6 +61,25 @@ impl OperationCounts {
 
     fn sum(&self) -> u64 {
         self.ranges + self.puts + self.deletes
+    }
+}
+
+/// Counts of the attempts to promote a learner.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PromotionCounts {
+    /// Number of learners that were promoted.
+    pub successes: u64,
+    /// Number of failures by error text. The texts are fixed, which bounds their number.
+    pub failures: BTreeMap<String, u64>,
+}
+
+impl PromotionCounts {
+    /// Counts an attempt that failed with `error`, or that succeeded if it is `None`.
+    pub fn count(&mut self, error: Option<&ApiError>) {
+        match error {
+            None => self.successes += 1,
+            Some(error) => *self.failures.entry(error.to_string()).or_default() += 1,
+        }
     }
 }
 

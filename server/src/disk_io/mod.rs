@@ -184,7 +184,11 @@ impl DiskIo {
                 self.complete(|replica| replica.on_disk(token, outcome));
             }
             Work::Disk(token, op) => {
+                let is_snapshot_sync = token.owner == Owner::Incoming && matches!(op, Op::Sync { .. });
+                let timer =
+                    is_snapshot_sync.then(|| self.context.metrics.shared.snapshot_fsync.start_timer());
                 let outcome = self.run_disk_op(op).await;
+                drop(timer);
                 self.complete(|replica| replica.on_disk(token, outcome));
             }
             Work::Checkpoint(job) => {

@@ -38,6 +38,9 @@ impl ReplicaMonitor {
     pub fn observe(&self, now: Instant, replica: &mut Replica) {
         let metrics = &self.context.metrics;
         replica.lessor_mut().take_ttls().into_iter().for_each(|ttl| metrics.lease_ttl.observe(ttl as f64));
+        while let Some(transfer) = replica.poll_ended_transfer() {
+            metrics.peers.on_transfer_ended(now, &transfer);
+        }
         self.context.damage.observe(replica);
         self.repairs.borrow_mut().observe(now, replica);
         if self.events.borrow_mut().observe(now, replica) {

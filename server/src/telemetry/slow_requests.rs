@@ -231,7 +231,7 @@ mod tests {
         let at = |ms: Option<u64>| ms.map(|ms| begun + Duration::from_millis(ms));
         let check = |marks: [Option<u64>; 3], is_range, code, expected: &[(&str, u64)]| {
             let [started, durable, responded] = marks.map(at);
-            let stages = CallTimings { started, durable, responded };
+            let stages = CallTimings { started, durable, responded, ..CallTimings::default() };
             let ended = CompletedCall {
                 method: MethodId(0),
                 received_at: begun,

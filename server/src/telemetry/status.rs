@@ -2,7 +2,7 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
-use engine::replica::{Replica, ScrubStatus};
+use engine::replica::{Direction, Replica, ScrubStatus};
 use engine::request::AlarmKind;
 use engine::types::{Member, Revision};
 use net::service::Dispatcher;
@@ -14,6 +14,7 @@ use net::service::Dispatcher;
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaStatus {
     pub cluster_id: u64,
+    pub member_id: u64,
     /// All members, in ascending order of ID.
     pub members: Vec<Member>,
     /// The active alarms, each with the ID of the member that it applies to, in ascending order of ID.
@@ -25,6 +26,9 @@ pub(crate) struct ReplicaStatus {
     pub recovering_followers: usize,
     /// Peer messages that were rejected because their term was too far ahead.
     pub terms_rejected: u64,
+    /// The direction and the other member's ID of each Raft snapshot transfer in progress.
+    pub snapshot_transfers: Vec<(Direction, u64)>,
+    pub is_installing_snapshot: bool,
     pub commit_index: u64,
     pub applied_index: u64,
     /// Writes that this member has accepted and not yet responded to.
@@ -88,6 +92,7 @@ impl ReplicaStatus {
         let leases = replica.lessor().stats();
         ReplicaStatus {
             cluster_id: replica.cluster(),
+            member_id: replica.member(),
             members: replica.members().members().cloned().collect(),
             alarms: store.alarms().collect(),
             has_leader: raft.leader().is_some(),
@@ -95,6 +100,8 @@ impl ReplicaStatus {
             is_learner: replica.is_learner(),
             recovering_followers: replica.recovering_followers(),
             terms_rejected: replica.rejected_terms(),
+            snapshot_transfers: replica.snapshot_transfers().collect(),
+            is_installing_snapshot: replica.is_installing_snapshot(),
             commit_index: raft.commit_index().0,
             applied_index: raft.applied_index().0,
             proposals_pending: replica.pending_proposals(),

@@ -91,8 +91,7 @@ impl<S> EventLoop<S> {
         let now = Instant::now();
         slow_requests.on_iteration(now, now - started_at);
         state.borrow().dispatcher.call_stats().drain_completed(|call| {
-            let took = now.saturating_duration_since(call.received_at);
-            metrics.on_call_completed(usize::from(call.method.0), call.code, took);
+            metrics.on_call_completed(now, call);
             if slow_requests.log(log, now, call) {
                 metrics.slow_apply.inc();
             }

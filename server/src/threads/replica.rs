@@ -228,6 +228,7 @@ impl ReplicaThread {
         // this member.
         let (published_before, pending_before) = (replica.published().index, replica.pending_proposals());
         dispatcher.advance_replica(now, replica)?;
+        self.context().metrics.on_replica_advanced(now, replica);
         self.rollback.close_if_due(replica, &self.context().log);
         self.peers.send_messages(now, replica);
         if let applied @ 1.. = replica.published().index - published_before {

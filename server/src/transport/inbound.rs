@@ -142,19 +142,7 @@ impl<P: PeerSink> InboundConn<'_, P> {
         let PeerReceiver { runtime, metrics, conns, sink, .. } = self.receiver;
         let series = metrics.series(from);
         loop {
-            while let Some(message) = peer::decode(&mut self.input).map_err(|error| self.reject(error))? {
-                if message.from() != from {
-                    return Err(io::Error::other(
-                        "peer sent a message with another member's ID as the sender",
-                    ));
-                }
-                if sink.check_peer(from, &hello.state).is_err() {
-                    // Since the handshake, the peer was removed, or this member has learnt its founding or a
-                    // new cluster version. The peer gets the reason when it reconnects.
-                    return Err(io::Error::other("peer no longer belongs to the cluster"));
-                }
-                sink.on_message(message);
-            }
+            self.deliver_input(hello).inspect_err(|_| metrics.on_receive_failure(from))?;
             while lane == Lane::Bulk && sink.needs_backpressure() {
                 runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
                 if !conns.is_newest(from, lane, sequence) {
@@ -166,6 +154,23 @@ impl<P: PeerSink> InboundConn<'_, P> {
             let len = self.read().await?;
             series.received_bytes.inc_by(len as u64);
         }
+    }
+
+    /// Delivers all complete messages that have been received. Fails at the first one that is not acceptable.
+    fn deliver_input(&mut self, hello: &Hello) -> io::Result<()> {
+        let sink = &self.receiver.sink;
+        while let Some(message) = peer::decode(&mut self.input).map_err(|error| self.reject(error))? {
+            if message.from() != hello.from {
+                return Err(io::Error::other("peer sent a message with another member's ID as the sender"));
+            }
+            if sink.check_peer(hello.from, &hello.state).is_err() {
+                // Since the handshake, the peer was removed, or this member has learnt its founding or a new
+                // cluster version. The peer gets the reason when it reconnects.
+                return Err(io::Error::other("peer no longer belongs to the cluster"));
+            }
+            sink.on_message(message);
+        }
+        Ok(())
     }
 
     /// Reads once, through the thread's shared buffer, and appends the bytes to `input`. Returns their

@@ -265,7 +265,13 @@ impl<P: PeerSink> PeerConnector<P> {
                     timeout.on_connected(started_at.elapsed());
                     status_log.on_connected(&self.log, &conn);
                     let connected_at = Instant::now();
+                    if conn.lane == Lane::Urgent {
+                        self.metrics.on_connected(self.local.member_id, conn.to);
+                    }
                     let outcome = conn.run_connected(stream).await;
+                    if conn.lane == Lane::Urgent {
+                        self.metrics.on_disconnected(self.local.member_id, conn.to);
+                    }
                     if connected_at.elapsed() >= STABLE_CONNECTION_MIN {
                         backoff = BACKOFF_MIN;
                     }

@@ -13,7 +13,7 @@ use kontiki_tests::harness::server::{Binary, StartError};
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
-    hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory,
+    hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory, metrics,
     no_io_uring, peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall,
     start, switch_outage, tls, watch,
 };
@@ -148,6 +148,8 @@ enum Check {
     Locks,
     /// A member with an emptied data directory is repaired, or stops if it has founded a second cluster
     LostMember,
+    /// The metrics have the types, labels, buckets and counts of etcd's (Kontiki only)
+    Metrics,
     /// A follower installs a Raft snapshot without dropping its clients
     Reopen,
     /// The server falls back to epoll when io_uring is denied
@@ -233,7 +235,10 @@ fn main() -> ExitCode {
     }
     let args = Args::parse();
     let name = value_name(args.check);
-    if matches!(args.check, Check::Damage | Check::Floods | Check::Switch | Check::SwitchOutage) && args.etcd
+    if matches!(
+        args.check,
+        Check::Damage | Check::Floods | Check::Metrics | Check::Switch | Check::SwitchOutage
+    ) && args.etcd
     {
         eprintln!("process: {name} tests only Kontiki and cannot be used with --etcd");
         return ExitCode::from(EXIT_USAGE);
@@ -325,6 +330,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Hostile => hostile::run(subject),
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
+        Check::Metrics => metrics::run(subject),
         Check::LeaderTransfer => leader_transfer::run(subject),
         Check::Import => import::run(subject, &args.etcds()?, args.count_or(4, 200), args.seed),
         Check::Locks => locks::run(subject, args.count_or(600, 10_000)),

@@ -37,6 +37,7 @@ mod load;
 pub mod locks;
 pub mod lost_member;
 pub mod memory;
+pub mod metrics;
 mod model;
 pub mod no_io_uring;
 pub mod peer_latency;
@@ -57,6 +58,8 @@ pub mod tls;
 pub mod watch;
 
 use std::fmt;
+use std::io::{self, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
@@ -116,6 +119,15 @@ fn require_kontiki(binary: &Binary, check: &str) -> Result<(), Failure> {
 /// Returns the response to a call that must succeed.
 fn expect_ok<R>(reply: Reply<R>) -> Result<R, Failure> {
     reply?.map_err(|status| Failure::Violation(format!("a request failed: {status:?}")))
+}
+
+/// Returns the whole HTTP response, including its header, to a request for `path`. The request uses HTTP/1.0,
+/// so that the body is not divided into chunks.
+fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(HANG_TIMEOUT))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
+    io::read_to_string(stream)
 }
 
 /// Polls `holds` until it returns true, and returns the time that took, or `None` once `limit` has passed.

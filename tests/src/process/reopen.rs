@@ -3,8 +3,7 @@
 //! The follower is paused while the others write more than their logs retain. Its configuration file is
 //! removed in the meantime, so a member that started over would fail.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::harness::client::Client;
@@ -17,7 +16,7 @@ use crate::harness::scratch::Scratch;
 use crate::harness::server::{Binary, Process};
 use crate::harness::watch::{Watch, watch_key};
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, http_get};
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 
@@ -269,9 +268,7 @@ fn wait_for_lock_keys(client: &mut Client, count: i64) -> Result<(), Failure> {
 /// Waits until the member has `count` watchers. A lock waiter has one.
 fn wait_for_watchers(address: SocketAddr, count: usize) -> Result<(), Failure> {
     wait_until(&format!("the member does not have {count} watchers"), || {
-        let (mut connection, mut metrics) = (TcpStream::connect(address)?, String::new());
-        connection.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-        connection.read_to_string(&mut metrics)?;
+        let metrics = http_get(address, "/metrics")?;
         Ok(metrics.contains(&format!("\netcd_debugging_mvcc_watcher_total {count}\n")))
     })
 }

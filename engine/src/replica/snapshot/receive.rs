@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raft::{LogPosition, Raft};
 
+use super::transfers::{Direction, EndedTransfer, EndedTransfers};
 use crate::disk::{FileName, Op, Outcome, Owner, Token};
 use crate::mvcc::history::History;
 use crate::pager::PagerError;
@@ -47,6 +48,9 @@ pub struct SnapshotReceiver {
     paused_until: Option<Instant>,
     /// The WAL position of the snapshot mark, once Raft has accepted the snapshot.
     mark: Option<LogPosition>,
+    /// The sender and the start time of the transfer, until Raft has accepted the snapshot.
+    receiving: Option<(u64, Instant)>,
+    ended: EndedTransfers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +78,16 @@ impl SnapshotReceiver {
     /// Returns whether Raft has accepted a snapshot that the store does not contain yet.
     pub fn is_installing(&self) -> bool {
         self.mark.is_some()
+    }
+
+    /// Returns the ID of the member from which a transfer is in progress.
+    pub fn sender(&self) -> Option<u64> {
+        self.receiving.map(|(from, _)| from)
+    }
+
+    /// Returns the next transfer that has ended.
+    pub fn poll_ended(&mut self) -> Option<EndedTransfer> {
+        self.ended.pop()
     }
 
     /// Returns whether the spool's commit record is durable, so that the data directory can be reopened.
@@ -108,8 +122,8 @@ impl SnapshotReceiver {
     /// any current transfer.
     pub fn on_chunk(
         &mut self,
-        transfer_id: u64,
-        raft_message: raft::Message,
+        now: Instant,
+        (transfer_id, raft_message): (u64, raft::Message),
         bytes: &Bytes,
         raft: &mut Raft,
         history: &History,
@@ -139,6 +153,7 @@ impl SnapshotReceiver {
             _ if chunk.start() != Seq(0) => return ack(Seq(0)),
             _ => {
                 self.abandon();
+                self.receiving = Some((from, now));
                 self.spool.insert(Spool::new(raft_message, transfer_id, history.begin_import()))
             }
         };
@@ -195,6 +210,7 @@ impl SnapshotReceiver {
         // the snapshot, and Raft would reject them.
         let spool = self.spool.as_ref().expect("a snapshot that is being installed has a spool");
         outbox.send_snapshot(spool.meta.from.0, spool.transfer_id, SnapshotBody::Ack(spool.next()));
+        self.end(true);
         true
     }
 
@@ -236,9 +252,17 @@ impl SnapshotReceiver {
         Ok(())
     }
 
+    /// Records the outcome of the transfer in progress, if there is one.
+    fn end(&mut self, is_success: bool) {
+        if let Some((peer, started_at)) = self.receiving.take() {
+            self.ended.push(EndedTransfer { direction: Direction::Receive, peer, started_at, is_success });
+        }
+    }
+
     /// Discards the current spool, if there is one, and schedules the deletion of its files.
     fn abandon(&mut self) {
         assert_eq!(self.mark, None, "a snapshot that Raft has accepted cannot be abandoned");
+        self.end(false);
         self.files_to_delete.extend(self.spool.take().iter().flat_map(Spool::files));
         self.in_flight = self.in_flight.and(Some(Operation::Cleanup));
     }
@@ -258,6 +282,18 @@ mod tests {
         receiver.on_disk(clock.at(0), disk_full(), &mut Outbox::new(1)).unwrap();
         assert!(!receiver.accepts(clock.at(4999), 2, &message));
         assert!(receiver.accepts(clock.at(5000), 2, &message));
+    }
+
+    #[test]
+    fn abandoned_transfer_is_reported_once_as_failed() {
+        let started_at = Clock::new().at(0);
+        let mut receiver = SnapshotReceiver { receiving: Some((2, started_at)), ..SnapshotReceiver::new(1) };
+        assert_eq!(receiver.sender(), Some(2));
+        receiver.abandon();
+        receiver.abandon();
+        let failed = EndedTransfer { direction: Direction::Receive, peer: 2, started_at, is_success: false };
+        assert_eq!((receiver.poll_ended(), receiver.poll_ended()), (Some(failed), None));
+        assert_eq!(receiver.sender(), None);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
 
+use super::transfers::{Direction, EndedTransfer, EndedTransfers};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::ALIGN;
 use crate::mvcc::index::table::Table;
@@ -61,6 +62,7 @@ pub struct SnapshotSender {
     last_transfer_id: u64,
     /// The snapshots that were delivered and may still be being installed.
     delivered: Vec<DeliveredSnapshot>,
+    ended: EndedTransfers,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,6 +88,7 @@ struct OutgoingTransfer {
     next: Seq,
     /// The start positions of the unacknowledged chunks.
     in_flight: Vec<Seq>,
+    started_at: Instant,
     sent_at: Instant,
     acked_at: Instant,
     /// Whether the next chunk waits for a load after a cache miss.
@@ -117,6 +120,16 @@ impl SnapshotSender {
         });
         let in_progress = self.transfers.values().map(|transfer| LogIndex(transfer.header.applied.index));
         in_progress.chain(self.delivered.iter().map(|snapshot| snapshot.index)).min()
+    }
+
+    /// Returns the IDs of the members to which a transfer is in progress.
+    pub fn recipients(&self) -> impl Iterator<Item = u64> {
+        self.transfers.keys().map(|to| to.0)
+    }
+
+    /// Returns the next transfer that has ended.
+    pub fn poll_ended(&mut self) -> Option<EndedTransfer> {
+        self.ended.pop()
     }
 
     /// Lets the transfers continue after a load has completed.
@@ -196,12 +209,20 @@ impl SnapshotSender {
         } else {
             return self.abort(to, raft);
         };
+        self.end(to, false);
         self.last_transfer_id += 1;
         self.transfers.insert(to, OutgoingTransfer::new(now, self.last_transfer_id, raft_message, header));
     }
 
+    /// Removes the transfer to `to`, if there is one, and records its outcome.
+    fn end(&mut self, to: MemberId, is_success: bool) {
+        if let Some(OutgoingTransfer { started_at, .. }) = self.transfers.remove(&to) {
+            self.ended.push(EndedTransfer { direction: Direction::Send, peer: to.0, started_at, is_success });
+        }
+    }
+
     fn abort(&mut self, to: MemberId, raft: &mut Raft) {
-        self.transfers.remove(&to);
+        self.end(to, false);
         raft.snapshot_status(to, None);
     }
 
@@ -283,7 +304,7 @@ impl SnapshotSender {
         transfer.in_flight.retain(|start| *start >= transfer.acked);
         if next > transfer.header.last_seq {
             let index = LogIndex(transfer.header.applied.index);
-            self.transfers.remove(&from);
+            self.end(from, true);
             self.delivered.push(DeliveredSnapshot { to: from, at: now, index });
             raft.snapshot_status(from, Some(index));
         }
@@ -300,6 +321,7 @@ impl OutgoingTransfer {
             acked: Seq(0),
             next: Seq(0),
             in_flight: Vec::new(),
+            started_at: now,
             sent_at: now,
             acked_at: now,
             blocked: false,

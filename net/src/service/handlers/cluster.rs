@@ -42,6 +42,9 @@ impl Dispatcher {
         replica: &mut Replica,
     ) -> HandlerResult {
         match change {
+            Ok(change @ MemberChange::Promote(_)) => {
+                self.submit_member_change(now, PendingCall::MemberPromote(call_key), change, replica)
+            }
             Ok(change) => self.submit_member_change(now, PendingCall::Write(call_key), change, replica),
             Err(malformed) => RpcError::from(malformed).into(),
         }
@@ -58,7 +61,9 @@ impl Dispatcher {
         match replica.change_member(now, CallId(key.to_u64()), change) {
             Ok(()) => HandlerResult::Pending,
             Err(error) => {
-                self.pending.remove(key);
+                if let Some(PendingCall::MemberPromote(_)) = self.pending.remove(key) {
+                    self.promotions.count(Some(&error));
+                }
                 error.into()
             }
         }

@@ -3,12 +3,14 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::sched::{Class, Scheduler};
 use net::api::route::{Method, ROUTES};
 use net::grpc::Code;
+use net::grpc::stats::CompletedCall;
 use net::service::Dispatcher;
 use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
@@ -17,7 +19,8 @@ use super::grpc::GrpcMetrics;
 use super::peer::PeerMetrics;
 use super::process::ProcessStats;
 use super::registry::Metrics;
-use super::series::{Contribution, SeriesCache};
+use super::requests::RequestMetrics;
+use super::series::{Contribution, SeriesCache, set_total};
 use crate::telemetry::status::ReplicaStatus;
 
 /// The counts of one thread that have not been added to the shared registry yet.
@@ -30,10 +33,12 @@ pub(crate) struct ThreadMetrics {
     pub wal_fsync: LocalHistogram,
     wal_write: LocalHistogram,
     wal_write_bytes: Cell<u64>,
+    hash: LocalHistogram,
     hash_kv: LocalHistogram,
     defragment: LocalHistogram,
     snapshot: LocalHistogram,
     grpc: GrpcMetrics,
+    requests: RequestMetrics,
     /// Whether each scheduler class had a backlog when it was last reported.
     had_backlog: [Cell<bool>; Class::ALL.len()],
     dispatcher: DispatcherContributions,
@@ -52,6 +57,7 @@ struct DispatcherContributions {
     puts: Contribution,
     deletes: Contribution,
     txns: Contribution,
+    open_reads: Contribution,
     watch_streams: Contribution,
     watchers: Contribution,
     slow_watchers: Contribution,
@@ -69,10 +75,12 @@ impl ThreadMetrics {
             wal_fsync: shared.wal_fsync.local(),
             wal_write: shared.wal_write.local(),
             wal_write_bytes: Cell::new(0),
+            hash: shared.hash_duration.local(),
             hash_kv: shared.hash_rev_duration.local(),
             defragment: shared.defragmentation.local(),
             snapshot: shared.backend_snapshot.local(),
             grpc: GrpcMetrics::new(Arc::clone(&shared), is_extensive),
+            requests: RequestMetrics::new(Arc::clone(&shared)),
             had_backlog: Default::default(),
             dispatcher: DispatcherContributions::default(),
             alarms: SeriesCache::default(),
@@ -80,18 +88,29 @@ impl ThreadMetrics {
         }
     }
 
-    /// Records the duration of a completed call, from the request to the end of the response. `route` is an
-    /// index into [`ROUTES`].
-    pub fn on_call_completed(&self, route: usize, code: Code, took: Duration) {
+    /// Records the duration of a call whose response has ended at `now`.
+    pub fn on_call_completed(&self, now: Instant, call: &CompletedCall) {
+        let (route, took) = (usize::from(call.method.0), now.saturating_duration_since(call.received_at));
         self.grpc.observe_duration(route, took);
+        self.requests.on_call_completed(now, call, took);
         let histogram = match ROUTES[route].method {
+            Method::Hash => &self.hash,
             Method::HashKV => &self.hash_kv,
             Method::Defragment => &self.defragment,
             Method::Snapshot => &self.snapshot,
             _ => return,
         };
-        if code == Code::Ok {
+        if call.code == Code::Ok {
             histogram.observe(took.as_secs_f64());
+        }
+    }
+
+    /// Records the commands that `replica` has just applied in the iteration that began at `started_at`. It
+    /// reads the clock once if there are any.
+    pub fn on_replica_advanced(&self, started_at: Instant, replica: &mut Replica) {
+        let commands = replica.drain_applied();
+        if commands.len() > 0 {
+            self.requests.on_applied(started_at, Instant::now(), commands);
         }
     }
 
@@ -125,6 +144,7 @@ impl ThreadMetrics {
         local.puts.update_counter(&shared.puts, operations.puts);
         local.deletes.update_counter(&shared.deletes, operations.deletes);
         local.txns.update_counter(&shared.txns, operations.txns);
+        local.open_reads.update_gauge(&shared.open_reads, dispatcher.open_reads());
         let stats = dispatcher.call_stats();
         let (received, sent) = stats.bytes();
         local.received_bytes.update_counter(&shared.client_received_bytes, received);
@@ -147,13 +167,15 @@ impl ThreadMetrics {
     /// Flushes the metrics that are counted in this struct, as opposed to in the dispatcher.
     pub(super) fn flush_local(&self) {
         self.slow_apply.flush();
-        [&self.lease_ttl, &self.wal_fsync, &self.wal_write, &self.hash_kv, &self.defragment, &self.snapshot]
+        [&self.lease_ttl, &self.wal_fsync, &self.wal_write].into_iter().for_each(LocalHistogram::flush);
+        [&self.hash, &self.hash_kv, &self.defragment, &self.snapshot]
             .into_iter()
             .for_each(LocalHistogram::flush);
         if let bytes @ 1.. = self.wal_write_bytes.take() {
             self.shared.wal_write_bytes.add(bytes as f64);
         }
         self.grpc.flush_durations();
+        self.requests.flush();
         self.peers.flush();
     }
 
@@ -164,6 +186,13 @@ impl ThreadMetrics {
         let _guard = self.shared.lock();
         self.set_alarms(&status.alarms);
         self.shared.set_replica_status(status);
+        self.peers.set_members(status.member_id, status.members.iter().map(|member| member.id));
+        self.peers.set_transfers(&status.snapshot_transfers);
+        let promotions = dispatcher.promotions();
+        set_total(&self.shared.promotions, promotions.successes);
+        for (reason, total) in &promotions.failures {
+            set_total(&self.shared.promotion_failures.with_label_values(&[reason]), *total);
+        }
     }
 
     /// Returns the body of a `/metrics` response. The replica is described as of the latest call of

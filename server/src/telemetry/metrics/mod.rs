@@ -19,6 +19,7 @@ mod process;
 #[cfg(test)]
 mod reference;
 mod registry;
+mod requests;
 mod series;
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,11 @@
-//! Traffic metrics for each of the other members.
+//! Metrics of the connections, the traffic and the snapshot transfers for each of the other members.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
+use engine::replica::{Direction, EndedTransfer};
+use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
 
 use super::registry::Metrics;
@@ -22,11 +25,26 @@ pub(crate) struct PeerMetrics {
     traffic: SeriesCache<PeerSeries, 1>,
     /// Kept apart from `traffic` so that a series appears only after the first failure.
     failures: SeriesCache<LocalIntCounter, 1>,
+    receive_failures: SeriesCache<LocalIntCounter, 1>,
+    /// Every member that has been reported, so that it can be reset to 0 when it is removed.
+    known: SeriesCache<Gauge, 2>,
+    /// The gauges of snapshots in flight to other members.
+    sending: SeriesCache<Gauge, 1>,
+    /// The gauges of snapshots in flight from other members.
+    receiving: SeriesCache<Gauge, 1>,
 }
 
 impl PeerMetrics {
     pub(super) fn new(shared: Arc<Metrics>) -> PeerMetrics {
-        PeerMetrics { shared, traffic: SeriesCache::default(), failures: SeriesCache::default() }
+        PeerMetrics {
+            shared,
+            traffic: SeriesCache::default(),
+            failures: SeriesCache::default(),
+            receive_failures: SeriesCache::default(),
+            known: SeriesCache::default(),
+            sending: SeriesCache::default(),
+            receiving: SeriesCache::default(),
+        }
     }
 
     /// Returns the traffic series of `member`, creating them if necessary.
@@ -44,6 +62,74 @@ impl PeerMetrics {
         self.failures.get([format!("{member:x}")], create).inc();
     }
 
+    /// Counts a message from `member` that was malformed or rejected.
+    pub fn on_receive_failure(&self, member: u64) {
+        let create = |labels: &[String]| self.shared.peer_received_failures.with_label_values(labels).local();
+        self.receive_failures.get([format!("{member:x}")], create).inc();
+    }
+
+    /// Records that this member, `local`, has established its urgent connection to `remote`.
+    pub fn on_connected(&self, local: u64, remote: u64) {
+        self.shared.active_peers.with_label_values(&pair_labels(local, remote)).inc();
+    }
+
+    /// Records the end of a connection that was passed to [`PeerMetrics::on_connected`].
+    pub fn on_disconnected(&self, local: u64, remote: u64) {
+        let labels = pair_labels(local, remote);
+        self.shared.active_peers.with_label_values(&labels).dec();
+        self.shared.disconnected_peers.with_label_values(&labels).inc();
+    }
+
+    /// Counts a snapshot transfer that has ended at `now`.
+    pub fn on_transfer_ended(&self, now: Instant, transfer: &EndedTransfer) {
+        let (shared, labels) = (&self.shared, [format!("{:x}", transfer.peer)]);
+        let (successes, failures, durations) = match transfer.direction {
+            Direction::Send => {
+                (&shared.snapshots_sent, &shared.snapshot_send_failures, &shared.snapshot_send_duration)
+            }
+            Direction::Receive => (
+                &shared.snapshots_received,
+                &shared.snapshot_receive_failures,
+                &shared.snapshot_receive_duration,
+            ),
+        };
+        // The gauge must also exist after a transfer that no scrape has seen in progress.
+        self.in_flight(transfer.direction, transfer.peer);
+        if !transfer.is_success {
+            return failures.with_label_values(&labels).inc();
+        }
+        let seconds = now.saturating_duration_since(transfer.started_at).as_secs_f64();
+        successes.with_label_values(&labels).inc();
+        durations.with_label_values(&labels).observe(seconds);
+        if transfer.direction == Direction::Receive {
+            shared.snapshot_save_duration.observe(seconds);
+        }
+    }
+
+    /// Sets the gauge of each snapshot transfer in `active` to 1, and that of every earlier one to 0.
+    pub(super) fn set_transfers(&self, active: &[(Direction, u64)]) {
+        [&self.sending, &self.receiving].into_iter().for_each(|all| all.for_each(|gauge| gauge.set(0.0)));
+        active.iter().for_each(|(direction, peer)| self.in_flight(*direction, *peer).set(1.0));
+    }
+
+    fn in_flight(&self, direction: Direction, peer: u64) -> Rc<Gauge> {
+        let (cache, gauges) = match direction {
+            Direction::Send => (&self.sending, &self.shared.snapshots_sending),
+            Direction::Receive => (&self.receiving, &self.shared.snapshots_receiving),
+        };
+        cache.get([format!("{peer:x}")], |labels| gauges.with_label_values(labels))
+    }
+
+    /// Sets the gauge of each of `members` to 1, and that of every earlier member to 0. `local` is the ID of
+    /// this member.
+    pub(super) fn set_members(&self, local: u64, members: impl Iterator<Item = u64>) {
+        self.known.for_each(|gauge| gauge.set(0.0));
+        for member in members {
+            let create = |labels: &[String]| self.shared.known_peers.with_label_values(labels);
+            self.known.get(pair_labels(local, member), create).set(1.0);
+        }
+    }
+
     pub(super) fn flush(&self) {
         self.traffic.for_each(|series| {
             series.sent_bytes.flush();
@@ -51,12 +137,64 @@ impl PeerMetrics {
             series.round_trip.flush();
         });
         self.failures.for_each(LocalIntCounter::flush);
+        self.receive_failures.for_each(LocalIntCounter::flush);
     }
+}
+
+/// Returns the values of the labels `Local` and `Remote`.
+fn pair_labels(local: u64, remote: u64) -> [String; 2] {
+    [local, remote].map(|id| format!("{id:x}"))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use super::super::tests::assert_has_lines;
     use super::*;
+
+    #[test]
+    fn removed_and_disconnected_members_are_reported_as_zero() {
+        let metrics = PeerMetrics::new(Arc::default());
+        metrics.set_members(0xa, [0xa, 0xb].into_iter());
+        metrics.on_connected(0xa, 0xb);
+        metrics.on_receive_failure(0xb);
+        metrics.on_disconnected(0xa, 0xb);
+        metrics.set_members(0xa, [0xa].into_iter());
+        metrics.flush();
+        assert_has_lines(
+            &metrics.shared.render(),
+            &[
+                r#"etcd_network_known_peers{Local="a",Remote="a"} 1"#,
+                r#"etcd_network_known_peers{Local="a",Remote="b"} 0"#,
+                r#"etcd_network_active_peers{Local="a",Remote="b"} 0"#,
+                r#"etcd_network_disconnected_peers_total{Local="a",Remote="b"} 1"#,
+                r#"etcd_network_peer_received_failures_total{From="b"} 1"#,
+            ],
+        );
+    }
+
+    #[test]
+    fn only_successful_snapshot_transfers_have_a_duration() {
+        let (metrics, started_at) = (PeerMetrics::new(Arc::default()), Instant::now());
+        metrics.set_transfers(&[(Direction::Send, 0xb)]);
+        for is_success in [false, true] {
+            let transfer = EndedTransfer { direction: Direction::Send, peer: 0xb, started_at, is_success };
+            metrics.on_transfer_ended(started_at + Duration::from_secs(2), &transfer);
+        }
+        metrics.set_transfers(&[(Direction::Receive, 0xc)]);
+        assert_has_lines(
+            &metrics.shared.render(),
+            &[
+                r#"etcd_network_snapshot_send_success{To="b"} 1"#,
+                r#"etcd_network_snapshot_send_failures{To="b"} 1"#,
+                r#"etcd_network_snapshot_send_total_duration_seconds_sum{To="b"} 2"#,
+                r#"etcd_network_snapshot_send_inflights_total{To="b"} 0"#,
+                r#"etcd_network_snapshot_receive_inflights_total{From="c"} 1"#,
+                "etcd_snap_db_save_total_duration_seconds_count 0",
+            ],
+        );
+    }
 
     /// The alerts `etcdMembersDown` and `etcdMemberCommunicationSlow` in etcd's mixin use these labels.
     #[test]

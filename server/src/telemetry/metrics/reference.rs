@@ -4,18 +4,8 @@ use std::fmt::Write as _;
 
 use super::registry::SECTIONS;
 
-/// The metrics of etcd 3.6.16 that Kontiki does not export, in groups, each with the reason.
+/// The metrics of etcd 3.7.2 that Kontiki does not export, in groups, each with the reason.
 pub(super) const ABSENT: &[(&[&str], &str)] = &[
-    (
-        &["etcd_server_apply_duration_seconds", "etcd_server_range_duration_seconds"],
-        "Requests are applied and read in batches, without reading the clock for each one. \
-         Use `grpc_server_handling_seconds` or the slow request log.",
-    ),
-    (
-        &["etcd_mvcc_hash_duration_seconds"],
-        "`Hash` does not scan the database (see [compatibility](compatibility.md)).",
-    ),
-    (&["etcd_mvcc_db_open_read_transactions"], "Reads do not open transactions."),
     (
         &[
             "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
@@ -34,40 +24,22 @@ pub(super) const ABSENT: &[(&[&str], &str)] = &[
     (
         &[
             "etcd_snap_fsync_duration_seconds",
-            "etcd_snap_db_fsync_duration_seconds",
-            "etcd_snap_db_save_total_duration_seconds",
             "etcd_debugging_snap_save_total_duration_seconds",
             "etcd_debugging_snap_save_marshalling_duration_seconds",
-            "etcd_server_snapshot_apply_in_progress_total",
         ],
-        "Kontiki does not write or receive etcd's Raft snapshot files.",
+        "These describe the `.snap` files that etcd writes periodically. Kontiki keeps that state in its index \
+         checkpoints, which `etcd_disk_backend_commit_duration_seconds` measures.",
     ),
     (
         &[
-            "etcd_network_active_peers",
-            "etcd_network_known_peers",
-            "etcd_network_disconnected_peers_total",
-            "etcd_network_peer_received_failures_total",
-            "etcd_network_server_stream_failures_total",
+            "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
+            "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
+            "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
+            "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
         ],
-        "The peer protocol differs from etcd's. Lost and re-established peer connections are logged.",
-    ),
-    (
-        &[
-            "etcd_network_snapshot_send_success",
-            "etcd_network_snapshot_send_failures",
-            "etcd_network_snapshot_send_inflights_total",
-            "etcd_network_snapshot_send_total_duration_seconds",
-            "etcd_network_snapshot_receive_success",
-            "etcd_network_snapshot_receive_failures",
-            "etcd_network_snapshot_receive_inflights_total",
-            "etcd_network_snapshot_receive_total_duration_seconds",
-        ],
-        "Raft snapshots are sent in chunks between other peer messages, not as separate transfers.",
-    ),
-    (
-        &["etcd_server_learner_promote_successes", "etcd_server_learner_promote_failures"],
-        "Use `grpc_server_handled_total` for the method `MemberPromote`.",
+        "These time the goroutine that sends the responses of one watch stream. Kontiki has no such loop, and \
+         sending never blocks. `etcd_debugging_mvcc_pending_events_total` and \
+         `etcd_debugging_mvcc_slow_watcher_total` show watchers that fall behind.",
     ),
     (
         &[
@@ -98,12 +70,17 @@ const INTRODUCTION: &str = "\
 <!-- Generated file. To update it, run: UPDATE_DOCS=1 cargo test -p kontiki-server reference_page -->
 
 Kontiki serves Prometheus metrics at `/metrics`, on the client URLs and on `--listen-metrics-urls`. The
-names, types and histogram buckets are those of etcd 3.6.16, so existing dashboards and alerts keep working.
-Names that start with `kontiki_` are additions.
+names, types, labels and histogram buckets are those of etcd 3.7.2, so existing dashboards and alerts keep
+working. Names that start with `kontiki_` are additions.
 
 A metric that has no meaningful value is omitted instead of being reported as zero. A gauge appears once it
 has a value, and most labelled series appear when they are first used. When the server runs more than one
 thread for clients, request and watch metrics can lag by about 250 ms.
+
+The server handles requests in batches, and reads the clock for each batch instead of for each request. The
+duration of a request or a range therefore includes the work on the other requests of its batch. The time of a
+batch of applied requests is divided equally among them, and includes proposing the new writes that arrived
+with it. A large write that is applied over several batches counts with all the time since it began.
 ";
 
 const SLOW_REQUESTS: &str = r#"

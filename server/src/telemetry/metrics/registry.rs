@@ -42,7 +42,13 @@ impl Buckets {
 const DISK: Buckets = Buckets::Doubling { start: 0.001, count: 14 };
 /// Round-trip time between members: 0.1 ms to 3 s.
 const ROUND_TRIP: Buckets = Buckets::Doubling { start: 0.0001, count: 16 };
-/// Duration of `HashKV`: 10 ms to 164 s.
+/// Duration of a request: 1 ms to 8 s.
+const REQUEST: Buckets = Buckets::Doubling { start: 0.001, count: 14 };
+/// Duration of applying a write or of reading a range: 0.1 ms to 52 s.
+const EXECUTION: Buckets = Buckets::Doubling { start: 0.0001, count: 20 };
+/// Duration of a Raft snapshot transfer: 0.1 s to 51 s.
+const TRANSFER: Buckets = Buckets::Doubling { start: 0.1, count: 10 };
+/// Duration of `Hash` and `HashKV`: 10 ms to 164 s.
 const HASH: Buckets = Buckets::Doubling { start: 0.01, count: 15 };
 /// Duration of `Snapshot`: 10 ms to 11 minutes.
 const SNAPSHOT: Buckets = Buckets::Doubling { start: 0.01, count: 17 };
@@ -55,6 +61,9 @@ const LEASE_TTL: Buckets = Buckets::Doubling { start: 1.0, count: 24 };
 
 /// The labels that identify a gRPC method.
 const METHOD: &[&str] = &["grpc_method", "grpc_service", "grpc_type"];
+
+/// The labels that identify this member and another one.
+const MEMBER_PAIR: &[&str] = &["Local", "Remote"];
 
 /// The description of one metric.
 #[derive(Clone, Copy, Debug)]
@@ -184,6 +193,10 @@ metrics! {
         heartbeat_send_failures: IntCounter, "etcd_server_heartbeat_send_failures_total",
             "Number of heartbeats that this member sent late as leader, after two heartbeat intervals had \
              passed. Each follower counts separately.";
+        promotions: IntCounter, "etcd_server_learner_promote_successes",
+            "Number of successful MemberPromote calls to this member.";
+        promotion_failures: IntCounterVec(labels: &["Reason"]), "etcd_server_learner_promote_failures",
+            "Number of failed MemberPromote calls to this member, by error message.";
         recovering_followers: OptionalGauge, "kontiki_raft_recovering_followers",
             "On the leader, the number of followers that are recovering from data loss. Otherwise 0.";
         client_memory: OptionalGauge, "kontiki_client_memory_bytes",
@@ -203,6 +216,42 @@ metrics! {
             "Number of bytes sent to another member.";
         peer_received_bytes: IntCounterVec(labels: &["From"]), "etcd_network_peer_received_bytes_total",
             "Number of bytes received from another member.";
+        peer_received_failures: IntCounterVec(labels: &["From"]), "etcd_network_peer_received_failures_total",
+            "Number of messages from another member that were malformed or rejected. Each closes its \
+             connection.";
+        known_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_known_peers",
+            "1 for each member of the cluster, including this one, and 0 after it has been removed.";
+        active_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_active_peers",
+            "1 while the connection that carries heartbeats to another member is established, otherwise 0.";
+        disconnected_peers: IntCounterVec(labels: MEMBER_PAIR), "etcd_network_disconnected_peers_total",
+            "Number of times that the connection that carries heartbeats to another member has ended.";
+    }
+    "Raft snapshots" {
+        snapshots_sent: IntCounterVec(labels: &["To"]), "etcd_network_snapshot_send_success",
+            "Number of snapshots that were delivered to another member.";
+        snapshot_send_failures: IntCounterVec(labels: &["To"]), "etcd_network_snapshot_send_failures",
+            "Number of snapshot transfers to another member that were abandoned.";
+        snapshots_sending: GaugeVec(labels: &["To"]), "etcd_network_snapshot_send_inflights_total",
+            "1 while a snapshot is being sent to another member, otherwise 0.";
+        snapshot_send_duration: HistogramVec(labels: &["To"], buckets: TRANSFER),
+            "etcd_network_snapshot_send_total_duration_seconds",
+            "Duration of successful snapshot transfers to another member, in seconds.";
+        snapshots_received: IntCounterVec(labels: &["From"]), "etcd_network_snapshot_receive_success",
+            "Number of snapshots that were received from another member and accepted.";
+        snapshot_receive_failures: IntCounterVec(labels: &["From"]), "etcd_network_snapshot_receive_failures",
+            "Number of snapshot transfers from another member that were abandoned.";
+        snapshots_receiving: GaugeVec(labels: &["From"]), "etcd_network_snapshot_receive_inflights_total",
+            "1 while an incomplete snapshot from another member is stored, otherwise 0.";
+        snapshot_receive_duration: HistogramVec(labels: &["From"], buckets: TRANSFER),
+            "etcd_network_snapshot_receive_total_duration_seconds",
+            "Duration of successful snapshot transfers from another member, in seconds.";
+        snapshot_save_duration: Histogram(buckets: TRANSFER), "etcd_snap_db_save_total_duration_seconds",
+            "Time to write a received snapshot to disk, in seconds. It is written while it arrives, so this \
+             equals the duration of the transfer.";
+        snapshot_fsync: Histogram(buckets: DISK), "etcd_snap_db_fsync_duration_seconds",
+            "Duration of each fsync of the file that holds a received snapshot, in seconds.";
+        snapshot_installing: OptionalGauge, "etcd_server_snapshot_apply_in_progress_total",
+            "1 while a received snapshot is being installed, otherwise 0.";
     }
     "Client requests" {
         grpc_started: IntCounterVec(labels: METHOD), "grpc_server_started_total", "Number of RPCs started.";
@@ -217,6 +266,22 @@ metrics! {
             "grpc_server_handling_seconds",
             "Time from receiving a request until its response has been written to the socket, in seconds. \
              Exported only with --metrics=extensive.";
+        request_duration: HistogramVec(labels: &["success", "type"], buckets: REQUEST),
+            "etcd_server_request_duration_seconds",
+            "Time from receiving a read, or a request that goes through the Raft log, until its response has \
+             been written to the socket, in seconds. A write that is rejected when it is applied counts as \
+             successful. Invalid requests are not counted.";
+        range_duration: HistogramVec(labels: &["success"], buckets: EXECUTION),
+            "etcd_server_range_duration_seconds",
+            "Time from when a Range call has its read index and any data that had to be loaded from disk \
+             until its response has been written to the socket, in seconds.";
+        apply_duration: HistogramVec(labels: &["op", "success", "version"], buckets: EXECUTION),
+            "etcd_server_apply_duration_seconds",
+            "Time to apply a committed request, in seconds. Every member counts every request. The requests \
+             of one batch each count with an equal share of its time.";
+        stream_failures: IntCounterVec(labels: &["API", "Type"]), "etcd_network_server_stream_failures_total",
+            "Number of Watch and LeaseKeepAlive streams that were ended because of a malformed request or a \
+             limit on size or memory. The type is always 'receive'.";
         client_requests: IntCounterVec(labels: &["client_api_version", "type"]),
             "etcd_server_client_requests_total",
             "Number of client requests, by the API version that the client reports. The version is 'unknown' \
@@ -304,6 +369,10 @@ metrics! {
         deletes: IntCounter, "etcd_mvcc_delete_total",
             "Number of delete operations, including those in transactions.";
         txns: IntCounter, "etcd_mvcc_txn_total", "Number of transactions.";
+        open_reads: OptionalGauge, "etcd_mvcc_db_open_read_transactions",
+            "Number of scans and partly sent responses, each of which keeps one revision readable.";
+        hash_duration: Histogram(buckets: HASH), "etcd_mvcc_hash_duration_seconds",
+            "Duration of successful Hash calls, in seconds.";
         hash_rev_duration: Histogram(buckets: HASH), "etcd_mvcc_hash_rev_duration_seconds",
             "Duration of successful HashKV calls, in seconds.";
         keys: OptionalGauge, "etcd_debugging_mvcc_keys_total", "Number of keys.";
@@ -395,11 +464,12 @@ impl Metrics {
         metrics
     }
 
-    /// Sets the metrics that describe the replica, except for the alarms.
+    /// Sets the metrics that describe the replica, except for those with labels.
     pub(super) fn set_replica_status(&self, status: &ReplicaStatus) {
         self.has_leader.set_flag(status.has_leader);
         self.is_leader.set_flag(status.is_leader);
         self.is_learner.set_flag(status.is_learner);
+        self.snapshot_installing.set_flag(status.is_installing_snapshot);
         self.proposals_committed.set(status.commit_index as f64);
         self.proposals_applied.set(status.applied_index as f64);
         self.proposals_pending.set(status.proposals_pending as f64);

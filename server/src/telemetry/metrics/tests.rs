@@ -1,11 +1,12 @@
 //! Tests of the scrape output as a whole, and of its agreement with etcd's.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use engine::request::AlarmKind;
 use net::api::route::ROUTES;
-use net::grpc::Code;
+use net::grpc::stats::{CallTimings, CompletedCall};
+use net::grpc::{Code, MethodId};
 
 use super::process::ProcessStats;
 use super::reference::ABSENT;
@@ -13,8 +14,8 @@ use super::registry::SECTIONS;
 use super::series::Contribution;
 use super::{Metrics, ThreadMetrics};
 
-/// The name, type and bucket bounds of every metric of etcd 3.6.16, except those of the Go runtime.
-const ETCD_METRICS: &str = include_str!("etcd_3_6_16.tsv");
+/// The name, type and bucket bounds of every metric of etcd 3.7.2, except those of the Go runtime.
+const ETCD_METRICS: &str = include_str!("etcd_3_7_2.tsv");
 
 fn render(metrics: &ThreadMetrics) -> String {
     metrics.flush_local();
@@ -22,7 +23,7 @@ fn render(metrics: &ThreadMetrics) -> String {
 }
 
 #[track_caller]
-fn assert_has_lines(text: &str, lines: &[&str]) {
+pub(super) fn assert_has_lines(text: &str, lines: &[&str]) {
     for line in lines {
         assert!(text.lines().any(|l| l == *line), "{line} is missing");
     }
@@ -79,8 +80,6 @@ fn gauges_and_labelled_series_are_omitted_until_first_used() {
 
 #[test]
 fn every_etcd_metric_has_the_same_type_and_buckets_or_is_documented_as_absent() {
-    let metrics = ThreadMetrics::new(Arc::default(), true);
-    let text = render(&metrics);
     for row in ETCD_METRICS.lines() {
         let [name, kind, bounds] = *row.split('\t').collect::<Vec<_>>() else {
             panic!("malformed row {row}")
@@ -88,15 +87,14 @@ fn every_etcd_metric_has_the_same_type_and_buckets_or_is_documented_as_absent() 
         let defined = SECTIONS.iter().flat_map(|(_, rows)| *rows).find(|(_, ours)| ours.name == name);
         let is_documented_as_absent = ABSENT.iter().any(|(names, _)| names.contains(&name));
         assert_ne!(defined.is_some(), is_documented_as_absent, "{name} must be defined or listed in ABSENT");
-        let Some((our_kind, _)) = defined else { continue };
+        let Some((our_kind, ours)) = defined else { continue };
         assert_eq!(*our_kind, kind, "{name}");
-        if kind == "histogram" {
-            let sum = format!("{name}_sum");
-            let first_series = text.lines().take_while(|line| !line.starts_with(&sum));
-            let buckets = first_series.filter_map(|line| line.strip_prefix(&format!("{name}_bucket{{")));
-            let ours = buckets.filter_map(|line| line.split("le=\"").nth(1)?.split('"').next());
-            assert_eq!(ours.collect::<Vec<_>>().join(" "), bounds, "{name}");
-        }
+        let bounds = bounds.split_whitespace().map(|bound| bound.parse::<f64>().unwrap());
+        assert_eq!(
+            ours.buckets.bounds(),
+            bounds.filter(|bound| bound.is_finite()).collect::<Vec<_>>(),
+            "{name}"
+        );
     }
 }
 
@@ -109,7 +107,10 @@ fn successful_maintenance_calls_are_recorded_in_their_own_histograms() {
         ("/etcdserverpb.Maintenance/Snapshot", Code::Canceled),
     ] {
         let route = ROUTES.iter().position(|route| route.path == path).unwrap();
-        metrics.on_call_completed(route, code, Duration::from_secs(1));
+        let (method, received_at) = (MethodId(route as u16), Instant::now());
+        let call =
+            CompletedCall { method, received_at, timings: CallTimings::default(), request_bytes: 0, code };
+        metrics.on_call_completed(received_at + Duration::from_secs(1), &call);
     }
     assert_has_lines(
         &render(&metrics),
