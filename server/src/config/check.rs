@@ -40,12 +40,18 @@ pub(super) fn logging(values: &FlagValues) -> Result<logging::Options, ConfigErr
     if names.len() > 1 && names.iter().any(|name| name == "default") {
         return Err(ConfigError::DefaultAmongLogOutputs);
     }
-    let is_file =
-        |name: &&String| !["default", "stderr", "stdout", "systemd/journal"].contains(&name.as_str());
-    let files = names.iter().filter(is_file).count();
-    if values.bool("enable-log-rotation") && (files > 1 || (files == 0 && names.len() <= 1)) {
-        return Err(ConfigError::RotationNeedsOneFile);
-    }
+    let rotation = match values.bool("enable-log-rotation") {
+        false => None,
+        true => {
+            // As in etcd, `systemd/journal` counts as a file here.
+            let files =
+                names.iter().filter(|name| !["default", "stderr", "stdout"].contains(&name.as_str())).count();
+            if files > 1 || (files == 0 && names.len() <= 1) {
+                return Err(ConfigError::RotationNeedsOneFile);
+            }
+            Some(super::log_rotation::parse(values.text("log-rotation-config-json"))?)
+        }
+    };
     let level = values.text("log-level");
     let level = Level::parse(level).ok_or_else(|| ConfigError::UnknownLogLevel(level.to_owned()))?;
     let format = match values.text("log-format") {
@@ -53,11 +59,11 @@ pub(super) fn logging(values: &FlagValues) -> Result<logging::Options, ConfigErr
         "console" => Format::Console,
         other => return Err(ConfigError::UnknownLogFormat(other.to_owned())),
     };
-    Ok(logging::Options { level, format, outputs: outputs(&names) })
+    Ok(logging::Options { level, format, outputs: outputs(&names, rotation) })
 }
 
 /// Converts the values of `--log-outputs`. `/dev/null` anywhere in the list discards all output.
-fn outputs(names: &[String]) -> Vec<Output> {
+fn outputs(names: &[String], rotation: Option<logging::Rotation>) -> Vec<Output> {
     if names.iter().any(|name| name == "/dev/null") {
         return Vec::new();
     }
@@ -66,7 +72,10 @@ fn outputs(names: &[String]) -> Vec<Output> {
         .map(|name| match name.as_str() {
             "default" | "stderr" | "systemd/journal" => Output::Stderr,
             "stdout" => Output::Stdout,
-            path => Output::File(path.into()),
+            path => match rotation {
+                Some(rotation) => Output::RotatedFile(path.into(), rotation),
+                None => Output::File(path.into()),
+            },
         })
         .collect();
     outputs.sort();

@@ -34,6 +34,12 @@ pub(super) enum ConfigError {
     DefaultAmongLogOutputs,
     #[error("--log-outputs requires a single file path when --log-rotate-config-json is defined")]
     RotationNeedsOneFile,
+    #[error("improperly formatted log rotation config: {0}")]
+    RotationSyntax(String),
+    #[error("invalid log rotation config: json: cannot unmarshal {found} into Go {target}")]
+    RotationType { found: String, target: String },
+    #[error("invalid log rotation config: maxsize is negative; give the size of a log file in MiB")]
+    RotationSizeNegative,
     #[error("unrecognized level: {0:?}")]
     UnknownLogLevel(String),
     #[error("unknown log format: {0}, supported values json, console")]

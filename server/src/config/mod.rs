@@ -16,6 +16,7 @@ mod check;
 mod error;
 pub mod flags;
 mod loader;
+mod log_rotation;
 mod security;
 mod settings;
 mod support;

@@ -416,6 +416,10 @@ fn flag_values_are_converted_to_settings() {
     });
     check("--warning-unary-request-duration=0s", |c| c.warning_unary_request_duration.as_millis() == 300);
     check("--wal-dir=/w", |c| c.wal_dir.as_deref() == Some("/w".as_ref()));
+    check(
+        "--enable-log-rotation --log-outputs=/a/b",
+        |c| matches!(&c.log.outputs[..], [Output::RotatedFile(_, rotation)] if rotation.file_bytes_max == 100 << 20),
+    );
     check("--kontiki-log-mode=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
     check("--kontiki-etcd-version=3.7", |c| c.is_gate_enabled("FastLeaseKeepAlive"));
     check("--kontiki-etcd-version=3.6", |c| {

@@ -52,6 +52,11 @@ const EXIT_CASES: &[ExitCase] = &[
     exit_case(&["--heartbeat-interval=0"], 1, "--heartbeat-interval must be >0 (set to 0ms)"),
     exit_case(&["--auto-compaction-mode=x"], 1, "unknown auto-compaction-mode \\\"x\\\""),
     exit_case(&["--listen-peer-urls=http://name:1"], 1, "expected IP in URL for binding (http://name:1)"),
+    exit_case(
+        &["--enable-log-rotation", "--log-outputs=stderr,stdout", "--log-rotation-config-json=[1]"],
+        1,
+        "invalid log rotation config: json: cannot unmarshal array into Go value",
+    ),
     ExitCase {
         args: &["--name=a"],
         env: &[("ETCD_NAME", "b")],

@@ -355,12 +355,14 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Lowest level of the messages to log: debug, info, warn, error, dpanic, panic or fatal."),
         define("log-format", Text, "json", Supported,
             "Format of log messages: json or console."),
-        define("enable-log-rotation", Bool, "false", NotImplemented("log files are not rotated"),
+        define("enable-log-rotation", Bool, "false", Supported,
             "Rotate the log file that is named in --log-outputs."),
         define("log-rotation-config-json", Text,
             r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#,
-            NotImplemented("log files are not rotated"),
-            "Settings for log rotation, in JSON."),
+            Supported,
+            "Settings for log rotation, in JSON: the size of a file in MiB, the age in days and the number of \
+             backups to keep (0 means no limit), whether their names have the local time, and whether they \
+             are compressed."),
     ]),
     ("Features", &[
         define("corrupt-check-time", Duration, "0s", Supported,

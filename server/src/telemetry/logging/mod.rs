@@ -16,6 +16,7 @@
 
 mod event;
 mod outputs;
+mod rotation;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::panic::Location;
@@ -27,6 +28,7 @@ use std::time::{Duration, Instant};
 pub use event::{Event, Format, Level, Value};
 pub use outputs::Output;
 use outputs::Sink;
+pub use rotation::Rotation;
 
 /// Capacity of the queue. At a typical 300 bytes per line, a full queue takes about 1 MiB.
 const QUEUE_LINES_MAX: usize = 4096;

@@ -5,7 +5,9 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+use super::rotation::{RotatingFile, Rotation};
 
 /// One destination from `--log-outputs`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,6 +18,8 @@ pub enum Output {
     Stdout,
     /// A file, opened for appending and created if it does not exist.
     File(PathBuf),
+    /// A file that is rotated by size (`--enable-log-rotation`).
+    RotatedFile(PathBuf, Rotation),
 }
 
 /// An opened [`Output`].
@@ -23,6 +27,7 @@ pub(super) enum Sink {
     Stderr,
     Stdout,
     File(File),
+    RotatedFile(RotatingFile),
 }
 
 impl Sink {
@@ -32,11 +37,11 @@ impl Sink {
             Output::Stdout => Sink::Stdout,
             Output::File(path) => {
                 let file = OpenOptions::new().append(true).create(true).open(path);
-                Sink::File(file.map_err(|error| {
-                    let name = path.display().to_string();
-                    format!("open sink {name:?}: open {name}: {}", net::gocompat::os_error::message(&error))
-                })?)
+                Sink::File(file.map_err(|error| open_error(path, &error))?)
             }
+            Output::RotatedFile(path, rotation) => Sink::RotatedFile(
+                RotatingFile::open(path, *rotation).map_err(|error| open_error(path, &error))?,
+            ),
         })
     }
 
@@ -46,8 +51,15 @@ impl Sink {
             Sink::Stderr => write_and_flush(&mut io::stderr(), lines),
             Sink::Stdout => write_and_flush(&mut io::stdout(), lines),
             Sink::File(file) => write_and_flush(file, lines),
+            Sink::RotatedFile(file) => file.write(jiff::Timestamp::now(), lines),
         };
     }
+}
+
+/// Returns etcd's message for a log file that cannot be opened.
+fn open_error(path: &Path, error: &io::Error) -> String {
+    let name = path.display().to_string();
+    format!("open sink {name:?}: open {name}: {}", net::gocompat::os_error::message(error))
 }
 
 fn write_and_flush(to: &mut impl Write, lines: &[u8]) -> io::Result<()> {
