@@ -15,7 +15,7 @@ use super::range::CHUNK_UNITS;
 use super::space::{AddressSpace, Frame};
 
 /// The number of frames kept ready when the store is idle (4 MiB).
-const FREE_FRAMES_MIN: u32 = 1024;
+pub(super) const FREE_FRAMES_MIN: u32 = 1024;
 
 /// The maximum number of frames to prefault in advance (512 MiB, the size of a large checkpoint).
 const FREE_FRAMES_MAX: u32 = 1 << 17;

@@ -135,6 +135,32 @@ impl ReservedRange {
         Ok(())
     }
 
+    /// Locks prefaulted units in memory, or unlocks them. They must be unlocked before they are released.
+    pub fn set_locked(&self, first: u32, count: u32, is_locked: bool) -> std::io::Result<()> {
+        let (start, len) = self.address_and_len(first, count);
+        // SAFETY: The units are inside the reservation, and neither call changes their contents.
+        match unsafe { if is_locked { libc::mlock(start, len) } else { libc::munlock(start, len) } } {
+            0 => Ok(()),
+            _ => Err(std::io::Error::last_os_error()),
+        }
+    }
+
+    /// Checks that the process may lock `units` more pages. The check uses no memory.
+    ///
+    /// The kernel is asked, because the limit does not apply to a process with `CAP_IPC_LOCK`, unless it has
+    /// that capability only in a user namespace.
+    pub fn check_lockable(units: u32) -> std::io::Result<()> {
+        let range = ReservedRange::reserve(units as usize)?;
+        let (start, len) = range.address_and_len(0, units);
+        // SAFETY: The range was just reserved, and is never accessed. `MLOCK_ONFAULT` counts it against the
+        // limit without populating it.
+        let is_locked = unsafe {
+            libc::mprotect(start, len, libc::PROT_READ) == 0
+                && libc::mlock2(start, len, libc::MLOCK_ONFAULT) == 0
+        };
+        if is_locked { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    }
+
     /// Returns the memory of prefaulted units to the operating system.
     ///
     /// # Safety
@@ -254,6 +280,14 @@ impl ReservedRange {
     }
 
     pub fn prefault(&self, _: u32, _: u32) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    pub fn set_locked(&self, _: u32, _: u32, _: bool) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    pub fn check_lockable(_: u32) -> std::io::Result<()> {
         Ok(())
     }
 

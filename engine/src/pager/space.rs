@@ -17,7 +17,7 @@
 //! bitmap tracks residency in the mapping: an entry points into the mapping only after the page has been
 //! populated, locked and verified.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use super::Limits;
 use super::epoch::Publication;
@@ -51,6 +51,10 @@ pub(super) struct AddressSpace {
     limits: Limits,
     /// Whether the file has been mapped.
     mapped: bool,
+    /// Whether frames are locked in memory. It is set before the first chunk is prefaulted.
+    pub locks_frames: AtomicBool,
+    /// Whether a chunk of frames that should have been locked could not be.
+    pub has_lock_failed: AtomicBool,
     /// The number of pages in memory. Only the writer changes it.
     resident: AtomicU32,
     pub publication: Publication,
@@ -77,6 +81,8 @@ impl AddressSpace {
             first_frame,
             limits,
             mapped: false,
+            locks_frames: AtomicBool::new(false),
+            has_lock_failed: AtomicBool::new(false),
             resident: AtomicU32::new(0),
             publication,
         })
@@ -217,7 +223,15 @@ impl AddressSpace {
     pub fn prefault_chunk(&self, first: Frame) -> std::io::Result<()> {
         assert!(first.0.is_multiple_of(CHUNK_UNITS), "{first:?} does not start a chunk");
         assert!(first.0 + CHUNK_UNITS <= self.limits.frame_count_max, "{first:?} is out of range");
-        self.range.prefault(self.first_frame + first.0, CHUNK_UNITS)
+        let unit = self.first_frame + first.0;
+        self.range.prefault(unit, CHUNK_UNITS)?;
+        // An unlocked chunk works just as well until it is swapped out, so a failure only gets reported.
+        if self.locks_frames.load(Ordering::Relaxed)
+            && self.range.set_locked(unit, CHUNK_UNITS, true).is_err()
+        {
+            self.has_lock_failed.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Returns the memory of the chunk that starts at `first` to the operating system.
@@ -226,6 +240,10 @@ impl AddressSpace {
     ///
     /// All frames of the chunk must be free.
     pub unsafe fn release_chunk(&self, first: Frame) {
+        if self.locks_frames.load(Ordering::Relaxed) {
+            // If this fails, the chunk keeps its memory until it is used again.
+            let _ = self.range.set_locked(self.first_frame + first.0, CHUNK_UNITS, false);
+        }
         // SAFETY: The caller guarantees that the frames are free, so nothing accesses them.
         unsafe { self.range.release(self.first_frame + first.0, CHUNK_UNITS) };
     }

@@ -79,6 +79,8 @@ pub struct Config {
     pub history_unwritten_max: usize,
     /// The memory and file size limits of the index.
     pub index_limits: pager::Limits,
+    /// Whether all pages of the index are locked in memory, and not only those in the file mapping.
+    pub locks_index: bool,
     /// A checkpoint is due after this many bytes have been appended to the WAL or put into the store.
     pub checkpoint_log_bytes: u64,
     /// A checkpoint is due after this many entries have been applied.
@@ -134,6 +136,7 @@ impl Config {
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,
             index_limits: pager::Limits::default(),
+            locks_index: false,
             checkpoint_log_bytes: 64 << 20,
             checkpoint_entries: 300_000,
             checkpoint_idle: Duration::from_secs(5),

@@ -226,6 +226,7 @@ fn build(
         cors: AllowList::from_names(values.sorted_list("cors")),
         host_whitelist: AllowList::from_names(values.sorted_list("host-whitelist")),
         enable_grpc_gateway: values.bool("enable-grpc-gateway"),
+        memory_mlock: values.bool(support::effective_name(values, "memory-mlock")),
         enable_pprof: values.bool("enable-pprof"),
         metrics: match values.text("metrics") {
             "extensive" => MetricsDetail::Extensive,

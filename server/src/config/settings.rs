@@ -101,6 +101,8 @@ pub struct Config {
     pub host_whitelist: AllowList,
     /// Whether the JSON gateway is served under `/v3`.
     pub enable_grpc_gateway: bool,
+    /// Whether the whole index is locked in memory.
+    pub memory_mlock: bool,
     /// The value of `--enable-pprof`. Profiling endpoints are not implemented.
     pub enable_pprof: bool,
     /// The level of detail of the exported metrics.

@@ -285,7 +285,11 @@ fn ineffective_and_deprecated_flags_are_logged() {
         ("--downgrade-check-time=7s", Level::Info, "--downgrade-check-time has no effect: "),
         ("--enable-pprof", Level::Warn, "--enable-pprof is not implemented yet: "),
         ("--kontiki-record-disk=/r", Level::Warn, "--kontiki-record-disk is only for tests; "),
-        ("--experimental-memory-mlock", Level::Warn, "--experimental-memory-mlock is not implemented yet: "),
+        (
+            "--experimental-enable-distributed-tracing",
+            Level::Warn,
+            "--experimental-enable-distributed-tracing is not implemented yet: ",
+        ),
         ("--vv=3", Level::Info, "flag is no longer supported - ignoring"),
         (
             "--feature-gates=AllAlpha=true,LeaseCheckpoint=false,LeaseCheckpointPersist=false",
@@ -420,6 +424,8 @@ fn flag_values_are_converted_to_settings() {
         "--enable-log-rotation --log-outputs=/a/b",
         |c| matches!(&c.log.outputs[..], [Output::RotatedFile(_, rotation)] if rotation.file_bytes_max == 100 << 20),
     );
+    check("--memory-mlock", |c| c.memory_mlock);
+    check("--experimental-memory-mlock", |c| c.memory_mlock);
     check("--kontiki-log-mode=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
     check("--kontiki-etcd-version=3.7", |c| c.is_gate_enabled("FastLeaseKeepAlive"));
     check("--kontiki-etcd-version=3.6", |c| {

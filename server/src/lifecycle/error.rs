@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use engine::disk::DiskError;
 use engine::membership::version::TooOld;
+use engine::pager::CannotLock;
 use engine::replica::open;
 use tuning::ProbeError;
 
@@ -50,6 +51,11 @@ pub(super) enum RunError {
     OpenReplica(open::Error),
     #[error("{error}. {advice}")]
     Damaged { error: open::Error, advice: String },
+    #[error(
+        "--memory-mlock: {0}. Raise the limit on locked memory (ulimit -l, LimitMEMLOCK=), preferably to \
+         unlimited because the index grows, or grant CAP_IPC_LOCK, or remove the flag"
+    )]
+    CannotLock(CannotLock),
     #[error("--force-new-cluster: {0}")]
     ForceNewCluster(Cause),
     #[error("cannot start the WAL writer thread: {0}")]

@@ -215,6 +215,9 @@ fn open_storage(
     if !is_initialized {
         dir.commit(recorder.as_ref()).map_err(RunError::data_dir)?;
     }
+    if config.memory_mlock {
+        opened.replica.store().pages().check_lockable().map_err(RunError::CannotLock)?;
+    }
     let wal_io = backend.open_wal(config, dir, recorder)?;
     Ok(Storage { opened, wal_io, blocking_io, settings, use_mmap })
 }

@@ -1,6 +1,6 @@
 //! Observes the replica on behalf of logs, metrics and health checks.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,6 +19,8 @@ pub(crate) struct ReplicaMonitor {
     repairs: RefCell<RepairLog>,
     /// The last status of the replica that the current one has replaced.
     replaced: RefCell<Option<ReplicaStatus>>,
+    /// Whether it has been logged that the current replica could not lock its index in memory.
+    has_logged_lock_failure: Cell<bool>,
 }
 
 impl ReplicaMonitor {
@@ -30,6 +32,7 @@ impl ReplicaMonitor {
             events: RefCell::new(events),
             repairs: RefCell::new(repairs),
             replaced: RefCell::default(),
+            has_logged_lock_failure: Cell::new(false),
         }
     }
 
@@ -40,6 +43,14 @@ impl ReplicaMonitor {
         replica.lessor_mut().take_ttls().into_iter().for_each(|ttl| metrics.lease_ttl.observe(ttl as f64));
         while let Some(transfer) = replica.poll_ended_transfer() {
             metrics.peers.on_transfer_ended(now, &transfer);
+        }
+        let has_lock_failed = replica.store().pages().has_lock_failed();
+        if !self.has_logged_lock_failure.replace(has_lock_failed) && has_lock_failed {
+            self.context.log.error(
+                "--memory-mlock: the index has outgrown the limit on locked memory, so a part of it can be \
+                 swapped out. Raise the limit (ulimit -l, LimitMEMLOCK=) before the member starts again",
+                &[],
+            );
         }
         self.context.damage.observe(replica);
         self.repairs.borrow_mut().observe(now, replica);

@@ -11,7 +11,7 @@ use crate::harness::requests::get;
 use crate::harness::server::{Binary, SERVER_STOP_TIMEOUT, Server, Site};
 
 use super::targets::Targets;
-use super::{CheckResult, Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, ensure, expect_ok};
+use super::{CheckResult, Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, ensure, expect_ok, memory_lock};
 
 /// A command line with which the process must exit instead of serving.
 struct ExitCase {
@@ -91,6 +91,8 @@ pub fn run(binary: &Binary, is_etcd: bool, targets: &mut Targets) -> CheckResult
             "unknown command",
             check_exit_case(binary, &exit_case(&["nope"], 2, "unrecognized subcommand")),
         );
+        record("--memory-mlock without locked memory", memory_lock::fails_without_locked_memory(binary));
+        record("--memory-mlock", memory_lock::locks_the_index_as_far_as_allowed(binary));
         record("second server on the same data", same_data(binary));
         record("a damaged data directory of etcd", foreign_data_dir(binary, "member/snap/db"));
         record("a directory of unknown files", foreign_data_dir(binary, "member/precious.txt"));

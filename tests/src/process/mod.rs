@@ -37,6 +37,7 @@ mod load;
 pub mod locks;
 pub mod lost_member;
 pub mod memory;
+mod memory_lock;
 pub mod metrics;
 mod model;
 pub mod no_io_uring;

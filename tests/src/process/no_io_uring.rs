@@ -64,7 +64,7 @@ pub fn run(binary: &Binary) -> CheckResult {
 }
 
 /// Returns a copy of `binary` that starts under the named restriction.
-fn with_restriction(binary: &Binary, restriction: &str) -> Result<Binary, Failure> {
+pub(super) fn with_restriction(binary: &Binary, restriction: &str) -> Result<Binary, Failure> {
     let this = std::env::current_exe()?.display().to_string();
     let launcher = vec![this, LAUNCHER_ARG.to_owned(), restriction.to_owned()];
     Ok(Binary { launcher, ..binary.clone() })
@@ -120,6 +120,10 @@ pub fn restrict_and_exec(arguments: &[String]) -> String {
     let restricted = match restriction.as_str() {
         "io_uring" => deny_io_uring().map_err(|error| error.to_string()),
         "memlock" => deny_locked_memory().map_err(|error| error.to_string()),
+        "no-ipc-lock" => {
+            drop_ipc_lock();
+            Ok(())
+        }
         _ => Err(format!("unknown restriction {restriction}")),
     };
     match restricted {
@@ -136,10 +140,14 @@ fn deny_io_uring() -> Result<(), Box<dyn std::error::Error>> {
     Ok(apply_filter(&BpfProgram::try_from(filter)?)?)
 }
 
-fn deny_locked_memory() -> std::io::Result<()> {
-    // The limit does not apply to a process with `CAP_IPC_LOCK`. Dropping the capability fails for an
-    // unprivileged process, which does not have it in the first place.
+/// Makes the limit on locked memory apply, which it does not to a process with `CAP_IPC_LOCK`.
+fn drop_ipc_lock() {
+    // This fails for an unprivileged process, which does not have the capability in the first place.
     let _ = remove_capability_from_bounding_set(CapabilitySet::IPC_LOCK);
+}
+
+fn deny_locked_memory() -> std::io::Result<()> {
+    drop_ipc_lock();
     Ok(setrlimit(Resource::Memlock, Rlimit { current: Some(0), maximum: Some(0) })?)
 }
 

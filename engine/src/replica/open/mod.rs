@@ -231,7 +231,10 @@ pub(super) fn open_with_policy(
         recover(&config, disk, EntryId::default(), None)?;
         warnings.push("index.db is missing, empty or zeroed, and is rebuilt from the Raft log".into());
     }
-    let opened = pager::open(disk, mapping, config.index_limits).map_err(Error::Index)?;
+    let mut opened = pager::open(disk, mapping, config.index_limits).map_err(Error::Index)?;
+    if config.locks_index {
+        opened.writer.lock_frames();
+    }
     warnings.extend(
         opened
             .fallback_reason

@@ -140,8 +140,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("max-wals", Uint, "5",
             NoEffect("Kontiki recycles WAL files as soon as they are no longer needed"),
             "Maximum number of WAL files to keep."),
-        define("memory-mlock", Bool, "false", NotImplemented("memory is not locked"),
-            "Lock the server's memory so that it cannot be swapped out."),
+        define("memory-mlock", Bool, "false", Supported,
+            "Lock the index in memory so that it cannot be swapped out. The values of keys are not locked."),
         define("quota-backend-bytes", Int, "0", Supported,
             "Data size, in bytes, at which the NOSPACE alarm is raised and writes are rejected. 0 means 2 \
              GiB, and a negative value disables the quota."),

@@ -1,0 +1,71 @@
+//! Checks `--memory-mlock` under limits on locked memory. The `flags` check runs it.
+
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests::{op, put};
+use crate::harness::server::{Binary, Server, Site};
+
+use super::no_io_uring::with_restriction;
+use super::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+
+const FLAG: &str = "--memory-mlock";
+
+/// The part of the server's messages that names the limit.
+const REMEDY: &str = "(ulimit -l, LimitMEMLOCK=)";
+
+/// The memory that the index of an empty store locks, in KiB.
+const EMPTY_INDEX_KIB: u64 = 4 << 10;
+
+/// The usual default of the limit on locked memory, in bytes. It is enough for an empty store.
+const USUAL_LIMIT_BYTES: u64 = 8 << 20;
+
+/// The length of the keys that fill the index, and their number in one transaction.
+const KEY_BYTES: usize = 500;
+const BATCH_KEYS: usize = 100;
+
+/// Checks that a server that may not lock memory refuses to start, and says what to do.
+pub(super) fn fails_without_locked_memory(binary: &Binary) -> Result<(), Failure> {
+    let site = Site::new("memory-lock")?;
+    let flags = site.flags();
+    let args: Vec<&str> = flags.iter().map(String::as_str).chain([FLAG]).collect();
+    let exit = with_restriction(binary, "memlock")?.run(&args, HANG_TIMEOUT)?;
+    let has_advice =
+        exit.output.iter().any(|line| line.contains("cannot lock the index") && line.contains(REMEDY));
+    ensure(exit.status.code() == Some(1) && has_advice, || format!("unexpected exit: {exit:#?}"))
+}
+
+/// Checks that a server locks its index but not the address space that it has reserved, and that it keeps
+/// serving when the index outgrows the limit.
+pub(super) fn locks_the_index_as_far_as_allowed(binary: &Binary) -> Result<(), Failure> {
+    if getrlimit(Resource::Memlock).maximum.is_some_and(|bytes| bytes < USUAL_LIMIT_BYTES) {
+        println!("flags: the limit on locked memory is below 8 MiB, so {FLAG} is checked only for its error");
+        return Ok(());
+    }
+    let server = Server::start(&with_restriction(binary, "no-ipc-lock")?, &[FLAG])?;
+    wait_until(HANG_TIMEOUT, || locked_kib(&server) >= Some(EMPTY_INDEX_KIB));
+    let locked = locked_kib(&server);
+    ensure(locked.is_some_and(|kib| (EMPTY_INDEX_KIB..=USUAL_LIMIT_BYTES >> 10).contains(&kib)), || {
+        format!("an empty server has locked {locked:?} KiB")
+    })?;
+
+    let none = Rlimit { current: Some(0), maximum: Some(0) };
+    prlimit(Pid::from_raw(server.id().try_into()?), Resource::Memlock, none)?;
+    let mut client = Client::open(server.client())?;
+    // The keys take as much memory as could have been locked before the limit was lowered.
+    for batch in 0..USUAL_LIMIT_BYTES as usize / (BATCH_KEYS * KEY_BYTES) {
+        let puts =
+            (0..BATCH_KEYS).map(|key| op(put(format!("{:x<KEY_BYTES$}", batch * BATCH_KEYS + key), "")));
+        expect_ok(client.txn(&pb::TxnRequest { success: puts.collect(), ..Default::default() }))?;
+    }
+    ensure(server.wait_for_line("has outgrown the limit on locked memory", HANG_TIMEOUT), || {
+        format!("the failure to lock was not logged: {:#?}", server.log())
+    })?;
+    expect_ok(client.put(b"key", b"value")).map(drop)
+}
+
+fn locked_kib(server: &Server) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", server.id())).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("VmLck:")?.split_whitespace().next()?.parse().ok())
+}
