@@ -247,7 +247,7 @@ impl Replica {
 
     /// Stops building the response that [`Replica::partial_response`] reports. The write still takes full
     /// effect. Its memory is freed in the next slice, and a transaction or delete then has the result
-    /// [`ApiError::ResponseDropped`](crate::error::ApiError::ResponseDropped).
+    /// [`ApiError::ResponseDropped`].
     pub fn drop_partial_response(&mut self) {
         if let Some(task) = &mut self.applies.current {
             task.limit_response(0);
