@@ -105,10 +105,7 @@ pub fn import(
     // An earlier process may have stopped between the exchange and its sync.
     sync_dir(member)?;
     rename(member, IDENTITY_IMPORT, IDENTITY)?;
-    log.info(
-        "imported etcd's data directory; `kontiki utl delete-etcd-files` frees the space of etcd's files",
-        &[("data-dir", &data_dir)],
-    );
+    log.info("imported etcd's data directory, and kept etcd's files", &[("data-dir", &data_dir)]);
     Ok(())
 }
 

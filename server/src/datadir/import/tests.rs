@@ -127,6 +127,70 @@ fn incomplete_write_ends_only_the_last_segment() {
 }
 
 #[test]
+fn damage_before_a_later_sync_is_not_an_incomplete_write() {
+    let zeroes = request(4, &message(&[], &[(1, b"key"), (2, &[0; 1200])]));
+    // The commit index of a follower can lag, so that it does not cover the damaged entry.
+    for commit_max in [5, 20] {
+        let batches = |last: u64| {
+            (1..=last).fold(Segment::new(), |segment, index| {
+                segment.entry(index, 1, 0, &zeroes).state(1, index.min(commit_max))
+            })
+        };
+        let (start, mut good) = (batches(5).bytes.len(), batches(20).bytes);
+        good.resize(1 << 16, 0);
+        let log = read(&good, true).unwrap();
+        assert_eq!((log.entries.len(), log.is_torn), (20, false));
+        for (range, byte) in [
+            (start..start + 8, 0),
+            (start..start + 4096, 0),
+            (start + 8..start + 4096, 0),
+            (start + 100..start + 101, 1),
+            (start..start + 4, 0x78),
+        ] {
+            let mut bad = good.clone();
+            bad[range.clone()].fill(byte);
+            assert_eq!(read(&bad, true).map(drop).map_err(|damage| damage.offset), Err(start), "{range:?}");
+        }
+    }
+}
+
+#[test]
+fn commit_index_reveals_a_synced_entry_that_was_erased() {
+    let before = Segment::new().puts(1..=1, 1);
+    let erased = before.bytes.len()..before.clone().puts(2..=2, 1).bytes.len();
+    let mut bad = before.puts(2..=2, 1).state(1, 2).puts(3..=3, 1).bytes;
+    bad[erased.clone()].fill(0);
+    assert_eq!(read(&bad, true).unwrap_err().offset, erased.start);
+}
+
+#[test]
+fn zero_length_within_a_written_sector_is_damage() {
+    let start = Segment::new().bytes.len();
+    let mut bad = Segment::new().puts(1..=1, 1).bytes;
+    bad[start..start + 8].fill(0);
+    assert_eq!(read(&bad, true).unwrap_err().offset, start);
+}
+
+#[test]
+fn last_batch_may_lose_any_of_its_sectors() {
+    let synced = Segment::new().puts(1..=2, 1);
+    let start = synced.bytes.len();
+    // etcd does not sync a new commit index by itself. The last one covers the entries of its own batch.
+    let whole = synced.state(1, 1).state(1, 2).puts(3..=7, 1).state(1, 7).bytes;
+    let sectors = start / 512..whole.len().div_ceil(512);
+    for lost in 1..1u32 << sectors.len() {
+        let mut torn = whole.clone();
+        torn.resize(8192, 0);
+        for (_, sector) in sectors.clone().enumerate().filter(|(bit, _)| lost >> bit & 1 == 1) {
+            torn[start.max(sector * 512)..(sector + 1) * 512].fill(0);
+        }
+        let log = read(&torn, true).unwrap_or_else(|damage| panic!("sectors {lost:b}: {damage}"));
+        assert!(log.entries.len() >= 2 && log.hard_state.commit <= 2, "sectors {lost:b}");
+        assert!(log.is_torn || lost.leading_zeros() + lost.count_ones() + lost.trailing_zeros() == 32);
+    }
+}
+
+#[test]
 fn flipped_bit_never_shortens_the_log_silently() {
     let entries =
         |segment: Segment| (1..=3).fold(segment, |segment, index| segment.entry(index, 1, 0, b"data"));

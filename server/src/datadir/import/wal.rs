@@ -74,6 +74,27 @@ struct Record<'a> {
     data: &'a [u8],
 }
 
+impl<'a> Record<'a> {
+    /// Decodes a record without verifying its checksum.
+    fn decode(message: &'a [u8]) -> Option<Record<'a>> {
+        let (kind, data) = (integer(message, 1).ok()?, bytes(message, 3).ok()?);
+        let checksum = u32::try_from(integer(message, 2).ok()?).ok()?;
+        (kind != 0).then_some(Record { kind, checksum, data })
+    }
+
+    /// Decodes the frame at the start of `input`, and returns its unverified record and its size in bytes.
+    fn decode_frame(input: &'a [u8]) -> Option<(Record<'a>, usize)> {
+        let (word, rest) = input.split_first_chunk::<WORD_BYTES>()?;
+        let (len, padded_len) = frame_lengths(u64::from_le_bytes(*word))?;
+        Some((Record::decode(&rest.get(..padded_len)?[..len])?, WORD_BYTES + padded_len))
+    }
+
+    /// Returns whether the checksum is right for a record that follows one with the checksum `before`.
+    fn continues(&self, before: u32) -> bool {
+        crc32c::crc32c_append(before, self.data) == self.checksum
+    }
+}
+
 impl EtcdLog {
     /// Reads the next segment. Only the last one may end with an incomplete write.
     ///
@@ -90,18 +111,30 @@ impl EtcdLog {
             let damage = |problem| WalDamage { offset, problem };
             let word = u64::from_le_bytes(*word);
             if word == 0 {
+                if written_len(rest) == 0 {
+                    break;
+                }
+                // An interrupted write can lose its first sector and keep later ones, but not split a sector.
+                let sector_rest =
+                    &rest[..rest.len().min((offset + WORD_BYTES).wrapping_neg() % SECTOR_BYTES)];
+                if !is_last || written_len(sector_rest) > 0 || self.shows_later_sync(&segment[offset..]) {
+                    return Err(damage("has no length, but more records follow"));
+                }
+                self.is_torn = true;
                 break;
             }
-            let len = (word & (u64::MAX >> 8)) as usize;
-            let padded_len = len + if word >> 63 == 1 { (word >> 56) as usize & 7 } else { 0 };
-            if !padded_len.is_multiple_of(WORD_BYTES) {
+            let Some((len, padded_len)) = frame_lengths(word) else {
                 return Err(damage("has an invalid length"));
-            }
+            };
             let frame = rest.get(..padded_len);
             let Some(record) = frame.and_then(|frame| self.check_record(&frame[..len])) else {
                 let is_incomplete = frame.is_none_or(|frame| has_zero_sector(frame, offset + WORD_BYTES));
                 // A record that is intact by itself was written in full, so its length word is at fault.
-                if !is_last || !is_incomplete || self.starts_with_record(rest) {
+                if !is_last
+                    || !is_incomplete
+                    || self.starts_with_record(rest)
+                    || self.shows_later_sync(&segment[offset..])
+                {
                     return Err(damage("has a wrong checksum or length"));
                 }
                 self.is_torn = true;
@@ -127,11 +160,39 @@ impl EtcdLog {
 
     /// Decodes a record, and returns it if its checksum continues that of the previous record.
     fn check_record<'a>(&self, message: &'a [u8]) -> Option<Record<'a>> {
-        let (kind, data) = (integer(message, 1).ok()?, bytes(message, 3).ok()?);
-        let checksum = u32::try_from(integer(message, 2).ok()?).ok()?;
         // etcd deletes old segments, so the first checksum cannot be verified.
-        let is_valid = self.checksum.is_none_or(|before| crc32c::crc32c_append(before, data) == checksum);
-        (is_valid && kind != 0).then_some(Record { kind, checksum, data })
+        Record::decode(message).filter(|record| self.checksum.is_none_or(|before| record.continues(before)))
+    }
+
+    /// Returns whether the records in `tail`, which starts with a faulty frame, show that etcd synced that frame.
+    ///
+    /// etcd saves a batch as its entries followed by a state record. If the batch has entries, etcd syncs the
+    /// file before it writes anything else. An entry, a later state record and one more record therefore prove a
+    /// sync. Intact records or a higher commit index alone do not: a power failure can leave a hole in a batch,
+    /// and a follower can receive entries together with the commit index that covers them.
+    fn shows_later_sync(&self, tail: &[u8]) -> bool {
+        let known = self.snapshots.iter().map(|record| record.id.index);
+        let known = known.chain(self.entries.last().map(|last| last.id.index));
+        let last_index = known.fold(self.hard_state.commit, u64::max);
+        let (mut offset, end, mut has_entry) = (0, written_len(tail), false);
+        while offset < end {
+            let Some((record, frame_len)) = Record::decode_frame(&tail[offset..]) else {
+                offset += WORD_BYTES;
+                continue;
+            };
+            offset += frame_len;
+            has_entry |= record.kind == ENTRY;
+            // The commit index can reveal an entry whose own record is unrecognizable.
+            let ends_entries = record.kind == STATE
+                && (has_entry || integer(record.data, 3).is_ok_and(|commit| commit > last_index));
+            if ends_entries
+                && Record::decode_frame(&tail[offset..])
+                    .is_some_and(|(next, _)| next.continues(record.checksum))
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns whether `rest` starts with a valid record of three fields, whatever its length.
@@ -192,6 +253,19 @@ impl EtcdLog {
     fn truncate_from(&mut self, index: u64) {
         self.entries.truncate(self.entries.partition_point(|entry| entry.id.index < index));
     }
+}
+
+/// Returns the length of a record without and with its padding, or `None` if `word` is not a valid length word.
+fn frame_lengths(word: u64) -> Option<(usize, usize)> {
+    let len = (word & (u64::MAX >> 8)) as usize;
+    let padded_len = len + if word >> 63 == 1 { (word >> 56) as usize & 7 } else { 0 };
+    padded_len.is_multiple_of(WORD_BYTES).then_some((len, padded_len))
+}
+
+/// Returns a length from which on `input` holds only zeroes. It is 0 if all of `input` does.
+fn written_len(input: &[u8]) -> usize {
+    let last = input.chunks(SECTOR_BYTES).rposition(|piece| *piece != [0; SECTOR_BYTES][..piece.len()]);
+    last.map_or(0, |last| input.len().min((last + 1) * SECTOR_BYTES))
 }
 
 /// Returns whether `frame`, which starts at `offset` in its file, holds only zeroes in one of its sectors.
