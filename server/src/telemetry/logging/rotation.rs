@@ -1,20 +1,23 @@
 //! A log file that is rotated by size, as etcd does with the lumberjack library.
 //!
-//! This module decides when to rotate and names the backups. The `file-rotate` crate renames, compresses and
-//! deletes them. The backup of `etcd.log` is named like `etcd-2026-01-31T23-59-59.999.log`, with `.gz` appended
-//! if it is compressed, so backups that etcd has left behind count toward the limits too.
+//! This module decides when to rotate, and names and compresses the backups. The `file-rotate` crate renames and
+//! deletes them. Its compression is not used, because it deletes a backup before the copy is complete.
+//!
+//! The backup of `etcd.log` is named like `etcd-2026-01-31T23-59-59.999.log`, with `.gz` appended if it is
+//! compressed, so backups that etcd has left behind count toward the limits too.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use file_rotate::compression::Compression;
 use file_rotate::suffix::{Representation, SuffixScheme};
 use file_rotate::{ContentLimit, FileRotate, SuffixInfo};
+use flate2::write::GzEncoder;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -58,8 +61,12 @@ impl RotatingFile {
 
     /// Appends complete `lines`, and rotates between two lines where necessary. `now` names the backups.
     ///
-    /// If the file cannot be rotated, the lines are appended nevertheless, and the next call tries again.
+    /// If the file cannot be rotated, the lines are appended nevertheless, and the next call tries again. If
+    /// another program has removed the file or its directory, they are created again.
     pub fn write(&mut self, now: Timestamp, mut lines: &[u8]) -> io::Result<()> {
+        if self.file.metadata()?.nlink() == 0 {
+            self.file = open_file(&self.path)?;
+        }
         while !lines.is_empty() {
             let size = self.file.metadata()?.len();
             let room =
@@ -89,21 +96,45 @@ impl RotatingFile {
         }
         let zone = if self.rotation.uses_local_time { TimeZone::system() } else { TimeZone::UTC };
         let backups = Backups { now: zone.to_datetime(now), rotation: self.rotation };
-        let compression =
-            if self.rotation.is_compressed { Compression::OnRotate(0) } else { Compression::None };
         // A new instance lists the directory again, so it knows of backups that were deleted in the meantime.
         let mut rotator =
-            FileRotate::new(&self.path, backups, ContentLimit::None, compression, Some(open_options()));
+            FileRotate::new(&self.path, backups, ContentLimit::None, Compression::None, Some(open_options()));
         let outcome = rotator.rotate();
         self.file = open_file(&self.path)?;
-        // Neither the new file nor a compressed copy may be readable by more users than the old file was.
         self.file.set_permissions(metadata.permissions())?;
-        outcome?;
-        rotator
-            .log_paths()
-            .last()
-            .map_or(Ok(()), |newest| fs::set_permissions(newest, metadata.permissions()))
+        if self.rotation.is_compressed {
+            for backup in backups.scan_suffixes(&self.path).iter().filter(|backup| !backup.compressed) {
+                // A backup that cannot be compressed stays as it is, and the next rotation tries again.
+                let _ = compress(&backup.to_path(&self.path));
+            }
+        }
+        outcome
     }
+}
+
+/// Replaces `backup` with a compressed copy that has the same permissions.
+fn compress(backup: &Path) -> io::Result<()> {
+    let (mode, copy_path) = (fs::metadata(backup)?.mode(), backup.with_added_extension("gz"));
+    // An interrupted attempt may have left a part of the copy.
+    let _ = fs::remove_file(&copy_path);
+    let copy = OpenOptions::new().write(true).create_new(true).mode(mode).open(&copy_path)?;
+    compress_into(backup, copy, &copy_path)
+}
+
+/// Compresses `backup` into `copy`, and deletes it once the copy is durable. On failure, deletes the copy instead.
+fn compress_into(backup: &Path, copy: File, copy_path: &Path) -> io::Result<()> {
+    let write_copy = || {
+        let mut source = File::open(backup)?;
+        // The umask may have removed some of the permissions.
+        copy.set_permissions(source.metadata()?.permissions())?;
+        let mut encoder = GzEncoder::new(copy, flate2::Compression::default());
+        io::copy(&mut source, &mut encoder)?;
+        encoder.finish()?.sync_all()?;
+        copy_path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    };
+    let outcome = write_copy();
+    let removal = fs::remove_file(if outcome.is_ok() { backup } else { copy_path });
+    outcome.and(removal)
 }
 
 fn open_options() -> OpenOptions {
@@ -141,6 +172,7 @@ impl Representation for BackupTime {
 }
 
 /// The rules for naming and keeping backups during one rotation.
+#[derive(Clone, Copy)]
 struct Backups {
     now: DateTime,
     rotation: Rotation,
@@ -195,6 +227,8 @@ impl SuffixScheme for Backups {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+
+    use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
     use super::*;
 
@@ -297,6 +331,51 @@ mod tests {
     }
 
     #[test]
+    fn each_compressed_backup_keeps_its_own_permissions() {
+        let dir = tempfile::tempdir().unwrap();
+        let backups = [("a-2026-03-08T00-00-00.000.log", 0o600), ("a-2026-03-09T00-00-00.000.log", 0o666)];
+        for (name, mode) in backups {
+            File::create(dir.path().join(name))
+                .unwrap()
+                .set_permissions(PermissionsExt::from_mode(mode))
+                .unwrap();
+        }
+        write(dir.path(), Rotation { is_compressed: true, ..SMALL }, "first\nsecond\n");
+        for (name, mode) in backups {
+            assert_eq!(fs::metadata(dir.path().join(format!("{name}.gz"))).unwrap().mode() & 0o777, mode);
+        }
+    }
+
+    #[test]
+    fn backup_is_kept_if_its_copy_runs_out_of_space_at_any_point() {
+        // The gzip header and trailer alone take 18 bytes.
+        for room in 0..=20 {
+            let dir = tempfile::tempdir().unwrap();
+            let (backup, copy_path) = (dir.path().join("a.log"), dir.path().join("a.log.gz"));
+            fs::write(&backup, "line\n").unwrap();
+            File::create(&copy_path).unwrap();
+            let copy = File::from(memfd_create("copy", MemfdFlags::ALLOW_SEALING).unwrap());
+            copy.set_len(room).unwrap();
+            fcntl_add_seals(&copy, SealFlags::GROW).unwrap();
+            compress_into(&backup, copy, &copy_path).unwrap_err();
+            assert_eq!(files(dir.path()), ["a.log=line\n"], "{room} bytes");
+        }
+    }
+
+    #[test]
+    fn removed_file_is_created_again_before_it_is_due_for_rotation() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("logs");
+        let mut file = RotatingFile::open(&dir.join("a.log"), SMALL).unwrap();
+        fs::remove_file(dir.join("a.log")).unwrap();
+        file.write(Timestamp::UNIX_EPOCH, b"one\n").unwrap();
+        assert_eq!(files(&dir), ["a.log=one\n"]);
+        fs::remove_dir_all(&dir).unwrap();
+        file.write(Timestamp::UNIX_EPOCH, b"two\n").unwrap();
+        assert_eq!(files(&dir), ["a.log=two\n"]);
+    }
+
+    #[test]
     fn logging_continues_after_the_directory_was_removed_or_replaced() {
         let parent = tempfile::tempdir().unwrap();
         let (dir, now) = (parent.path().join("logs"), Timestamp::UNIX_EPOCH);
@@ -304,7 +383,7 @@ mod tests {
         file.write(now, b"first\n").unwrap();
         fs::remove_dir_all(&dir).unwrap();
         File::create(&dir).unwrap();
-        file.write(now, b"second\n").unwrap();
+        file.write(now, b"second\n").unwrap_err();
         fs::remove_file(&dir).unwrap();
         file.write(now, b"third\n").unwrap();
         assert_eq!(files(&dir), ["a.log=third\n"]);
