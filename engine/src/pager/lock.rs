@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use super::arena::FREE_FRAMES_MIN;
 use super::page::PAGE_SIZE;
-use super::range::ReservedRange;
+use super::range::{CHUNK_UNITS, ReservedRange};
 use super::writer::Writer;
 
 /// The error returned when the process may not lock as much memory as the index needs.
@@ -17,6 +17,29 @@ use super::writer::Writer;
 pub struct CannotLock {
     /// The size of the index file and of the frames that are kept ready for writes, in bytes.
     pub needed_bytes: u64,
+}
+
+/// Checks that the process may lock the smallest possible index. This needs no store, so it can precede any
+/// change to the data directory.
+///
+/// # Errors
+///
+/// Returns [`CannotLock`] if the limit on locked memory is too low.
+pub fn check_smallest_index_lockable() -> Result<(), CannotLock> {
+    let needed = pages_to_lock(1, 0);
+    ReservedRange::check_lockable(needed).map_err(|_| CannotLock::for_pages(needed))
+}
+
+/// Returns the number of pages that an index locks once it accepts writes. The first write takes a frame, and
+/// the free frames are then replenished by a whole chunk.
+fn pages_to_lock(file_pages: u32, used_frames: u32) -> u32 {
+    file_pages + (used_frames.max(1) + FREE_FRAMES_MIN).next_multiple_of(CHUNK_UNITS)
+}
+
+impl CannotLock {
+    fn for_pages(pages: u32) -> CannotLock {
+        CannotLock { needed_bytes: u64::from(pages) * PAGE_SIZE as u64 }
+    }
 }
 
 impl Writer {
@@ -38,9 +61,9 @@ impl Writer {
     /// Returns [`CannotLock`] if the limit on locked memory is too low.
     pub fn check_lockable(&self) -> Result<(), CannotLock> {
         let (pages, backed) = (self.slots.page_count(), self.frames.backed_count());
-        let missing = pages + FREE_FRAMES_MIN.saturating_sub(backed);
+        let missing = pages_to_lock(pages, backed - self.frames.free_count()).saturating_sub(backed);
         if self.has_lock_failed() || ReservedRange::check_lockable(missing).is_err() {
-            return Err(CannotLock { needed_bytes: u64::from(missing + backed) * PAGE_SIZE as u64 });
+            return Err(CannotLock::for_pages(missing + backed));
         }
         Ok(())
     }
@@ -54,7 +77,6 @@ impl Writer {
 
 #[cfg(all(test, not(miri)))]
 mod tests {
-    use super::super::range::CHUNK_UNITS;
     use super::super::space::Frame;
     use super::super::tests::toy::{LIMITS, open_toy};
     use super::*;
@@ -77,6 +99,17 @@ mod tests {
             }
         }
         total
+    }
+
+    #[test]
+    fn estimate_covers_the_frames_that_the_first_write_adds() {
+        let mut writer = open_toy(&mut MemDisk::default()).writer;
+        let estimate = pages_to_lock(0, 0);
+        writer.frames.allocate();
+        while let Some(job) = writer.frames.poll_prefault(1) {
+            writer.frames.on_prefaulted(job.run().unwrap());
+        }
+        assert_eq!(writer.frames.backed_count(), estimate);
     }
 
     #[test]

@@ -88,7 +88,7 @@ pub use arena::{Prefault, Prefaulted};
 pub use checkpoint::Checkpoint;
 pub use epoch::{TAG_WORDS, Tag, Version};
 pub use load::{Load, LoadStatus, Loader, Populate, Populated};
-pub use lock::CannotLock;
+pub use lock::{CannotLock, check_smallest_index_lockable};
 pub use open::{
     OpenedIndex, StoredCheckpoint, is_blank, open, open_for_rebuild, read_checkpoint,
     read_checkpoint_payload, read_verified_page,

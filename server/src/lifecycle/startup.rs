@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use engine::disk::record::Recorder;
+use engine::pager::check_smallest_index_lockable;
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
@@ -79,6 +80,10 @@ enum FirstStart {
 /// Runs all phases of startup that precede the event loop.
 pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, RunError> {
     host_limits::check().map_err(RunError::HostLimit)?;
+    if config.memory_mlock {
+        // The size of the index is known only later, but a start that must fail should change nothing.
+        check_smallest_index_lockable().map_err(RunError::CannotLock)?;
+    }
     let state = inspect_data_dir(config, log)?;
     let is_initialized = matches!(state, DirState::Initialized(_) | DirState::Etcd);
     config.log_start(log, is_initialized);

@@ -25,9 +25,19 @@ const USUAL_LIMIT_BYTES: u64 = 8 << 20;
 const KEY_BYTES: usize = 500;
 const BATCH_KEYS: usize = 100;
 
-/// Checks that a server that may not lock memory refuses to start, and says what to do.
+/// Checks that a server that may not lock memory refuses to start, says what to do, and has neither created
+/// its data directory nor begun to import one.
 pub(super) fn fails_without_locked_memory(binary: &Binary) -> Result<(), Failure> {
     let site = Site::new("memory-lock")?;
+    expect_refusal(binary, &site)?;
+    ensure(!site.data_dir().exists(), || "the data directory was created".into())?;
+    // An import would reject this database with another error.
+    std::fs::create_dir_all(site.member_dir().join("snap"))?;
+    std::fs::write(site.member_dir().join("snap/db"), "damaged")?;
+    expect_refusal(binary, &site)
+}
+
+fn expect_refusal(binary: &Binary, site: &Site) -> Result<(), Failure> {
     let flags = site.flags();
     let args: Vec<&str> = flags.iter().map(String::as_str).chain([FLAG]).collect();
     let exit = with_restriction(binary, "memlock")?.run(&args, HANG_TIMEOUT)?;
