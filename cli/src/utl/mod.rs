@@ -41,8 +41,8 @@ pub(crate) enum Command {
 
     /// Undo the import of etcd's data directory, so that etcd can start on it again.
     ///
-    /// The command deletes Kontiki's files. It works only until the imported member has first voted
-    /// or appended to its log. After that, use "kontiki utl snapshot export".
+    /// The command deletes Kontiki's files. It works only until the imported member has voted
+    /// or followed a Kontiki leader. After that, use "kontiki utl snapshot export".
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl rollback /var/lib/etcd")]
     Rollback(member::DirArgs),
 

@@ -32,7 +32,11 @@ pub(super) enum ConfigError {
     EmptyLogOutput,
     #[error("multi logoutput for \"default\" is not supported yet")]
     DefaultAmongLogOutputs,
-    #[error("--log-outputs requires a single file path when --log-rotate-config-json is defined")]
+    // The text before the parenthesis is etcd's, although it names a flag that does not exist.
+    #[error(
+        "--log-outputs requires a single file path when --log-rotate-config-json is defined (the flags \
+         are --enable-log-rotation and --log-rotation-config-json)"
+    )]
     RotationNeedsOneFile,
     #[error("improperly formatted log rotation config: {0}")]
     RotationSyntax(String),

@@ -118,7 +118,8 @@ fn validation_errors_match_etcd() {
         ("--log-outputs=default,stderr", "multi logoutput for \"default\" is not supported yet"),
         (
             "--enable-log-rotation",
-            "--log-outputs requires a single file path when --log-rotate-config-json is defined",
+            "--log-outputs requires a single file path when --log-rotate-config-json is defined (the flags \
+             are --enable-log-rotation and --log-rotation-config-json)",
         ),
         (
             "--tls-min-version=TLS1.3 --tls-max-version=TLS1.2",
