@@ -64,5 +64,5 @@ pub use single_call::call_once;
 pub use socket::{Socket, Target, flush_and_wait};
 pub use workload::{
     INDEXED_HEADER_BLOCK, KEY_LEN, Method, VALUE_LEN_MAX, Workload, first_header_block,
-    header_block_for_path, key_bytes, splitmix64,
+    header_block_for_path, key_bytes, random_value, splitmix64,
 };

@@ -1,7 +1,10 @@
 //! Workloads and their encoded requests.
 //!
 //! A request is encoded once, as a template of HTTP/2 frames. Sending a request copies the template and fills
-//! in only the stream ID and the key.
+//! in only the stream ID, the key and the value.
+
+use std::ops::Range;
+use std::sync::LazyLock;
 
 use super::http2::{FRAME_HEADER_LEN, frame_header, kind};
 
@@ -59,7 +62,7 @@ impl Workload {
     /// Returns the protobuf request for `key`, to which the prefix is prepended.
     pub fn message(&self, key: &[u8; KEY_LEN]) -> Vec<u8> {
         let key = [self.prefix.as_bytes(), key].concat();
-        let put = || [field(1, &key), field(2, &vec![b'v'; self.value_len])].concat();
+        let put = || [field(1, &key), field(2, random_value(0, self.value_len))].concat();
         match self.method {
             Method::Put => put(),
             Method::Get => field(1, &key),
@@ -116,12 +119,14 @@ pub fn header_block_for_path(path: &str) -> Vec<u8> {
     block
 }
 
-/// The encoded frames of one request, with the offsets at which the stream ID and the key are filled in.
+/// The encoded frames of one request, with the positions of the stream ID, the key and the value.
 #[derive(Clone, Debug)]
 pub(super) struct Template {
     bytes: Vec<u8>,
     frame_offsets: Vec<usize>,
     key_offsets: Vec<usize>,
+    /// The parts of the value, one for each frame that contains some of it.
+    value_ranges: Vec<Range<usize>>,
     data_len: usize,
 }
 
@@ -137,16 +142,24 @@ impl Template {
         let mut bytes = frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, 0).to_vec();
         bytes.extend_from_slice(&block);
         let mut frame_offsets = vec![0];
+        // The value is the last field of every request that has one.
+        let has_value = matches!(workload.method, Method::Put | Method::Txn);
+        let mut before_value = data.len() - if has_value { workload.value_len } else { 0 };
+        let mut value_ranges = Vec::new();
         let mut chunks = data.chunks(FRAME_LEN_MAX).peekable();
         while let Some(chunk) = chunks.next() {
             frame_offsets.push(bytes.len());
             let flags = if chunks.peek().is_none() { kind::END_STREAM } else { 0 };
             bytes.extend_from_slice(&frame_header(chunk.len(), kind::DATA, flags, 0));
+            if before_value < chunk.len() {
+                value_ranges.push(bytes.len() + before_value..bytes.len() + chunk.len());
+            }
+            before_value = before_value.saturating_sub(chunk.len());
             bytes.extend_from_slice(chunk);
         }
         let key_offsets =
             (0..bytes.len()).filter(|offset| bytes[*offset..].starts_with(&placeholder)).collect();
-        Template { bytes, frame_offsets, key_offsets, data_len: PREFIX_LEN + message.len() }
+        Template { bytes, frame_offsets, key_offsets, value_ranges, data_len: PREFIX_LEN + message.len() }
     }
 
     /// Returns the number of bytes that a request takes from the server's flow-control window.
@@ -165,6 +178,12 @@ impl Template {
         for &offset in &self.key_offsets {
             bytes[offset..offset + KEY_LEN].copy_from_slice(key);
         }
+        let mut seed =
+            key.iter().fold(u64::from(stream), |seed, byte| seed.rotate_left(5) ^ u64::from(*byte));
+        for range in &self.value_ranges {
+            bytes[range.clone()].copy_from_slice(random_value(seed, range.len()));
+            seed = seed.wrapping_add(1);
+        }
     }
 }
 
@@ -174,6 +193,23 @@ impl Template {
 /// space, so filling a store in order of key number inserts keys in random order.
 pub fn key_bytes(number: u64) -> [u8; KEY_LEN] {
     hex(splitmix64(number))
+}
+
+/// Returns `len` pseudo-random bytes, which depend only on `seed`.
+///
+/// Values are slices of one pool of 1 MiB, because generating each of them would cost more than the rest of a
+/// request. Neither a value nor a disk block of values can be compressed to any useful degree.
+///
+/// # Panics
+///
+/// Panics if `len` exceeds [`VALUE_LEN_MAX`].
+pub fn random_value(seed: u64, len: usize) -> &'static [u8] {
+    const STARTS: usize = 1 << 20;
+    static POOL: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        (0..).flat_map(|word| splitmix64(word).to_le_bytes()).take(STARTS + VALUE_LEN_MAX).collect()
+    });
+    assert!(len <= VALUE_LEN_MAX, "a value of {len} bytes is too long");
+    &POOL[splitmix64(seed) as usize % STARTS..][..len]
 }
 
 /// Maps `number` to a pseudo-random value with the output function of SplitMix64 (Steele, Lea and Flood
@@ -273,6 +309,26 @@ mod tests {
         assert!(text, "{bytes:?}");
         assert_eq!(template.data_len(), PREFIX_LEN + 2 + "below/".len() + KEY_LEN);
         assert_eq!(bytes[5..9], [0, 0, 0, 7]);
+    }
+
+    #[test]
+    fn requests_differ_in_their_whole_value_and_in_nothing_else() {
+        for (method, value_len) in [(Method::Put, 256), (Method::Txn, 40_000), (Method::Get, 256)] {
+            let workload = Workload { method, prefix: "", keys: 1, value_len };
+            let template = Template::new(&workload, false);
+            let mut bytes = Vec::new();
+            template.write(&mut bytes, 3, &key_bytes(1));
+            let frames = template.frame_offsets[1..]
+                .iter()
+                .zip(template.frame_offsets[2..].iter().chain([&bytes.len()]))
+                .flat_map(|(start, end)| bytes[start + FRAME_HEADER_LEN..*end].to_vec())
+                .collect::<Vec<_>>();
+            let (sent, original) = (&frames[PREFIX_LEN..], workload.message(&key_bytes(1)));
+            let value_start = original.len() - if method == Method::Get { 0 } else { value_len };
+            assert_eq!((sent.len(), &sent[..value_start]), (original.len(), &original[..value_start]));
+            let mut words = sent[value_start..].chunks(8).zip(original[value_start..].chunks(8));
+            assert!(words.all(|(sent, original)| sent != original), "{method:?}");
+        }
     }
 
     #[test]

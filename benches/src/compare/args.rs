@@ -25,7 +25,7 @@ directory on the disk that you want to measure. Restarts use a cold page cache o
 #[derive(Debug, Parser)]
 #[command(name = "compare", bin_name = "cargo xtask bench", after_help = AFTER_HELP)]
 pub struct Args {
-    /// Run only this part; can be repeated (default: all parts except soak)
+    /// Run only this part; can be repeated (default: all parts except soak, node-leases and cost)
     #[arg(long = "part", value_name = "PART", value_delimiter = ',')]
     parts: Vec<Part>,
 
@@ -93,6 +93,10 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 30)]
     soak_minutes: u64,
 
+    /// Seconds for which the node-leases part must sustain a rate (default: 300, or 10 with --quick)
+    #[arg(long, value_name = "N", value_parser = positive::<u64>())]
+    sustain_seconds: Option<u64>,
+
     /// Write one combined report with this name instead of one report per part
     #[arg(long, value_name = "NAME")]
     label: Option<String>,
@@ -127,8 +131,8 @@ fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
 impl Args {
     /// Returns the options of the run, with defaults for those that were not given.
     pub fn options(&self) -> Options {
-        let (rounds, seconds, keys, catch_up_mb) =
-            if self.quick { (1, 2, 20_000, 20) } else { (5, 5, 1_000_000, 1_000) };
+        let (rounds, seconds, keys, catch_up_mb, sustain_seconds) =
+            if self.quick { (1, 2, 20_000, 20, 10) } else { (5, 5, 1_000_000, 1_000, 300) };
         let rounds = self.rounds.unwrap_or(rounds);
         Options {
             rounds,
@@ -139,6 +143,7 @@ impl Args {
             puts_before_kill: self.puts_before_kill,
             catch_up_mb: self.catch_up_mb.unwrap_or(catch_up_mb),
             soak_minutes: self.soak_minutes,
+            sustain: Duration::from_secs(self.sustain_seconds.unwrap_or(sustain_seconds)),
             only: self.only.clone(),
             exact: self.exact,
         }
@@ -148,7 +153,7 @@ impl Args {
     pub fn reports(&self) -> Vec<(String, Vec<Part>)> {
         let mut parts = self.parts.clone();
         if parts.is_empty() {
-            parts.extend(Part::value_variants().iter().filter(|part| **part != Part::Soak));
+            parts.extend(Part::value_variants().iter().filter(|part| part.runs_by_default()));
         }
         match &self.label {
             Some(label) => vec![(label.clone(), parts)],
@@ -234,7 +239,7 @@ mod tests {
         let names: Vec<_> = parse("").reports().into_iter().map(|(name, _)| name).collect();
         assert_eq!(
             names,
-            ["throughput", "kubernetes", "idle", "restart", "maintenance", "cluster", "slow-disk"]
+            ["throughput", "kubernetes", "updates", "idle", "restart", "maintenance", "cluster", "slow-disk"]
         );
         assert_eq!(
             parse("--part throughput,idle --label overview").reports(),

@@ -87,7 +87,7 @@ pub fn run_cluster(
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
     let scratch = Scratch::new(&contender.binary.name)?;
-    let mut cluster = start(contender, &scratch)?;
+    let mut cluster = start(contender, &scratch, MEMBERS)?;
     let leader = cluster.wait_leader()?;
     let follower = (leader + 1) % MEMBERS;
     let members = cluster.clients();
@@ -144,11 +144,11 @@ pub fn run_cluster(
     Ok(())
 }
 
-/// Starts three members with their data directories in `scratch`.
-pub(super) fn start(contender: &Contender, scratch: &Scratch) -> Result<Cluster, StartError> {
+/// Starts a cluster of `members` with their data directories in `scratch`.
+pub(super) fn start(contender: &Contender, scratch: &Scratch, members: usize) -> Result<Cluster, StartError> {
     let mut binary = contender.binary.clone();
     binary.flags.extend(ETCD_FLAGS.map(str::to_owned));
-    Cluster::start(&binary, Network::Loopback, scratch.path(), MEMBERS)
+    Cluster::start(&binary, Network::Loopback, scratch.path(), members)
 }
 
 /// Waits until `member` has reached `revision`, and returns how long that took.
@@ -164,7 +164,7 @@ fn catch_up(cluster: &Cluster, member: usize, revision: i64) -> Result<Duration,
 }
 
 /// Returns the process IDs of the running members.
-fn processes(cluster: &mut Cluster) -> Vec<u32> {
+pub(super) fn processes(cluster: &mut Cluster) -> Vec<u32> {
     let running = cluster.members().iter_mut().filter_map(|member| member.process());
     running.filter_map(|process| process.is_running().then(|| process.id())).collect()
 }

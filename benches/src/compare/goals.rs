@@ -3,14 +3,16 @@
 //! The table lists every goal that was measured, whether or not it is met.
 
 use super::cluster::{ALL_MEMBERS_UP, CATCH_UP, FOLLOWER_CATCHING_UP, FOLLOWER_DOWN};
-use super::contender::{ETCD, KONTIKI, NO_FSYNC, REDIS};
+use super::contender::{BASELINE, ETCD, KONTIKI, NO_FSYNC, REDIS, TWO_EXECUTORS};
 use super::idle::{IDLE_CPU, IDLE_MEMORY, LOADED_MEMORY};
 use super::maintenance::{CHECKPOINT, NO_MAINTENANCE, RECLAIM, SNAPSHOT};
+use super::node_leases::{CLUSTER_NODE_LEASES, NODE_LEASES};
 use super::restart::{AFTER_KILL, AFTER_SIGTERM};
 use super::results::{Metric, Results};
-use super::scenario::{HEALTH_CHECK, RAW_DISK_WRITE};
+use super::scenario::{HEALTH_CHECK, LIST_PER_KEY, RAW_DISK_WRITE};
 use super::slow_disk::{SLOW_GETS, SLOW_PUTS};
 use super::soak::THIRDS;
+use super::updates::{CLUSTER_UPDATES, UPDATE_MEMORY, UPDATES};
 
 /// A goal for one metric of one Kontiki scenario.
 struct Goal {
@@ -18,8 +20,8 @@ struct Goal {
     metric: Metric,
     reference: Reference,
     /// The required value and the stretch goal. They are lower bounds for a rate and upper bounds for all
-    /// other metrics.
-    limits: [f64; 2],
+    /// other metrics. At least one of them is set.
+    limits: [Option<f64>; 2],
 }
 
 /// The value to which Kontiki's measurement is related before it is compared with the goal.
@@ -31,6 +33,9 @@ enum Reference {
     ServerInScenario(&'static str, &'static str),
     /// Divide by Kontiki's own result in another scenario.
     Scenario(&'static str),
+    /// Divide the result of Kontiki with two threads by its result with the default, which is one thread on
+    /// a host with fewer than four CPUs.
+    OneThread,
     /// Subtract the latencies of a health check and of a raw disk write. The remainder is the latency that
     /// Kontiki itself adds.
     Overhead,
@@ -39,13 +44,42 @@ enum Reference {
 }
 
 const fn goal(scenario: &'static str, metric: Metric, reference: Reference, limits: [f64; 2]) -> Goal {
-    Goal { scenario, metric, reference, limits }
+    Goal { scenario, metric, reference, limits: [Some(limits[0]), Some(limits[1])] }
+}
+
+/// Returns a goal that has a required value but no stretch goal.
+const fn required(scenario: &'static str, metric: Metric, reference: Reference, limit: f64) -> Goal {
+    Goal { scenario, metric, reference, limits: [Some(limit), None] }
+}
+
+/// Returns a goal that has a stretch goal but no required value.
+const fn stretch(scenario: &'static str, metric: Metric, reference: Reference, limit: f64) -> Goal {
+    Goal { scenario, metric, reference, limits: [None, Some(limit)] }
 }
 
 const VS_ETCD: Reference = Reference::Server(ETCD);
+/// These goals assume that the baseline is a build of commit `c86a634`.
+const VS_BASELINE: Reference = Reference::Server(BASELINE);
 
 /// The goals, in the order in which the report lists them.
 const GOALS: &[Goal] = &[
+    required(NODE_LEASES, Metric::Cpu, VS_ETCD, 1.0 / 6.0),
+    stretch(NODE_LEASES, Metric::Rate, VS_ETCD, 12.0),
+    required(CLUSTER_NODE_LEASES, Metric::Cpu, VS_ETCD, 1.0 / 6.0),
+    stretch(CLUSTER_NODE_LEASES, Metric::Rate, VS_ETCD, 12.0),
+    goal("put 1x1", Metric::Cpu, VS_BASELINE, [0.6, 0.45]),
+    goal("put 1x1", Metric::P50, VS_BASELINE, [0.85, 0.7]),
+    required("put 100x1", Metric::Cpu, VS_BASELINE, 0.6),
+    goal("put 10x100", Metric::Cpu, VS_BASELINE, [0.6, 0.45]),
+    stretch("put 10x100", Metric::Rate, Reference::Server(REDIS), 1.0),
+    goal(UPDATES, Metric::Cpu, VS_BASELINE, [0.6, 0.4]),
+    required(CLUSTER_UPDATES, Metric::Cpu, VS_BASELINE, 0.6),
+    goal(CLUSTER_UPDATES, Metric::Written, VS_ETCD, [1.0, 0.6]),
+    goal(UPDATE_MEMORY, Metric::Single("MB"), VS_ETCD, [1.0, 0.5]),
+    goal("put 10x100", Metric::Cpu, Reference::OneThread, [1.25, 1.1]),
+    goal("put 1x1", Metric::Rate, Reference::OneThread, [0.85, 0.95]),
+    goal(LIST_PER_KEY, Metric::Cpu, VS_BASELINE, [0.5, 0.3]),
+    goal(AFTER_KILL, Metric::Single("ms"), VS_BASELINE, [0.5, 0.25]),
     goal("put 10x100", Metric::Rate, VS_ETCD, [5.0, 10.0]),
     goal("put 10x100", Metric::Cpu, VS_ETCD, [1.0 / 8.0, 1.0 / 14.0]),
     goal("put 10x10", Metric::Rate, VS_ETCD, [4.0, 7.0]),
@@ -123,7 +157,7 @@ fn restart_goals(keys: u64) -> [Goal; 2] {
 }
 
 /// Returns a Markdown table of the goals that `results` cover, or an empty string if they cover none.
-pub fn table(results: &Results, keys: u64) -> String {
+pub fn goal_table(results: &Results, keys: u64) -> String {
     let lines =
         GOALS.iter().chain(&restart_goals(keys)).filter_map(|goal| goal.row(results)).collect::<String>();
     if lines.is_empty() {
@@ -145,6 +179,11 @@ impl Goal {
                 (results.median(server, other, metric)?, format!("{server}, {other}"))
             }
             Reference::Scenario(other) => (results.median(KONTIKI, other, metric)?, other.to_owned()),
+            Reference::OneThread => {
+                let one_thread = measured;
+                measured = results.median(TWO_EXECUTORS, scenario, metric)?;
+                (one_thread, "one thread, when run with two".to_owned())
+            }
             Reference::Overhead => {
                 measured -= results.median(KONTIKI, HEALTH_CHECK, metric)?;
                 measured -= results.median(KONTIKI, RAW_DISK_WRITE, Metric::Single("us"))? / 1e3;
@@ -159,30 +198,31 @@ impl Goal {
         let text = |value: f64| match reference {
             Reference::Absolute | Reference::Overhead => metric.format(value),
             // A small ratio is easier to read as a fraction: 1/8 instead of 0.12.
-            _ if value < 0.75 => format!("1/{:.1}", 1.0 / value),
+            _ if value <= 0.5 && !matches!(reference, Reference::Server(BASELINE)) => {
+                format!("1/{:.1}", 1.0 / value)
+            }
             _ if value < 2.0 => format!("{value:.2}x"),
             _ => format!("{value:.1}x"),
         };
-        let (required, stretch) = (limits[0], limits[1]);
         let is_met = |limit| if metric == Metric::Rate { ratio >= limit } else { ratio <= limit };
-        let verdict = match (is_met(stretch), is_met(required)) {
-            (true, _) => "stretch goal met",
-            (_, true) => "met",
-            _ => "**missed**",
+        let verdict = match limits.map(|limit| limit.map(is_met)) {
+            [_, Some(true)] => "stretch goal met",
+            [Some(true), _] => "met",
+            [Some(false), _] => "**missed**",
+            [None, _] => "stretch goal missed",
         };
+        let [required, stretch] = limits.map(|limit| limit.map_or("-".to_owned(), text));
         let metric = metric.name();
         Some(format!(
-            "| {scenario} | {metric} | {} | {name} | {} | {} | {verdict} |\n",
-            text(ratio),
-            text(required),
-            text(stretch)
+            "| {scenario} | {metric} | {} | {name} | {required} | {stretch} | {verdict} |\n",
+            text(ratio)
         ))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::results::Sample;
+    use super::super::results::{Cost, Sample};
     use super::super::scenario::SCENARIOS;
     use super::*;
 
@@ -192,7 +232,8 @@ mod tests {
         for goal in GOALS.iter().filter(|goal| goal.metric != Metric::Single("MB")) {
             let is_in_other_part = goal.scenario.starts_with("3 members: ")
                 || [CHECKPOINT, SNAPSHOT, RECLAIM, IDLE_CPU, THIRDS[2].puts, THIRDS[2].descriptors]
-                    .contains(&goal.scenario);
+                    .contains(&goal.scenario)
+                || [NODE_LEASES, UPDATES, AFTER_KILL].contains(&goal.scenario);
             assert!(is_in_other_part || throughput_names.contains(&goal.scenario), "{}", goal.scenario);
         }
     }
@@ -200,13 +241,33 @@ mod tests {
     #[test]
     fn goal_row_shows_the_ratio_and_whether_it_is_met() {
         let mut results = Results::default();
-        assert_eq!(table(&results, 1), "");
+        assert_eq!(goal_table(&results, 1), "");
         for (server, rate) in [(KONTIKI, 60.0), (ETCD, 10.0)] {
             results.begin_round(1, server);
             results.add("put 10x100", Sample { rate, ..Sample::default() });
         }
-        let table = table(&results, 1);
+        let table = goal_table(&results, 1);
         let line = table.lines().last().unwrap();
         assert_eq!(line, "| put 10x100 | ops/s | 6.0x | etcd 3.7 | 5.0x | 10.0x | met |");
+    }
+
+    #[test]
+    fn goals_relate_to_the_baseline_and_to_one_thread_and_may_lack_a_limit() {
+        let mut results = Results::default();
+        for (server, rate, cpu_us) in
+            [(KONTIKI, 9.0, 4.0), (BASELINE, 1.0, 10.0), (TWO_EXECUTORS, 1.0, 6.0), (REDIS, 10.0, 1.0)]
+        {
+            results.begin_round(1, server);
+            let cost = Some(Cost { cpu_us, ..Cost::default() });
+            results.add("put 10x100", Sample { rate, cost, ..Sample::default() });
+        }
+        assert_eq!(
+            goal_table(&results, 1).lines().skip(2).collect::<Vec<_>>(),
+            [
+                "| put 10x100 | server CPU us/op | 0.40x | Kontiki baseline | 0.60x | 0.45x | stretch goal met |",
+                "| put 10x100 | ops/s | 0.90x | Redis | - | 1.00x | stretch goal missed |",
+                "| put 10x100 | server CPU us/op | 1.50x | one thread, when run with two | 1.25x | 1.10x | **missed** |",
+            ]
+        );
     }
 }

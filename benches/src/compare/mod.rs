@@ -19,6 +19,7 @@ mod chart;
 mod clientv3;
 mod cluster;
 mod contender;
+mod cost;
 mod counters;
 mod etcd_benchmark;
 mod goals;
@@ -26,6 +27,7 @@ mod host;
 mod idle;
 mod kubernetes;
 mod maintenance;
+mod node_leases;
 mod pipeline;
 mod redis;
 mod report;
@@ -34,6 +36,7 @@ mod results;
 mod scenario;
 mod slow_disk;
 mod soak;
+mod updates;
 mod zookeeper;
 
 use std::error::Error;
@@ -43,6 +46,7 @@ use clap::ValueEnum;
 pub use args::Args;
 pub use baseline::baseline_table;
 pub use contender::{BASELINE, Contender, ETCD, KONTIKI, NO_FSYNC, NotInstalled, Protocol, RunningServer};
+pub use goals::goal_table;
 pub use report::Report;
 pub use results::{Cost, Metric, Results, Sample};
 pub use scenario::{Options, SCENARIOS, Scenario};
@@ -54,6 +58,8 @@ pub enum Part {
     Throughput,
     /// Latency of each kind of request in the Kubernetes mix, at saturation and at etcd's best rate.
     Kubernetes,
+    /// Compare-and-swap of 4 KiB values on one and three members, with compactions.
+    Updates,
     /// CPU time and memory of a server that receives no requests.
     Idle,
     /// Time to the first read after a graceful shutdown and after kill -9.
@@ -66,12 +72,21 @@ pub enum Part {
     SlowDisk,
     /// A long run of puts at half of the maximum rate (runs only if named).
     Soak,
+    /// The highest sustained rate of Kubernetes node heartbeats over mutual TLS (runs only if named).
+    NodeLeases,
+    /// Everything that has a goal relative to --baseline, taken from three other parts (runs only if named).
+    Cost,
 }
 
 impl Part {
     /// Returns the name of this part on the command line, which is also the default name of its report.
     pub fn name(self) -> String {
         self.to_possible_value().expect("no part is hidden").get_name().to_owned()
+    }
+
+    /// Returns whether this part runs if the command line names no part.
+    fn runs_by_default(self) -> bool {
+        !matches!(self, Part::Soak | Part::NodeLeases | Part::Cost)
     }
 
     /// Returns whether `contender` takes part.
@@ -96,9 +111,10 @@ pub fn run_parts(
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
     for &part in parts {
-        let contenders: Vec<_> = contenders.iter().filter(|contender| part.includes(contender)).collect();
+        let included: Vec<_> = contenders.iter().filter(|contender| part.includes(contender)).collect();
         let (rounds, run_round): (usize, RunRound) = match part {
             Part::Throughput => (options.rounds, scenario::run_scenarios),
+            Part::Updates => (options.rounds, updates::run_updates),
             Part::Maintenance => (options.rounds, maintenance::run_maintenance),
             Part::Cluster => (options.rounds, cluster::run_cluster),
             Part::Idle => (options.idle_rounds, |contender, options, _, results| {
@@ -107,19 +123,27 @@ pub fn run_parts(
             Part::SlowDisk => (options.rounds, |contender, options, _, results| {
                 slow_disk::run_slow_disk(contender, options, results)
             }),
-            // These two parts fill one store per contender and run all of their rounds on it.
-            Part::Restart => {
-                (1, |contender, options, _, results| restart::run_restarts(contender, options, results))
-            }
             Part::Soak => (1, |contender, options, _, results| soak::run_soak(contender, options, results)),
-            // This part runs the rounds itself, because the load of some depends on the results of others.
+            // The remaining parts run their rounds themselves, because they keep state between them.
+            Part::Restart => {
+                restart::run_restarts(&included, options, results)?;
+                continue;
+            }
             Part::Kubernetes => {
-                kubernetes::run_kubernetes(&contenders, options, results)?;
+                kubernetes::run_kubernetes(&included, options, results)?;
+                continue;
+            }
+            Part::NodeLeases => {
+                node_leases::run_node_leases(&included, options, results)?;
+                continue;
+            }
+            Part::Cost => {
+                cost::run_cost(contenders, options, results)?;
                 continue;
             }
         };
         for round in 1..=rounds {
-            for contender in &contenders {
+            for contender in &included {
                 results.begin_round(round, &contender.binary.name);
                 run_round(contender, options, round, results)?;
             }

@@ -2,7 +2,7 @@
 //!
 //! Redis runs with `appendfsync always`, so that, like etcd, it syncs each write before it responds.
 
-use load::{KEY_LEN, Method, Workload};
+use load::{KEY_LEN, Method, Workload, random_value};
 
 use super::pipeline::Codec;
 
@@ -32,8 +32,9 @@ pub(super) fn flags(port: u16, dir: &str) -> Vec<String> {
 pub(super) struct Resp {
     /// The bytes of a command before the key.
     before_key: Vec<u8>,
-    /// The bytes of a command after the key.
-    after_key: Vec<u8>,
+    /// The bytes between the key and the value, and the length of the value, if the command has one.
+    value: Option<(Vec<u8>, usize)>,
+    sent: u64,
 }
 
 impl Resp {
@@ -41,13 +42,9 @@ impl Resp {
         let Workload { method, value_len, .. } = *workload;
         let (words, name) = if method == Method::Put { (3, "SET") } else { (2, "GET") };
         let before_key = format!("*{words}\r\n$3\r\n{name}\r\n${KEY_LEN}\r\n").into_bytes();
-        let mut after_key = b"\r\n".to_vec();
-        if method == Method::Put {
-            after_key.extend_from_slice(format!("${value_len}\r\n").as_bytes());
-            after_key.resize(after_key.len() + value_len, b'v');
-            after_key.extend_from_slice(b"\r\n");
-        }
-        Resp { before_key, after_key }
+        let value =
+            (method == Method::Put).then(|| (format!("\r\n${value_len}\r\n").into_bytes(), value_len));
+        Resp { before_key, value, sent: 0 }
     }
 }
 
@@ -59,7 +56,12 @@ impl Codec for Resp {
     fn request(&mut self, key: &[u8; KEY_LEN], out: &mut Vec<u8>) {
         out.extend_from_slice(&self.before_key);
         out.extend_from_slice(key);
-        out.extend_from_slice(&self.after_key);
+        if let Some((before_value, len)) = &self.value {
+            out.extend_from_slice(before_value);
+            out.extend_from_slice(random_value(self.sent, *len));
+        }
+        out.extend_from_slice(b"\r\n");
+        self.sent += 1;
     }
 
     fn parse_response(&mut self, bytes: &[u8]) -> Option<(usize, Result<(), String>)> {
@@ -86,7 +88,8 @@ mod tests {
     fn set_command_is_encoded_with_length_prefixes() {
         let mut put = Vec::new();
         Resp::new(&workload(Method::Put)).request(b"0123456789abcdef", &mut put);
-        assert_eq!(put, b"*3\r\n$3\r\nSET\r\n$16\r\n0123456789abcdef\r\n$3\r\nvvv\r\n");
+        let before_value = b"*3\r\n$3\r\nSET\r\n$16\r\n0123456789abcdef\r\n$3\r\n";
+        assert_eq!(put, [before_value, random_value(0, 3), b"\r\n"].concat());
     }
 
     #[test]

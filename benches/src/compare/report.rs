@@ -9,7 +9,7 @@ use super::baseline::baseline_table;
 use super::contender::{Contender, ETCD_FLAGS, Protocol};
 use super::results::{Metric, Results};
 use super::scenario::Options;
-use super::{Part, chart, goals, host};
+use super::{Part, chart, cost, goals, host, node_leases};
 
 const INTRODUCTION: &str = "\
 Values are medians over the rounds, with the minimum and maximum in parentheses. In a scenario name, `10x100`
@@ -22,7 +22,8 @@ all other metrics. The last column shows how much the ratio varied between round
 
 const GOALS_LEGEND: &str = "\
 These are the project's own targets for Kontiki. `2.0x` means twice, and `1/2.0` half, the value named under
-\"Relative to\". Higher is better for ops/s, and lower is better for all other metrics.";
+\"Relative to\". Higher is better for ops/s, and lower is better for all other metrics. The goals that are
+relative to the baseline assume that it is a build of commit `c86a634`.";
 
 /// The flags whose values are paths on this machine, which a report does not show.
 const PATH_FLAGS: [&str; 3] = ["--subject", "--baseline", "--reference"];
@@ -84,7 +85,7 @@ impl Report<'_> {
             ("Throughput and latency", None, sample_table(results)),
             ("Times and resource usage", None, single_value_table(results)),
             ("Scenarios without a result", None, missing.collect()),
-            ("Performance goals", Some(GOALS_LEGEND), goals::table(results, self.options.keys)),
+            ("Performance goals", Some(GOALS_LEGEND), goals::goal_table(results, self.options.keys)),
         ];
         for (title, legend, body) in sections.into_iter().filter(|(_, _, body)| !body.is_empty()) {
             let legend = legend.map(|legend| format!("{legend}\n\n")).unwrap_or_default();
@@ -116,10 +117,11 @@ impl Report<'_> {
         text += &format!("- Command: `{}`\n", command_line(std::env::args().skip(1)));
 
         let Options { rounds, idle_rounds, soak_minutes, duration, keys, value_len, .. } = *self.options;
-        if self.parts != [Part::Kubernetes] {
+        let has_own_data = |part: &Part| matches!(part, Part::Kubernetes | Part::Updates | Part::NodeLeases);
+        if !self.parts.iter().all(has_own_data) {
             text += &format!("- Data: {keys} random keys of 16 bytes, with values of {value_len} bytes\n");
         }
-        if self.parts != [Part::Soak] {
+        if !self.parts.iter().all(|part| matches!(part, Part::Soak | Part::NodeLeases)) {
             text += &format!("- Rounds: {rounds}, with {} s per scenario\n", duration.as_secs_f64());
         }
         if self.parts.contains(&Part::Idle) && idle_rounds != rounds {
@@ -127,6 +129,22 @@ impl Report<'_> {
         }
         if self.parts.contains(&Part::Soak) {
             text += &format!("- Soak: {soak_minutes} minutes, each of which counts as a round\n");
+        }
+        if self.parts.contains(&Part::Cost) {
+            text += &format!(
+                "- Exceptions: puts and lists use {} keys, and compare-and-swap runs for {} s\n",
+                keys.min(cost::THROUGHPUT_KEYS_MAX),
+                duration.max(cost::UPDATE_DURATION_MIN).as_secs_f64()
+            );
+        }
+        if self.parts.contains(&Part::NodeLeases) {
+            let seconds = self.options.sustain.as_secs_f64();
+            text += &format!(
+                "- Node leases: {keys} objects of {} bytes; each rate was sustained once for {seconds} s, with a \
+                 compaction every {} s\n",
+                node_leases::LEASE_LEN,
+                seconds / f64::from(node_leases::COMPACTIONS)
+            );
         }
         text
     }

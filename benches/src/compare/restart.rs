@@ -32,32 +32,43 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) const AFTER_SIGTERM: &str = "restart to first read, after SIGTERM";
 pub(super) const AFTER_KILL: &str = "restart to first read, after kill -9";
 
-/// Fills one store and then runs all rounds on it.
+/// Fills one store for each contender, and then runs all rounds on these stores. Only one server runs at a
+/// time.
 pub fn run_restarts(
-    contender: &Contender,
+    contenders: &[&Contender],
     options: &Options,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
-    let running = contender.start()?;
-    fill(&running, options)?;
-    let mut server = running.server;
+    let mut sites = Vec::new();
+    for contender in contenders {
+        let running = contender.start()?;
+        fill(&running, options)?;
+        sites.push(terminate(&contender.binary, running.server)?);
+    }
     for round in 1..=options.rounds {
-        results.begin_round(round, &contender.binary.name);
-        server = restart_twice(&contender.binary, server, options, results)?;
+        let run_round = |(contender, site): (&&Contender, Site)| {
+            results.begin_round(round, &contender.binary.name);
+            restart_twice(&contender.binary, site, options, results)
+        };
+        sites = contenders.iter().zip(sites).map(run_round).collect::<Result<_, _>>()?;
     }
     Ok(())
 }
 
+fn terminate(binary: &Binary, server: Server) -> io::Result<Site> {
+    let (status, site) = server.terminate()?;
+    status
+        .map(|_| site)
+        .ok_or_else(|| io::Error::other(format!("{} did not exit after SIGTERM", binary.name)))
+}
+
+/// Runs one round on a store that was shut down gracefully, and leaves it in that state again.
 fn restart_twice(
     binary: &Binary,
-    server: Server,
+    site: Site,
     options: &Options,
     results: &mut Results,
-) -> Result<Server, Box<dyn Error>> {
-    let started = Instant::now();
-    let (status, site) = server.terminate()?;
-    status.ok_or_else(|| io::Error::other(format!("{} did not exit after SIGTERM", binary.name)))?;
-    results.add_value("shutdown time after SIGTERM", "ms", ms(started.elapsed()));
+) -> Result<Site, Box<dyn Error>> {
     results.add_value("data directory size", "MB", directory_size_mb(&site.data_dir())?);
     let mut is_cold = drop_caches();
     let (server, first) = first_read(binary, site, options)?;
@@ -80,7 +91,10 @@ fn restart_twice(
     if !is_cold {
         results.log("restarts", "measured with a warm page cache, because only root can drop it");
     }
-    Ok(server)
+    let started = Instant::now();
+    let site = terminate(binary, server)?;
+    results.add_value("shutdown time after SIGTERM", "ms", ms(started.elapsed()));
+    Ok(site)
 }
 
 /// Starts `binary` and reads one key until that succeeds. Returns the server and the time since its launch.
@@ -127,22 +141,37 @@ fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
+/// Writes back the dirty pages of all file systems.
+pub(super) fn sync_disks() -> io::Result<()> {
+    let status = Command::new("sync").status()?;
+    if status.success() { Ok(()) } else { Err(io::Error::other(format!("sync failed with {status}"))) }
+}
+
 /// Writes back dirty pages and drops the page cache. Returns false if that fails, as it does without root.
 fn drop_caches() -> bool {
-    let synced = Command::new("sync").status().is_ok_and(|status| status.success());
-    synced && fs::write("/proc/sys/vm/drop_caches", "3").is_ok()
+    sync_disks().is_ok() && fs::write("/proc/sys/vm/drop_caches", "3").is_ok()
 }
 
 /// Returns the resident set size of a process in megabytes.
 pub(super) fn resident_mb(id: u32) -> io::Result<f64> {
-    let status = fs::read_to_string(format!("/proc/{id}/status"))?;
-    resident_kib(&status)
-        .map(|kib| kib as f64 * 1024.0 / 1e6)
-        .ok_or_else(|| io::Error::other(format!("no VmRSS in {status}")))
+    status_mb(id, "VmRSS:")
 }
 
-fn resident_kib(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+/// Returns the resident anonymous memory of a process in megabytes. Unlike mapped files, the kernel cannot
+/// reclaim it without swap.
+pub(super) fn anonymous_mb(id: u32) -> io::Result<f64> {
+    status_mb(id, "RssAnon:")
+}
+
+fn status_mb(id: u32, label: &str) -> io::Result<f64> {
+    let status = fs::read_to_string(format!("/proc/{id}/status"))?;
+    status_kib(&status, label)
+        .map(|kib| kib as f64 * 1024.0 / 1e6)
+        .ok_or_else(|| io::Error::other(format!("no {label} in {status}")))
+}
+
+fn status_kib(status: &str, label: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(label))?;
     line.trim().strip_suffix(" kB")?.parse().ok()
 }
 
@@ -173,7 +202,7 @@ mod tests {
 
     #[test]
     fn resident_size_and_replayed_entries_are_parsed() {
-        assert_eq!(resident_kib("Name:\tx\nVmHWM:\t 9 kB\nVmRSS:\t  1234 kB\n"), Some(1234));
+        assert_eq!(status_kib("Name:\tx\nVmHWM:\t 9 kB\nVmRSS:\t  1234 kB\n", "VmRSS:"), Some(1234));
         assert!(resident_mb(std::process::id()).unwrap() > 0.0);
         let log = ["x".to_owned(), r#"{"msg":"starting etcd server","replayed-entries":7}"#.to_owned()];
         assert_eq!(replayed(&log), Some(7.0));

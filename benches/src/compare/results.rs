@@ -84,7 +84,7 @@ impl Metric {
     /// Formats `value` with a number of decimals that suits this metric.
     pub fn format(self, value: f64) -> String {
         let decimals = match self {
-            Metric::Rate | Metric::Written => 0,
+            Metric::Rate | Metric::Written | Metric::Single("nodes") => 0,
             Metric::P50 | Metric::P99 | Metric::P999 => 3,
             Metric::Cpu => 2,
             Metric::Single(_) if value.abs() < 1.0 => 2,

@@ -75,7 +75,7 @@ const fn basic(name: &'static str, connections: usize, generator: Generator) -> 
 /// All scenarios of the `throughput` part, in the order in which they run.
 ///
 /// In a name, `10x100` means 10 connections with 100 requests in flight on each. An operation is one request,
-/// except in the watch scenarios, where it is one delivered event.
+/// except in the watch scenarios, where it is one delivered event, and where the name says `per key`.
 pub const SCENARIOS: &[Scenario] = &[
     scenario(HEALTH_CHECK, 1, Closed(HealthCheck, 1)),
     basic("put 1x1", 1, Closed(Put, 1)),
@@ -114,6 +114,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("list page of 500 keys, 10x1", 10, Read(ReadKind::Pages(500), 1)),
     scenario("list page of 1000 keys, 10x1", 10, Read(ReadKind::Pages(1_000), 1)),
     scenario("list page of 10000 keys, 10x1", 10, Read(ReadKind::Pages(10_000), 1)),
+    scenario(LIST_PER_KEY, 10, Read(ReadKind::Keys(10_000), 1)),
     scenario("Kubernetes mix 70x4", 70, Generator::Mix(4, None)),
     scenario("Kubernetes mix at 2000/s", 70, Generator::Mix(4, Some(2_000))),
     scenario("watch events, 1000 watchers on one prefix", 10, Watch(1_000, WatchScope::SharedPrefix, 100)),
@@ -147,6 +148,8 @@ pub struct Options {
     pub catch_up_mb: u64,
     /// The duration of the `soak` part in minutes.
     pub soak_minutes: u64,
+    /// How long a server must sustain its rate in the `node-leases` part.
+    pub sustain: Duration,
     /// If not empty, a scenario runs only if its name contains one of these texts.
     pub only: Vec<String>,
     /// Whether the texts in `only` must equal the whole name of a scenario.
@@ -197,6 +200,9 @@ impl Options {
 
 /// The name of the initial filling of a store in reports.
 pub(super) const INITIAL_LOAD: &str = "initial load 10x100";
+
+/// The name of the list scenario in which an operation is one key.
+pub(super) const LIST_PER_KEY: &str = "list in pages of 10000 keys, 10x1, per key";
 
 /// The names of the two measurements whose sum is a lower bound for the latency of a single put.
 pub(super) const HEALTH_CHECK: &str = "health check 1x1";

@@ -44,7 +44,7 @@ pub fn run_slow_disk(
         );
         return Ok(());
     };
-    let mut cluster = cluster::start(contender, &scratch)?;
+    let mut cluster = cluster::start(contender, &scratch, 3)?;
     match cluster.wait_leader()? {
         0 => {}
         leader => cluster.move_leader(leader, 0)?,

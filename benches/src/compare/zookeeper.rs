@@ -2,7 +2,7 @@
 //!
 //! ZooKeeper runs with its default durability: it syncs each write to its transaction log before it responds.
 
-use load::{KEY_LEN, Method, Workload};
+use load::{KEY_LEN, Method, Workload, random_value};
 
 use super::pipeline::Codec;
 
@@ -84,7 +84,7 @@ impl Codec for Jute {
             out.push(0);
         } else {
             put_int(out, self.value_len as i32);
-            out.resize(out.len() + self.value_len, b'v');
+            out.extend_from_slice(random_value(self.request_id as u64, self.value_len));
         }
         match self.operation {
             CREATE => {

@@ -2,10 +2,10 @@
 //!
 //! It supports bidirectional streams, and unary calls whose next request depends on the previous response.
 
-use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use load::{
     Frame, Http2Connection, INDEXED_HEADER_BLOCK, Target, TrailerChecker, WINDOW_DEFAULT,
     WINDOW_UPDATE_THRESHOLD, first_header_block, flush_and_wait, frame_header, header_block_for_path, kind,
@@ -48,7 +48,7 @@ impl GrpcConnection {
             http2: Http2Connection::open(target)?,
             path,
             next_stream: 1,
-            open: HashMap::new(),
+            open: HashMap::default(),
             initial_window: WINDOW_DEFAULT,
             trailers: TrailerChecker::default(),
             first_failure: None,
@@ -60,6 +60,11 @@ impl GrpcConnection {
         self.open.len()
     }
 
+    /// Returns whether flow control allows a new call with a message of `len` bytes.
+    pub fn can_send(&self, len: usize) -> bool {
+        self.http2.window.min(self.initial_window) >= (PREFIX_LEN + len) as i64
+    }
+
     /// Starts a streaming call of the connection's method and returns its stream ID.
     pub fn start_stream(&mut self) -> u32 {
         self.start_call(self.path)
@@ -69,13 +74,13 @@ impl GrpcConnection {
         let stream = self.next_stream;
         self.next_stream += 2;
         let block = match stream {
-            1 => first_header_block(self.path),
-            _ if path == self.path => INDEXED_HEADER_BLOCK.to_vec(),
-            _ => header_block_for_path(path),
+            1 => &first_header_block(self.path)[..],
+            _ if path == self.path => &INDEXED_HEADER_BLOCK,
+            _ => &header_block_for_path(path),
         };
         let output = &mut self.http2.socket.output;
         output.extend_from_slice(&frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, stream));
-        output.extend_from_slice(&block);
+        output.extend_from_slice(block);
         let call = Call { path, window: self.initial_window, received: 0, partial: Vec::new() };
         self.open.insert(stream, call);
         stream

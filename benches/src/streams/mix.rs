@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::requests::{compare, del, del_range, get, op, put, range, txn};
-use load::{DRAIN_TIMEOUT, Latencies, LoadMode, Summary, Target, call_once};
+use load::{DRAIN_TIMEOUT, Latencies, LoadMode, Summary, Target, call_once, random_value};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use prost::Message;
 
@@ -271,7 +271,11 @@ impl Client {
             }
             Operation::Update | Operation::Create => {
                 let len = self.random.between(OBJECT_LEN[0], OBJECT_LEN[1]) as usize;
-                let write = txn([is_unchanged], [op(put(&*key, vec![b'v'; len]))], [op(get(&*key))]);
+                let write = txn(
+                    [is_unchanged],
+                    [op(put(&*key, random_value(self.random.bits(), len)))],
+                    [op(get(&*key))],
+                );
                 conn.start_unary(TXN, &write.encode_to_vec())?
             }
         };

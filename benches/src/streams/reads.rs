@@ -27,6 +27,8 @@ pub enum ReadKind {
     /// Lists all keys in pages of the given size. Each page starts after the last key of the previous page
     /// and is read at the revision of the first page.
     Pages(u64),
+    /// Lists like [`ReadKind::Pages`], but counts each key as an operation instead of each page.
+    Keys(u64),
 }
 
 /// The parameters of a run of range reads.
@@ -65,8 +67,8 @@ pub fn run_reads(target: &Target, plan: &ReadPlan) -> io::Result<Summary> {
     }
     let start = Instant::now();
     let end = start + plan.duration;
-    let mut latencies = Latencies::default();
-    let mut poll_once = |end: Instant, repeat: bool, latencies: &mut Latencies| {
+    let (mut latencies, mut operations) = (Latencies::default(), 0);
+    let mut poll_once = |end: Instant, repeat: bool, operations: &mut u64| {
         let timeout = end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100));
         poll_connections(&mut connections, timeout, |index, conn, stream, message| {
             let candidates = &mut readers[index * plan.readers..][..plan.readers];
@@ -75,21 +77,20 @@ pub fn run_reads(target: &Target, plan: &ReadPlan) -> io::Result<Summary> {
                 io::Error::other("received a response on a stream that has no read in flight")
             })?;
             latencies.add(reader.sent.elapsed());
-            reader.on_response(message)?;
+            *operations += reader.on_response(message)?;
             if repeat { reader.send_next(conn) } else { Ok(()) }
         })?;
         Ok::<usize, io::Error>(connections.iter().map(GrpcConnection::in_flight).sum())
     };
     while Instant::now() < end {
-        poll_once(end, true, &mut latencies)?;
+        poll_once(end, true, &mut operations)?;
     }
-    let (elapsed, completed) = (start.elapsed(), latencies.len() as u64);
+    let (elapsed, completed) = (start.elapsed(), operations);
     let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut failures = usize::MAX;
     while failures > 0 && Instant::now() < drain_deadline {
-        failures = poll_once(drain_deadline, false, &mut latencies)?;
+        failures = poll_once(drain_deadline, false, &mut operations)?;
     }
-    let operations = latencies.len() as u64;
     Ok(Summary {
         completed,
         failures: failures as u64,
@@ -117,7 +118,7 @@ impl Reader {
     fn new(kind: ReadKind, keys: u64, first: u64) -> Reader {
         let next_key = match kind {
             ReadKind::Count => FIRST.to_vec(),
-            ReadKind::Pages(_) => key_bytes(first).to_vec(),
+            ReadKind::Pages(_) | ReadKind::Keys(_) => key_bytes(first).to_vec(),
         };
         Reader { kind, keys, next_key, revision: 0, stream: 0, sent: Instant::now() }
     }
@@ -136,25 +137,26 @@ impl Reader {
         };
         match self.kind {
             ReadKind::Count => pb::RangeRequest { count_only: true, ..range },
-            ReadKind::Pages(limit) => {
+            ReadKind::Pages(limit) | ReadKind::Keys(limit) => {
                 pb::RangeRequest { limit: limit as i64, revision: self.revision, ..range }
             }
         }
     }
 
-    /// Checks a response and advances to the next page, or to a new list after the last page.
-    fn on_response(&mut self, message: &[u8]) -> io::Result<()> {
+    /// Checks a response and advances to the next page, or to a new list after the last page. Returns the
+    /// number of operations that the response completes.
+    fn on_response(&mut self, message: &[u8]) -> io::Result<u64> {
         let fail = |text: String| Err(io::Error::other(format!("{:?}: {text}", self.kind)));
         let limit = match self.kind {
             ReadKind::Count => {
                 let count = number(message, 4).unwrap_or(0);
                 return if count == self.keys {
-                    Ok(())
+                    Ok(1)
                 } else {
                     fail(format!("the server counted {count} keys instead of {}", self.keys))
                 };
             }
-            ReadKind::Pages(limit) => limit,
+            ReadKind::Pages(limit) | ReadKind::Keys(limit) => limit,
         };
         let (mut kvs, mut last) = (0, &[][..]);
         for (field, value) in fields(message) {
@@ -175,7 +177,7 @@ impl Reader {
         } else {
             (self.next_key, self.revision) = (FIRST.to_vec(), 0);
         }
-        Ok(())
+        Ok(if self.kind == ReadKind::Keys(limit) { kvs } else { 1 })
     }
 }
 

@@ -13,7 +13,6 @@ import (
 	"math/rand/v2"
 	"os"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -34,9 +33,16 @@ func main() {
 	seed := flag.Uint64("seed", 0, "seed for choosing keys")
 	flag.Parse()
 
-	value := strings.Repeat("v", *valueLen)
+	// Each value is a slice of random bytes, so that it cannot be compressed.
+	const starts = 1 << 20
+	randomBytes := make([]byte, starts+*valueLen)
+	for i := range randomBytes {
+		randomBytes[i] = byte(rand.Uint32())
+	}
+	pool := string(randomBytes)
 	put := func(ctx context.Context, client *clientv3.Client, key string) error {
-		_, err := client.Put(ctx, key, value)
+		start := rand.IntN(starts)
+		_, err := client.Put(ctx, key, pool[start:start+*valueLen])
 		return err
 	}
 	get := func(ctx context.Context, client *clientv3.Client, key string) error {

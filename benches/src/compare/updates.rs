@@ -1,0 +1,76 @@
+//! The `updates` part: compare-and-swap of objects of the size that Kubernetes stores.
+//!
+//! Each scenario gets new servers. Rate, CPU time and bytes written are measured in a steady state: after a
+//! warm-up in which the files reach their size, and with compactions running.
+
+use std::error::Error;
+use std::time::Duration;
+
+use kontiki_tests::harness::scratch::Scratch;
+
+use crate::streams::{Pace, UpdatePlan, Updates};
+
+use super::cluster;
+use super::contender::Contender;
+use super::restart::{anonymous_mb, sync_disks};
+use super::results::Results;
+use super::scenario::{OVERLOADED, Options, measure_usage};
+
+/// The names of the three measurements in reports.
+pub(super) const UPDATES: &str = "compare-and-swap 4 KiB 70x4";
+pub(super) const CLUSTER_UPDATES: &str = "3 members: compare-and-swap 4 KiB 70x4";
+pub(super) const UPDATE_MEMORY: &str = "anonymous memory after 40 s of compare-and-swap at 4000/s";
+
+/// Compactions are frequent, so that a measurement of a few seconds contains several.
+const PLAN: UpdatePlan = UpdatePlan {
+    prefix: "/registry/pods/default/",
+    objects: 2_800,
+    value_len: 4096,
+    connections: 70,
+    streams: 4,
+    watch: false,
+    compaction_interval: Duration::from_secs(1),
+};
+
+const MEMORY_DURATION: Duration = Duration::from_secs(40);
+/// The latency limit only detects a server that cannot sustain the rate.
+const MEMORY_PACE: Pace = Pace::Fixed { rate: 4_000.0, p99_max: Duration::from_secs(5) };
+/// The default of kube-apiserver. No revision is discarded before the memory is measured.
+const MEMORY_COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Runs one round of the selected scenarios. Memory varies little, so it is measured only in the first round.
+pub fn run_updates(
+    contender: &Contender,
+    options: &Options,
+    round: usize,
+    results: &mut Results,
+) -> Result<(), Box<dyn Error>> {
+    for (name, members) in [(UPDATES, 1), (CLUSTER_UPDATES, 3)] {
+        if !options.is_selected(name) {
+            continue;
+        }
+        let scratch = Scratch::new(&contender.binary.name)?;
+        let mut cluster = cluster::start(contender, &scratch, members)?;
+        let leader = cluster.clients()[cluster.wait_leader()?];
+        let mut updates = Updates::open(&leader.into(), &PLAN)?;
+        updates.run(Pace::Saturate, options.duration)?;
+        // Writes that are still in the page cache count towards the period in which they were made.
+        sync_disks()?;
+        let run = || {
+            let summary = updates.run(Pace::Saturate, options.duration)?;
+            sync_disks().map(|()| summary)
+        };
+        results.add_outcome(name, measure_usage(&cluster::processes(&mut cluster), name, run)?);
+    }
+    if round == 1 && options.is_selected(UPDATE_MEMORY) {
+        let running = contender.start()?;
+        let plan = UpdatePlan { compaction_interval: MEMORY_COMPACTION_INTERVAL, ..PLAN };
+        let mut updates = Updates::open(&running.target(), &plan)?;
+        if updates.run(MEMORY_PACE, MEMORY_DURATION)?.kept_up {
+            results.add_value(UPDATE_MEMORY, "MB", anonymous_mb(running.server.id())?);
+        } else {
+            results.add_outcome(UPDATE_MEMORY, Err(OVERLOADED));
+        }
+    }
+    Ok(())
+}
