@@ -1,13 +1,15 @@
 //! Messages of the KV service.
 //!
 //! Decoded requests borrow from the message bytes. Responses are encoded in one of two ways. [`encode_small`]
-//! appends a small response in one pass without allocating, which covers the puts and single-key reads that
-//! make up nearly all traffic. All other responses are encoded incrementally by an
+//! appends a small response in one pass without allocating, which covers the puts, compare-and-swaps and
+//! single-key reads that make up nearly all traffic. All other responses are encoded incrementally by an
 //! [`Encoder`](super::encoder::Encoder).
 
 use engine::error::{ApiError, Code};
 use engine::request::{Compact, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
-use engine::response::{DeleteResponse, KvList, Kvs, PrevKv, RangeResponse, Response};
+use engine::response::{
+    DeleteResponse, KvList, Kvs, OpResponse, PrevKv, RangeResponse, Response, TxnResponse,
+};
 use engine::validate;
 
 use super::RpcError;
@@ -15,7 +17,7 @@ use super::header::{Header, HeaderIds};
 use super::plan::field;
 use super::records::Records;
 use crate::pb::hot;
-use crate::pb::wire::{Malformed, put_len_prefix, put_varint_field};
+use crate::pb::wire::{Malformed, len_field_len, put_len_prefix, put_varint_field};
 
 /// Maximum size in bytes of a record list or a previous value that [`encode_small`] accepts.
 pub const SMALL_RESPONSE_BYTES_MAX: u64 = 64 << 10;
@@ -140,8 +142,8 @@ fn txn_execution_path(txn: &Txn<'_>) -> ExecutionPath {
     path
 }
 
-/// Appends a put, range or delete response to `out` if it is small and its records are in memory. Otherwise
-/// returns `false` and leaves `out` unchanged.
+/// Appends the response of a put, a range, a delete or a transaction without nested ones to `out`, if it is
+/// small and its records are in memory. Otherwise returns `false` and leaves `out` unchanged.
 ///
 /// # Panics
 ///
@@ -158,8 +160,47 @@ pub fn encode_small(
             range(ids.at(*revision), list, *more, *count, records, out)
         }
         Response::DeleteRange(response) => delete_range(ids.at(response.revision), response, records, out),
+        Response::Txn(response) => txn(ids.at(response.revision), response, records, out),
         _ => false,
     }
+}
+
+fn txn(header: Header, response: &TxnResponse, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
+    let start = out.len();
+    out.extend_from_slice(header.field().as_slice());
+    put_varint_field(out, field::TXN_SUCCEEDED, u64::from(response.succeeded));
+    for op in &response.ops {
+        if (out.len() - start) as u64 > SMALL_RESPONSE_BYTES_MAX || !txn_op(op, records, out) {
+            out.truncate(start);
+            return false;
+        }
+    }
+    true
+}
+
+/// Appends the response of one operation as an element of `TxnResponse.responses`, if it is small.
+fn txn_op(op: &OpResponse, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
+    let start = out.len();
+    let (number, is_encoded) = match op {
+        OpResponse::Range(RangeResponse { kvs: Kvs::List(list), revision, more, count, .. }) => {
+            (field::OP_RANGE, range(Header::nested(*revision), list, *more, *count, records, out))
+        }
+        OpResponse::Put(response) => {
+            (field::OP_PUT, put(Header::nested(response.revision), response.prev, records, out))
+        }
+        OpResponse::DeleteRange(response) => {
+            (field::OP_DELETE_RANGE, delete_range(Header::nested(response.revision), response, records, out))
+        }
+        OpResponse::Range(_) | OpResponse::Txn(_) => return false,
+    };
+    if is_encoded {
+        // The two length prefixes are known only now, so they are appended and then moved to the front.
+        let len = out.len() - start;
+        put_len_prefix(out, field::TXN_RESPONSES, len_field_len(len as u64));
+        put_len_prefix(out, number, len as u64);
+        out[start..].rotate_left(len);
+    }
+    is_encoded
 }
 
 fn put(header: Header, prev: Option<PrevKv>, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
@@ -258,7 +299,8 @@ mod tests {
             if encode_small(HEADER_IDS, &response, &store, &mut out) {
                 prop_assert_eq!(&out, &[head, expected].concat());
             } else {
-                prop_assert!(matches!(response, Response::Txn(_)));
+                let is_nested = |op: &OpResponse| matches!(op, OpResponse::Txn(_));
+                prop_assert!(matches!(response, Response::Txn(txn) if txn.ops.iter().any(is_nested)));
                 prop_assert_eq!(&out, &head);
             }
         }
@@ -283,6 +325,10 @@ mod tests {
         assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
         let prev = PrevKv { seq: Seq(1), wire_len: SMALL_RESPONSE_BYTES_MAX as u32 + 1 };
         let response = Response::Put(PutResponse { revision: Revision(2), prev: Some(prev) });
+        assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
+        let put = |_| OpResponse::Put(PutResponse { revision: Revision(2), prev: None });
+        let ops = (0..SMALL_RESPONSE_BYTES_MAX / 4).map(put).collect();
+        let response = Response::Txn(TxnResponse { revision: Revision(2), succeeded: true, ops });
         assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
     }
 

@@ -33,6 +33,11 @@ pub(super) mod field {
     pub const TXN_SUCCEEDED: u32 = 2;
     pub const TXN_RESPONSES: u32 = 3;
 
+    pub const OP_RANGE: u32 = 1;
+    pub const OP_PUT: u32 = 2;
+    pub const OP_DELETE_RANGE: u32 = 3;
+    pub const OP_TXN: u32 = 4;
+
     pub const ALARM_ALARMS: u32 = 2;
 
     pub const LEASE_GRANT_ID: u32 = 2;
@@ -155,19 +160,19 @@ impl Planner {
         match response {
             OpResponse::Range(response) => {
                 self.range(Header::nested(response.revision), response);
-                1
+                field::OP_RANGE
             }
             OpResponse::Put(response) => {
                 self.put(Header::nested(response.revision), response);
-                2
+                field::OP_PUT
             }
             OpResponse::DeleteRange(response) => {
                 self.delete_range(Header::nested(response.revision), response);
-                3
+                field::OP_DELETE_RANGE
             }
             OpResponse::Txn(response) => {
                 self.txn(Header::default(), response);
-                4
+                field::OP_TXN
             }
         }
     }
