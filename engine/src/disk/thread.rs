@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -116,7 +116,7 @@ struct Worker {
     mode: Mode,
     recorder: Option<Recorder>,
     open_files: BTreeMap<FileName, File>,
-    /// A staging buffer. Direct I/O needs contiguous, aligned memory, so other data is copied here first.
+    /// A staging buffer. Direct I/O needs aligned memory, so other data is copied here first.
     buffer: Vec<u8>,
     /// The first failure. Every later operation fails with the same error.
     failure: Option<DiskError>,
@@ -188,8 +188,8 @@ impl Worker {
             })
             .collect();
         for run in merge_writes(ops) {
-            let context = format!("write {} bytes at {} of {}", run.len(), run.offset, run.file);
-            self.write(&run).map_err(|error| DiskError::new(context, &error))?;
+            let context = || format!("write {} bytes at {} of {}", run.len(), run.offset, run.file);
+            self.write(&run).map_err(|error| DiskError::new(context(), &error))?;
         }
         for file in unsynced {
             let synced = self.handle(file).and_then(File::sync_data);
@@ -199,10 +199,9 @@ impl Worker {
     }
 
     fn write(&mut self, run: &MergedWrite) -> io::Result<()> {
-        if let [buffer] = &run.buffers[..]
-            && buffer.as_ptr().align_offset(BLOCK_SIZE) == 0
-        {
-            return self.handle(run.file)?.write_all_at(buffer, run.offset);
+        // The blocks of the WAL writer are always aligned.
+        if run.buffers.iter().all(|buffer| buffer.as_ptr().align_offset(BLOCK_SIZE) == 0) {
+            return write_all_vectored(self.handle(run.file)?, &run.buffers, run.offset);
         }
         let len = run.len();
         if self.buffer.len() < len + BLOCK_SIZE {
@@ -239,6 +238,21 @@ impl MergedWrite {
     fn end(&self) -> u64 {
         self.offset + self.len() as u64
     }
+}
+
+/// Writes `buffers` back to back at `offset`, normally with one system call.
+fn write_all_vectored(file: &File, buffers: &[Bytes], mut offset: u64) -> io::Result<()> {
+    let mut slices: Vec<IoSlice<'_>> = buffers.iter().map(|buffer| IoSlice::new(buffer)).collect();
+    let mut unwritten = &mut slices[..];
+    while unwritten.iter().any(|slice| !slice.is_empty()) {
+        let written = rustix::io::retry_on_intr(|| rustix::io::pwritev(file, unwritten, offset))?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut unwritten, written);
+        offset += written as u64;
+    }
+    Ok(())
 }
 
 /// Returns the writes in `ops`, in order. A write that starts where the previous one ends is merged with it.
@@ -326,6 +340,23 @@ mod tests {
                 let found = read(&mut disk, SEGMENT, block * BLOCK_SIZE as u64, BLOCK_SIZE).unwrap();
                 assert!(found.iter().all(|found| *found == byte), "block {block}, {mode:?}");
             }
+        }
+    }
+
+    #[test]
+    fn aligned_blocks_are_written_without_the_staging_buffer() {
+        let scratch = Scratch::new("aligned");
+        let memory = Bytes::from_iter((0..4 * BLOCK_SIZE).map(|at| (at % 251) as u8));
+        let aligned = memory.slice(memory.as_ptr().align_offset(BLOCK_SIZE)..);
+        let buffers = vec![aligned.slice(BLOCK_SIZE..3 * BLOCK_SIZE), aligned.slice(..BLOCK_SIZE)];
+        for (mode, offset) in modes(&scratch.wal_dir()).into_iter().zip((0..).step_by(4 * BLOCK_SIZE)) {
+            let (directory, open_files) = (scratch.wal_dir(), BTreeMap::new());
+            let mut worker =
+                Worker { directory, mode, recorder: None, open_files, buffer: Vec::new(), failure: None };
+            worker.write(&MergedWrite { file: SEGMENT, offset, buffers: buffers.clone() }).unwrap();
+            let found =
+                read(&mut FileDisk::open(&scratch.0).unwrap(), SEGMENT, offset, 3 * BLOCK_SIZE).unwrap();
+            assert!(found == buffers.concat() && worker.buffer.is_empty(), "{mode:?}");
         }
     }
 

@@ -82,10 +82,10 @@ impl Block {
 
 /// Returns an empty buffer with a capacity of at least `capacity` bytes, aligned for direct I/O.
 pub(super) fn aligned_buffer(capacity: usize) -> BytesMut {
-    let mut buffer = BytesMut::zeroed(capacity + BLOCK_SIZE - 1);
+    let mut buffer = BytesMut::with_capacity(capacity + BLOCK_SIZE - 1);
     let address = buffer.as_ptr() as usize;
-    buffer.advance(address.next_multiple_of(BLOCK_SIZE) - address);
-    buffer.clear();
+    buffer.resize(address.next_multiple_of(BLOCK_SIZE) - address, 0);
+    buffer.advance(buffer.len());
     buffer
 }
 
