@@ -22,7 +22,7 @@ use crate::mvcc::history::History;
 use crate::mvcc::history::record::{Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::index::{Index, IndexView, Root};
+use crate::mvcc::index::{Index, IndexView, KeyPosition, Root};
 use crate::mvcc::reclaim::{self, Reclaim, ReclaimBudget};
 use crate::mvcc::view::View;
 use crate::pager::page::WritePages;
@@ -151,6 +151,11 @@ impl<W: WritePages> Store<W> {
         if self.is_changed() { self.next_revision() } else { self.revision() }
     }
 
+    /// Announces that `key` will be written soon; see [`Index::prefetch`].
+    pub fn prefetch(&self, key: &[u8]) {
+        self.index.prefetch(key);
+    }
+
     /// Writes a key in the open transaction. Returns the version that it replaces, if the key existed.
     ///
     /// If `ignore_value` or `ignore_lease` is set, the caller must have checked that the key exists.
@@ -159,9 +164,10 @@ impl<W: WritePages> Store<W> {
     ///
     /// Returns a [`CacheMiss`] if an index page, or the old record for `ignore_value`, must be loaded first.
     pub fn put(&mut self, put: &Put<'_>) -> Result<Option<PrevKv>, CacheMiss> {
-        let newest = self.index.get(put.key)?;
-        let alive = newest.filter(KeyEntry::is_live);
         let main = self.next_revision();
+        let mut position = self.index.locate(put.key)?;
+        let newest = position.get()?;
+        let alive = newest.filter(KeyEntry::is_live);
         let old_value = match alive {
             Some(entry) if put.ignore_value => {
                 let record = self.history.records().record(entry.seq)?.expect("a live key has its record");
@@ -181,8 +187,13 @@ impl<W: WritePages> Store<W> {
         // Members may differ in this, but no response depends on it.
         let prev = newest.map(|entry| entry.seq);
         let new = NewRecord { main, sub: self.change_count, prev, key: put.key, change };
-        self.attach(put.key, alive.map_or(LeaseId::NONE, |entry| entry.lease), lease)?;
-        self.write(&new, created, version, lease)?;
+        let old_lease = alive.map_or(LeaseId::NONE, |entry| entry.lease);
+        if old_lease != lease {
+            self.attach(put.key, old_lease, lease)?;
+            position = self.index.locate(put.key)?;
+        }
+        Self::write(position, &mut self.history, &new, (created, version, lease))?;
+        self.change_count += 1;
         self.put_bytes += (put.key.len() + value.len()) as u64;
         Ok(alive.map(|KeyEntry { seq, wire_len, .. }| PrevKv { seq, wire_len }))
     }
@@ -202,16 +213,17 @@ impl<W: WritePages> Store<W> {
         let new =
             NewRecord { main, sub: self.change_count, prev: Some(entry.seq), key, change: Change::Delete };
         self.attach(key, entry.lease, LeaseId::NONE)?;
-        self.write(&new, entry.created, entry.version, LeaseId::NONE)
+        let position = self.index.locate(key)?;
+        Self::write(position, &mut self.history, &new, (entry.created, entry.version, LeaseId::NONE))?;
+        self.change_count += 1;
+        Ok(())
     }
 
-    /// Detaches `key` from lease `from` and attaches it to lease `to`.
+    /// Detaches `key` from lease `from` and attaches it to another lease `to`. Either may be
+    /// [`LeaseId::NONE`].
     ///
     /// This is idempotent, so it may run before a step that can have a cache miss.
     fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Result<(), CacheMiss> {
-        if from == to {
-            return Ok(());
-        }
         if from != LeaseId::NONE && !seeded::is(Bug::KeepAttachment) {
             self.index.remove_row(Table::LeaseKeys, &record::attachment_row(from, key))?;
         }
@@ -225,14 +237,13 @@ impl<W: WritePages> Store<W> {
     /// Stores a new version. The index is updated first, because it can have a cache miss and then changes
     /// nothing, whereas the history append cannot fail.
     fn write(
-        &mut self,
+        position: KeyPosition<'_, W>,
+        history: &mut History,
         new: &NewRecord<'_>,
-        created: Revision,
-        version: i64,
-        lease: LeaseId,
+        (created, version, lease): (Revision, i64, LeaseId),
     ) -> Result<(), CacheMiss> {
         let entry = KeyEntry {
-            seq: self.history.next_seq(),
+            seq: history.next_seq(),
             modified: new.main,
             created,
             version,
@@ -240,10 +251,9 @@ impl<W: WritePages> Store<W> {
             lease,
             tombstone: matches!(new.change, Change::Delete),
         };
-        self.index.put(new.key, &entry)?;
-        let seq = self.history.append(new);
+        position.put(&entry)?;
+        let seq = history.append(new);
         assert_eq!(seq, entry.seq, "the index entry must point to the appended record");
-        self.change_count += 1;
         Ok(())
     }
 

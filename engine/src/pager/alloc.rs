@@ -31,6 +31,9 @@ use super::layout::FIRST_PAGE;
 use super::page::PageNo;
 use crate::seeded::{self, Bug};
 
+/// The number of pages for which the lists of a batch keep their memory for the next batch.
+const BATCH_CAPACITY_RETAINED: usize = 4096;
+
 /// The allocation state of every slot in the index file.
 #[derive(Debug)]
 pub(super) struct SlotAllocator {
@@ -195,7 +198,7 @@ impl SlotAllocator {
     /// the version of the most recently started checkpoint.
     pub fn publish(&mut self, checkpointed: u64) -> RetiredPages {
         let mut retired = RetiredPages::default();
-        for (no, birth) in std::mem::take(&mut self.retired) {
+        for (no, birth) in self.retired.drain(..) {
             self.live.clear(no.0);
             self.dirty.clear(no.0);
             self.retired_set.clear(no.0);
@@ -203,13 +206,15 @@ impl SlotAllocator {
         }
         let newest = self.held.back_mut().expect("the newest checkpoint always has an entry");
         newest.pages.extend_from_slice(&retired.held);
-        for no in std::mem::take(&mut self.allocated_in_batch) {
+        for no in self.allocated_in_batch.drain(..) {
             // A slot that was discarded and allocated again in the same batch is listed twice.
             if self.private.clear(no.0) {
                 self.live.set(no.0);
                 self.dirty.set(no.0);
             }
         }
+        self.retired.shrink_to(BATCH_CAPACITY_RETAINED);
+        self.allocated_in_batch.shrink_to(BATCH_CAPACITY_RETAINED);
         retired
     }
 

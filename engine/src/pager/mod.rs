@@ -75,6 +75,7 @@ mod lock;
 pub mod mapping;
 mod open;
 pub mod page;
+mod prefetch;
 mod range;
 mod reader;
 mod scrub;
@@ -93,6 +94,7 @@ pub use open::{
     OpenedIndex, StoredCheckpoint, is_blank, open, open_for_rebuild, read_checkpoint,
     read_checkpoint_payload, read_verified_page,
 };
+pub use prefetch::{CACHE_LINE, prefetch};
 pub use range::free_to_os;
 pub use reader::{Reader, VersionGuard};
 pub use scrub::ScrubWindow;

@@ -48,6 +48,18 @@ pub trait WritePages: ReadPages {
     /// Allocates a zero-filled page that is private to the current batch.
     fn allocate(&mut self) -> PageNo;
 
+    /// Allocates a private page with the contents of page `no`, apart from the pager's header.
+    ///
+    /// # Panics
+    ///
+    /// Panics if page `no` is not in memory.
+    fn allocate_copy(&mut self, no: PageNo) -> PageNo {
+        let original = *self.page(no).expect("a page must be in memory to be copied");
+        let copy = self.allocate();
+        self.page_mut(copy)[PAGE_HEADER..].copy_from_slice(&original[PAGE_HEADER..]);
+        copy
+    }
+
     /// Returns whether the page was allocated in the current batch and may be modified in place.
     fn is_private(&self, no: PageNo) -> bool;
 

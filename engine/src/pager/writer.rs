@@ -17,7 +17,7 @@ use super::evict::Eviction;
 use super::layout::{self, SLOTS_PER_BITMAP_PAGE};
 use super::limbo::{FreedItem, Limbo, LimboItems};
 use super::load::InflightLoads;
-use super::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
+use super::page::{Miss, PAGE_HEADER, Page, PageNo, ReadPages, WritePages};
 use super::reader::Reader;
 use super::space::{AddressSpace, Locator, PageLocation};
 
@@ -366,6 +366,22 @@ impl Writer {
         self.limbo.push(self.published.number, LimboItems::Pages(deferred));
     }
 
+    /// Allocates a private page. `fill` must overwrite all of it, because the frame still holds its previous
+    /// page.
+    fn allocate_with(&mut self, fill: impl FnOnce(&Writer, &mut Page)) -> PageNo {
+        let no = self.slots.allocate();
+        let frame = self.frames.allocate();
+        debug_assert_eq!(self.space.location(no), PageLocation::NotResident, "{no:?} was free but in memory");
+        // SAFETY: The frame was just allocated, so nothing else refers to it. `fill` cannot reach it through
+        // the writer, because the page table does not point to it yet.
+        let page = unsafe { self.space.frame_mut(frame) };
+        fill(self, page);
+        page[..PAGE_HEADER].fill(0);
+        layout::start_page(page, no, self.published.number + 1);
+        self.space.set_location(no, PageLocation::Frame(frame));
+        no
+    }
+
     fn release_memory(&mut self, no: PageNo) {
         match self.space.location(no) {
             PageLocation::NotResident => {}
@@ -400,16 +416,13 @@ impl ReadPages for Writer {
 
 impl WritePages for Writer {
     fn allocate(&mut self) -> PageNo {
-        let no = self.slots.allocate();
-        let frame = self.frames.allocate();
-        debug_assert_eq!(self.space.location(no), PageLocation::NotResident, "{no:?} was free but in memory");
-        // SAFETY: The frame was just allocated, so nothing else refers to it, and the writer is borrowed
-        // exclusively.
-        let page = unsafe { self.space.frame_mut(frame) };
-        *page = [0; PAGE_SIZE];
-        layout::start_page(page, no, self.published.number + 1);
-        self.space.set_location(no, PageLocation::Frame(frame));
-        no
+        self.allocate_with(|_, page| page.fill(0))
+    }
+
+    fn allocate_copy(&mut self, no: PageNo) -> PageNo {
+        self.allocate_with(|writer, copy| {
+            copy.copy_from_slice(writer.page(no).expect("a page must be in memory to be copied"));
+        })
     }
 
     fn is_private(&self, no: PageNo) -> bool {

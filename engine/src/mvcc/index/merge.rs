@@ -62,7 +62,7 @@ fn merge<W: WritePages>(pages: &mut W, path: &Path, left: usize) -> Result<bool,
         Err(corrupt) => Err(corrupt),
         Ok(Some(plan)) => {
             let parent = path[path.len() - 1].page;
-            let page_no = make_private(pages, plan.left.page)?;
+            let page_no = make_private(pages, plan.left.page);
             plan.items.write(0..plan.items.count(), plan.kind, pages.page_mut(page_no));
             pages.retire(plan.right.page);
             plan.retired_pages.into_iter().for_each(|page_no| pages.retire(page_no));

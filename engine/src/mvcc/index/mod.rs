@@ -172,6 +172,12 @@ impl<W: WritePages> Index<W> {
         self.view().get(key)
     }
 
+    /// Prepares for a write of `key` in the near future, by starting to load the leaf that the write will search
+    /// and copy into the CPU's cache. This never reads from the disk.
+    pub fn prefetch(&self, key: &[u8]) {
+        read::prefetch_leaf(&self.pages, &self.root, &Table::Keys.key(key));
+    }
+
     /// Sets `entry` as the newest version of `key`, and returns the kind of entry that it replaces.
     ///
     /// # Errors
@@ -183,9 +189,24 @@ impl<W: WritePages> Index<W> {
     /// Panics if `entry` is not [valid](KeyEntry::is_valid), or if the key with its table prefix exceeds
     /// [`layout::CHAIN_MAX`].
     pub fn put(&mut self, key: &[u8], entry: &KeyEntry) -> Result<PreviousEntry, Error> {
+        self.locate(key)?.put(entry)
+    }
+
+    /// Finds the position of `key`, at which its newest version can be read and replaced without another
+    /// search.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key with its table prefix exceeds [`layout::CHAIN_MAX`].
+    #[inline]
+    pub fn locate(&mut self, key: &[u8]) -> Result<KeyPosition<'_, W>, Error> {
         let key = Table::Keys.key(key);
-        let live = entry.is_live() || seeded::is(Bug::CountTombstones);
-        write::put(&mut self.pages, &mut self.root, &key, &entry.encode(), live)
+        let (path, exists) = read::descend(&self.pages, &self.root, &key)?;
+        Ok(KeyPosition { index: self, key, path, exists })
     }
 
     /// Removes `key` from the index entirely. Reclaim does this when the key's tombstone has been compacted.
@@ -228,6 +249,45 @@ impl<W: WritePages> Index<W> {
     /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     pub fn remove_row(&mut self, table: Table, key: &[u8]) -> Result<PreviousEntry, Error> {
         write::remove(&mut self.pages, &mut self.root, &table.key(key))
+    }
+}
+
+/// The place in the key table where a key is stored or would be inserted. It borrows the index, so the tree
+/// cannot change while the position exists.
+pub struct KeyPosition<'a, W> {
+    index: &'a mut Index<W>,
+    key: TreeKey,
+    path: read::Path,
+    exists: bool,
+}
+
+impl<W: WritePages> KeyPosition<'_, W> {
+    /// Returns the newest version of the key, which may be a tombstone.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] if the entry is invalid.
+    pub fn get(&self) -> Result<Option<KeyEntry>, Error> {
+        let Some(step) = self.path.last().filter(|_| self.exists) else { return Ok(None) };
+        let pages = &self.index.pages;
+        let payload = read::open(pages, step.page, true)?.entry(step.slot)?.payload;
+        decode(step.page, &read::found(pages, step.page, payload)?.value).map(Some)
+    }
+
+    /// Sets `entry` as the newest version of the key, and returns the kind of entry that it replaces.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `entry` is not [valid](KeyEntry::is_valid).
+    #[inline]
+    pub fn put(mut self, entry: &KeyEntry) -> Result<PreviousEntry, Error> {
+        let live = entry.is_live() || seeded::is(Bug::CountTombstones);
+        let Index { pages, root } = self.index;
+        write::put_at(pages, root, (&mut self.path, self.exists), &self.key, &entry.encode(), live)
     }
 }
 

@@ -17,9 +17,8 @@ use super::layout::{
     STEM_LONG, head, set_u16, slot_at, stem, tail, u16_at,
 };
 use super::overflow;
+use crate::pager::CACHE_LINE;
 use crate::pager::page::{PAGE_SIZE, Page, PageNo, ReadPages};
-
-const CACHE_LINE: usize = 64;
 
 /// A read-only view of a leaf or inner page whose header has been validated.
 #[derive(Clone, Copy)]
@@ -108,12 +107,6 @@ impl<'a> Node<'a> {
 
     fn corrupt(&self, reason: &'static str) -> Error {
         Error::Corrupt { page: self.page_no, reason }
-    }
-
-    /// Returns the byte range of the free space between the slots and the entries. Its contents are
-    /// undefined.
-    pub fn gap_range(&self) -> std::ops::Range<usize> {
-        self.heap - self.gap()..self.heap
     }
 
     /// Returns the size of the contiguous free space between the slots and the entries, in bytes.

@@ -10,6 +10,7 @@ use super::layout::HEIGHT_MAX;
 use super::node::{Node, Payload};
 use super::{Error, Root, overflow};
 use crate::pager::page::{PageNo, ReadPages};
+use crate::pager::prefetch;
 
 /// The result of looking up a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +58,12 @@ fn leaf_of<'a, R: ReadPages>(
     root: &Root,
     key: &[u8],
 ) -> Result<Option<(PageNo, Node<'a>)>, Error> {
+    let Some(page_no) = find_leaf(pages, root, key)? else { return Ok(None) };
+    Ok(Some((page_no, open(pages, page_no, true)?)))
+}
+
+/// Returns the number of the leaf in which `key` belongs, without accessing that leaf.
+fn find_leaf<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<Option<PageNo>, Error> {
     if root.height == 0 {
         return Ok(None);
     }
@@ -65,7 +72,17 @@ fn leaf_of<'a, R: ReadPages>(
         let inner = open(pages, page_no, false)?;
         page_no = inner.child(inner.route(pages, key)?)?.page;
     }
-    Ok(Some((page_no, open(pages, page_no, true)?)))
+    Ok(Some(page_no))
+}
+
+/// Starts loading the whole leaf in which `key` belongs into the CPU's cache. A missing or invalid page is
+/// left for the operation on the key to report.
+pub fn prefetch_leaf<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) {
+    if let Ok(Some(page_no)) = find_leaf(pages, root, key)
+        && let Ok(page) = pages.page(page_no)
+    {
+        prefetch(page);
+    }
 }
 
 /// Counts the live keys in `from..to`, or from `from` to the end if `to` is `None`. It descends once for each
@@ -167,12 +184,15 @@ impl std::ops::DerefMut for Path {
     }
 }
 
-/// Descends to the leaf for `key`, and returns the path and whether the key exists. The tree must not be
-/// empty.
+/// Descends to the leaf for `key`, and returns the path and whether the key exists. The path in an empty
+/// tree is empty.
 ///
 /// The slot of the last step is where the key is stored or would be inserted.
 pub(super) fn descend<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<(Path, bool), Error> {
     let mut path = Path::EMPTY;
+    if root.height == 0 {
+        return Ok((path, false));
+    }
     let mut page_no = root.page;
     for _ in 1..root.height {
         let inner = open(pages, page_no, false)?;

@@ -17,7 +17,7 @@ use super::layout::{
 use super::node::{self, NewKey, Node, Payload};
 use super::read::{Path, PathStep, descend, open};
 use super::{Error, Root, items::Items, merge, overflow};
-use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
+use crate::pager::page::{Page, PageNo, ReadPages, WritePages};
 
 /// The kind of entry that a key had before it was written or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,13 +67,26 @@ pub fn put<W: WritePages>(
     value: &[u8],
     live: bool,
 ) -> Result<PreviousEntry, Error> {
+    let (mut path, found) = descend(pages, root, key)?;
+    put_at(pages, root, (&mut path, found), key, value, live)
+}
+
+/// Works like [`put`], given the result of [`descend`] for `key`. The tree must not have changed since.
+pub(super) fn put_at<W: WritePages>(
+    pages: &mut W,
+    root: &mut Root,
+    (path, found): (&mut Path, bool),
+    key: &[u8],
+    value: &[u8],
+    live: bool,
+) -> Result<PreviousEntry, Error> {
     let chained = value.len() > VALUE_INLINE_MAX;
     // Plan with a placeholder for the overflow chain, because pages may be allocated only in the write phase.
     let planned = Payload { bytes: if chained { &[0; CHAIN] } else { value }, live, chained };
     if root.height == 0 {
         create_root(pages, root);
+        path.push(PathStep { page: root.page, slot: 0 })?;
     }
-    let (mut path, found) = descend(pages, root, key)?;
     let step = path[path.len() - 1];
     let leaf = open(pages, step.page, true)?;
     let old = if found { Some(leaf.entry(step.slot)?) } else { None };
@@ -86,7 +99,7 @@ pub fn put<W: WritePages>(
 
     // The write phase starts here. `delta` is the change in live keys: 1, 0, or -1 in wrapping arithmetic.
     let delta = u64::from(live).wrapping_sub(u64::from(before == PreviousEntry::Live));
-    make_path_private(pages, root, &mut path, delta)?;
+    make_path_private(pages, root, path, delta)?;
     root.entries += u64::from(!found);
     retired_pages.into_iter().for_each(|page_no| pages.retire(page_no));
     let chain = chained.then(|| overflow::store(pages, value).encode());
@@ -171,7 +184,7 @@ fn whole_key<R: ReadPages>(
 fn apply_edit<W: WritePages>(
     pages: &mut W,
     root: &mut Root,
-    path: Path,
+    path: &Path,
     edit: Edit,
     key: NewKey<'_>,
     payload: Payload<'_>,
@@ -198,7 +211,7 @@ fn apply_edit<W: WritePages>(
             finish(&mut items);
             let tail = tail(&separator).map(|tail| overflow::store(pages, tail));
             let separator = NewKey { stem: stem(&separator), tail };
-            split(pages, root, path, &items, cut, separator)?;
+            split(pages, root, *path, &items, cut, separator)?;
         }
     }
     Ok(())
@@ -273,9 +286,6 @@ fn add_child<W: WritePages>(
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
 pub fn remove<W: WritePages>(pages: &mut W, root: &mut Root, key: &[u8]) -> Result<PreviousEntry, Error> {
-    if root.height == 0 {
-        return Ok(PreviousEntry::Absent);
-    }
     let (mut path, found) = descend(pages, root, key)?;
     if !found {
         return Ok(PreviousEntry::Absent);
@@ -308,7 +318,7 @@ fn make_path_private<W: WritePages>(
     root.live = root.live.wrapping_add(delta);
     for depth in 0..path.len() {
         let old = path[depth].page;
-        let new = make_private(pages, old)?;
+        let new = make_private(pages, old);
         path[depth].page = new;
         if depth == 0 {
             root.page = new;
@@ -324,22 +334,13 @@ fn make_path_private<W: WritePages>(
 
 /// Returns `page_no` if the page is private. Otherwise copies it to a new private page, retires it, and
 /// returns the copy.
-pub(super) fn make_private<W: WritePages>(pages: &mut W, page_no: PageNo) -> Result<PageNo, Error> {
+pub(super) fn make_private<W: WritePages>(pages: &mut W, page_no: PageNo) -> PageNo {
     if pages.is_private(page_no) {
-        return Ok(page_no);
+        return page_no;
     }
-    // Copy through a stack buffer, because only one page can be borrowed at a time. The free space, about a
-    // third of a page, is not copied.
-    let gap = Node::open(page_no, resident(pages, page_no))?.gap_range();
-    let mut copy: Page = [0; PAGE_SIZE];
-    copy[..gap.start].copy_from_slice(&resident(pages, page_no)[..gap.start]);
-    copy[gap.end..].copy_from_slice(&resident(pages, page_no)[gap.end..]);
-    let new = pages.allocate();
-    let page = pages.page_mut(new);
-    page[PAGE_HEADER..gap.start].copy_from_slice(&copy[PAGE_HEADER..gap.start]);
-    page[gap.end..].copy_from_slice(&copy[gap.end..]);
+    let new = pages.allocate_copy(page_no);
     pages.retire(page_no);
-    Ok(new)
+    new
 }
 
 /// Returns a page that the read phase has already accessed, and that therefore must be in memory.

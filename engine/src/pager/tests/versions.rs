@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::disk::MemDisk;
 use super::toy::{build, change, load_values, open_toy, values};
 use crate::disk::{Disk, Outcome, Token};
-use crate::pager::page::{PageNo, ReadPages, WritePages};
+use crate::pager::page::{PAGE_HEADER, PageNo, ReadPages, WritePages};
 use crate::pager::{Checkpoint, Limits, LoadStatus, Loader, Reader, TAG_WORDS, VersionGuard, Writer, open};
 
 /// One action in a generated test case.
@@ -244,4 +244,20 @@ fn retired_pages_do_not_accumulate() {
         writer.publish(pages[0], [0; TAG_WORDS]);
         assert!(writer.usage().in_limbo <= 5000, "{:?}", writer.usage());
     }
+}
+
+#[test]
+fn new_pages_keep_nothing_of_the_previous_contents_of_their_frame() {
+    let mut writer = open_toy(&mut MemDisk::default()).writer;
+    let [original, discarded] = [1, 2].map(|byte| {
+        let no = writer.allocate();
+        writer.page_mut(no)[PAGE_HEADER..].fill(byte);
+        no
+    });
+    writer.retire(discarded);
+    let copy = writer.allocate_copy(original);
+    assert!(writer.page(copy).unwrap()[PAGE_HEADER..].iter().all(|byte| *byte == 1));
+    writer.retire(copy);
+    let blank = writer.allocate();
+    assert!(writer.page(blank).unwrap()[PAGE_HEADER..].iter().all(|byte| *byte == 0));
 }
