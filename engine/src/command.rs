@@ -36,6 +36,8 @@
 //! The decoder validates all input, because entries come from the disk and from other members. A committed
 //! entry that cannot be decoded is treated as corruption and stops the process.
 
+use bytes::BufMut;
+
 use crate::auth::{AuthRequest, Principal};
 use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
@@ -91,7 +93,7 @@ const DEPTH_MAX: usize = 128;
 /// # Panics
 ///
 /// Panics if a length or count in `write` does not fit in 32 bits.
-pub fn encode(out: &mut Vec<u8>, id: RequestId, principal: Principal<'_>, write: &Write<'_>) {
+pub fn encode(out: &mut impl BufMut, id: RequestId, principal: Principal<'_>, write: &Write<'_>) {
     let kind = match write {
         Write::Put(_) => PUT,
         Write::DeleteRange(_) => DELETE_RANGE,
@@ -108,85 +110,85 @@ pub fn encode(out: &mut Vec<u8>, id: RequestId, principal: Principal<'_>, write:
         Principal::User(..) => USER,
         Principal::Member => MEMBER,
     };
-    out.extend_from_slice(&[FORMAT, kind, principal_tag, 0]);
-    out.extend_from_slice(&id.0.to_le_bytes());
+    out.put_slice(&[FORMAT, kind, principal_tag, 0]);
+    out.put_slice(&id.0.to_le_bytes());
     if let Principal::User(name, revision) = principal {
-        out.extend_from_slice(&revision.to_le_bytes());
+        out.put_slice(&revision.to_le_bytes());
         encode_bytes(out, name.as_bytes());
     }
     match write {
         Write::Put(put) => {
             encode_put_header(out, put);
-            out.extend_from_slice(put.value);
+            out.put_slice(put.value);
         }
         Write::DeleteRange(delete) => encode_delete(out, delete),
         Write::Txn(txn) => encode_txn(out, txn),
         Write::Compact(compact) => {
-            out.push(u8::from(compact.physical));
-            out.extend_from_slice(&compact.revision.to_le_bytes());
+            out.put_u8(u8::from(compact.physical));
+            out.put_slice(&compact.revision.to_le_bytes());
         }
         Write::Alarm(alarm) => {
-            out.extend_from_slice(&[alarm.action as u8, alarm.kind as u8]);
-            out.extend_from_slice(&alarm.member.to_le_bytes());
+            out.put_slice(&[alarm.action as u8, alarm.kind as u8]);
+            out.put_slice(&alarm.member.to_le_bytes());
         }
         Write::LeaseGrant(grant) => {
-            out.extend_from_slice(&grant.id.0.to_le_bytes());
-            out.extend_from_slice(&grant.ttl.to_le_bytes());
+            out.put_slice(&grant.id.0.to_le_bytes());
+            out.put_slice(&grant.ttl.to_le_bytes());
         }
-        Write::LeaseRevoke(id) => out.extend_from_slice(&id.0.to_le_bytes()),
+        Write::LeaseRevoke(id) => out.put_slice(&id.0.to_le_bytes()),
         Write::LeaseCheckpoint(checkpoints) => {
             encode_count(out, checkpoints.len());
             for checkpoint in checkpoints {
-                out.extend_from_slice(&checkpoint.id.0.to_le_bytes());
-                out.extend_from_slice(&checkpoint.remaining.to_le_bytes());
+                out.put_slice(&checkpoint.id.0.to_le_bytes());
+                out.put_slice(&checkpoint.remaining.to_le_bytes());
             }
         }
         Write::Auth(request) => {
             let (request_kind, fields, number) = request.to_parts();
-            out.extend_from_slice(&[request_kind, number]);
+            out.put_slice(&[request_kind, number]);
             fields.iter().for_each(|field| encode_bytes(out, field));
         }
     }
 }
 
-fn encode_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+fn encode_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     encode_count(out, bytes.len());
-    out.extend_from_slice(bytes);
+    out.put_slice(bytes);
 }
 
-fn encode_count(out: &mut Vec<u8>, count: usize) {
-    out.extend_from_slice(&u32::try_from(count).expect("a request must be smaller than 4 GiB").to_le_bytes());
+fn encode_count(out: &mut impl BufMut, count: usize) {
+    out.put_slice(&u32::try_from(count).expect("a request must be smaller than 4 GiB").to_le_bytes());
 }
 
 /// Encodes all fields of a put except the value.
-fn encode_put_header(out: &mut Vec<u8>, put: &Put<'_>) {
-    out.push(u8::from(put.prev_kv) | u8::from(put.ignore_value) << 1 | u8::from(put.ignore_lease) << 2);
-    out.extend_from_slice(&put.lease.0.to_le_bytes());
+fn encode_put_header(out: &mut impl BufMut, put: &Put<'_>) {
+    out.put_u8(u8::from(put.prev_kv) | u8::from(put.ignore_value) << 1 | u8::from(put.ignore_lease) << 2);
+    out.put_slice(&put.lease.0.to_le_bytes());
     encode_bytes(out, put.key);
 }
 
-fn encode_key_range(out: &mut Vec<u8>, keys: &KeyRange<'_>) {
+fn encode_key_range(out: &mut impl BufMut, keys: &KeyRange<'_>) {
     let tag = match keys.end {
         RangeEnd::Single => 0,
         RangeEnd::Unbounded => 1,
         RangeEnd::Before(_) => 2,
     };
-    out.push(tag);
+    out.put_u8(tag);
     encode_bytes(out, keys.key);
     if let RangeEnd::Before(bound) = keys.end {
         encode_bytes(out, bound);
     }
 }
 
-fn encode_delete(out: &mut Vec<u8>, delete: &DeleteRange<'_>) {
-    out.push(u8::from(delete.prev_kv));
+fn encode_delete(out: &mut impl BufMut, delete: &DeleteRange<'_>) {
+    out.put_u8(u8::from(delete.prev_kv));
     encode_key_range(out, &delete.keys);
 }
 
-fn encode_range(out: &mut Vec<u8>, range: &Range<'_>) {
+fn encode_range(out: &mut impl BufMut, range: &Range<'_>) {
     let flags =
         u8::from(range.serializable) | u8::from(range.keys_only) << 1 | u8::from(range.count_only) << 2;
-    out.push(flags);
+    out.put_u8(flags);
     encode_key_range(out, &range.keys);
     let order = match range.order {
         SortOrder::None => 0,
@@ -202,15 +204,15 @@ fn encode_range(out: &mut Vec<u8>, range: &Range<'_>) {
         SortTarget::Value => 4,
         SortTarget::Unknown(n) => n,
     };
-    out.extend_from_slice(&order.to_le_bytes());
-    out.extend_from_slice(&target.to_le_bytes());
+    out.put_slice(&order.to_le_bytes());
+    out.put_slice(&target.to_le_bytes());
     let Filter { min_mod, max_mod, min_create, max_create } = range.filter;
     for number in [range.limit, range.revision, min_mod, max_mod, min_create, max_create] {
-        out.extend_from_slice(&number.to_le_bytes());
+        out.put_slice(&number.to_le_bytes());
     }
 }
 
-fn encode_txn(out: &mut Vec<u8>, txn: &Txn<'_>) {
+fn encode_txn(out: &mut impl BufMut, txn: &Txn<'_>) {
     encode_count(out, txn.compare.len());
     for compare in &txn.compare {
         encode_compare(out, compare);
@@ -223,30 +225,30 @@ fn encode_txn(out: &mut Vec<u8>, txn: &Txn<'_>) {
     }
 }
 
-fn encode_op(out: &mut Vec<u8>, op: &Op<'_>) {
+fn encode_op(out: &mut impl BufMut, op: &Op<'_>) {
     match op {
-        Op::Unset => out.push(UNSET),
+        Op::Unset => out.put_u8(UNSET),
         Op::Put(put) => {
-            out.push(PUT);
+            out.put_u8(PUT);
             encode_put_header(out, put);
             encode_bytes(out, put.value);
         }
         Op::DeleteRange(delete) => {
-            out.push(DELETE_RANGE);
+            out.put_u8(DELETE_RANGE);
             encode_delete(out, delete);
         }
         Op::Txn(txn) => {
-            out.push(TXN);
+            out.put_u8(TXN);
             encode_txn(out, txn);
         }
         Op::Range(range) => {
-            out.push(RANGE);
+            out.put_u8(RANGE);
             encode_range(out, range);
         }
     }
 }
 
-fn encode_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
+fn encode_compare(out: &mut impl BufMut, compare: &Compare<'_>) {
     encode_key_range(out, &compare.keys);
     let result = match compare.result {
         CompareResult::Equal => 0,
@@ -255,7 +257,7 @@ fn encode_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
         CompareResult::NotEqual => 3,
         CompareResult::Unknown(n) => n,
     };
-    out.extend_from_slice(&result.to_le_bytes());
+    out.put_slice(&result.to_le_bytes());
     let (target, number) = match compare.target {
         CompareTarget::Version(n) => (0, n),
         CompareTarget::Create(n) => (1, n),
@@ -264,10 +266,10 @@ fn encode_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
         CompareTarget::Lease(n) => (4, n),
         CompareTarget::Unknown(n) => (n, 0),
     };
-    out.extend_from_slice(&target.to_le_bytes());
+    out.put_slice(&target.to_le_bytes());
     match compare.target {
         CompareTarget::Value(value) => encode_bytes(out, value),
-        _ => out.extend_from_slice(&number.to_le_bytes()),
+        _ => out.put_slice(&number.to_le_bytes()),
     }
 }
 
@@ -279,20 +281,7 @@ fn encode_compare(out: &mut Vec<u8>, compare: &Compare<'_>) {
 /// bytes are left over.
 pub fn decode(bytes: &[u8]) -> Result<Command<'_>, Undecodable> {
     let mut reader = Reader { remaining: bytes };
-    let (format, kind, principal_tag, reserved, id) =
-        (reader.u8()?, reader.u8()?, reader.u8()?, reader.u8()?, reader.u64()?);
-    if format != FORMAT || reserved != 0 {
-        return Err(Undecodable);
-    }
-    let principal = match principal_tag {
-        ANONYMOUS => Principal::Anonymous,
-        USER => {
-            let revision = reader.u64()?;
-            Principal::User(std::str::from_utf8(reader.bytes()?).map_err(|_| Undecodable)?, revision)
-        }
-        MEMBER => Principal::Member,
-        _ => return Err(Undecodable),
-    };
+    let (kind, id, principal) = reader.header()?;
     let write = match kind {
         PUT => {
             let head = reader.put_header()?;
@@ -308,11 +297,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command<'_>, Undecodable> {
         AUTH => Write::Auth(reader.auth()?),
         _ => return Err(Undecodable),
     };
-    if reader.remaining.is_empty() {
-        Ok(Command { id: RequestId(id), principal, write })
-    } else {
-        Err(Undecodable)
-    }
+    if reader.remaining.is_empty() { Ok(Command { id, principal, write }) } else { Err(Undecodable) }
 }
 
 /// Returns the request ID of an entry without decoding or validating the rest.
@@ -324,6 +309,26 @@ pub fn request_id(bytes: &[u8]) -> Result<RequestId, Undecodable> {
     let mut reader = Reader { remaining: bytes };
     reader.array::<4>()?;
     Ok(RequestId(reader.u64()?))
+}
+
+/// Returns the first key that a put, a delete or a transaction names, without decoding or validating the rest
+/// of the entry. The result is `None` for all other entries.
+pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
+    let mut reader = Reader { remaining: bytes };
+    let (mut kind, ..) = reader.header().ok()?;
+    if kind == TXN {
+        let compare_count = reader.count().ok()?;
+        if compare_count > 0 {
+            return Some(reader.key_range().ok()?.key);
+        }
+        let success_count = reader.count().ok()?;
+        kind = if success_count > 0 { reader.u8().ok()? } else { UNSET };
+    }
+    match kind {
+        PUT => Some(reader.put_header().ok()?.key),
+        DELETE_RANGE => Some(reader.delete().ok()?.keys.key),
+        _ => None,
+    }
 }
 
 /// A cursor over the bytes of a command. Each method consumes one field.
@@ -374,6 +379,25 @@ impl<'a> Reader<'a> {
         let (content, rest) = self.remaining.split_at(len);
         self.remaining = rest;
         Ok(content)
+    }
+
+    /// Reads the fields that precede the body, and returns the kind, the request ID and the principal.
+    fn header(&mut self) -> Result<(u8, RequestId, Principal<'a>), Undecodable> {
+        let [format, kind, principal_tag, reserved] = self.array()?;
+        let id = RequestId(self.u64()?);
+        if format != FORMAT || reserved != 0 {
+            return Err(Undecodable);
+        }
+        let principal = match principal_tag {
+            ANONYMOUS => Principal::Anonymous,
+            USER => {
+                let revision = self.u64()?;
+                Principal::User(std::str::from_utf8(self.bytes()?).map_err(|_| Undecodable)?, revision)
+            }
+            MEMBER => Principal::Member,
+            _ => return Err(Undecodable),
+        };
+        Ok((kind, id, principal))
     }
 
     /// Reads all fields of a put except the value, which is left empty.
@@ -583,6 +607,22 @@ mod tests {
     }
 
     #[test]
+    fn first_key_is_found_in_puts_deletes_and_transactions() {
+        let check = |write: Write<'_>, expected: Option<&[u8]>| {
+            let mut bytes = Vec::new();
+            encode(&mut bytes, RequestId(1), Principal::User("ann", 7), &write);
+            assert_eq!(first_key(&bytes), expected, "{write:?}");
+        };
+        let expected = [b"k", b"k", b"k", b"c"].map(|key| Some(&key[..]));
+        for (write, expected) in sample_writes().into_iter().zip(expected.into_iter().chain([None; 7])) {
+            check(write, expected);
+        }
+        let put = || vec![Op::Put(Put { key: b"p", ..Put::default() })];
+        check(Write::Txn(Txn { success: put(), ..Txn::default() }), Some(b"p"));
+        check(Write::Txn(Txn { failure: put(), ..Txn::default() }), None);
+    }
+
+    #[test]
     fn truncated_commands_and_trailing_bytes_are_rejected() {
         for write in sample_writes() {
             let mut bytes = Vec::new();
@@ -606,7 +646,7 @@ mod tests {
             if bytes.len() >= 4 {
                 bytes[..4].copy_from_slice(&[FORMAT, kind, 0, 0]);
             }
-            let _ = decode(&bytes);
+            let _ = (decode(&bytes), first_key(&bytes));
         }
     }
 }

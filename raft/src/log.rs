@@ -139,7 +139,9 @@ impl RaftLog {
             bytes += entry_bytes(entry);
             first || bytes <= bytes_max
         };
-        self.range(from, to).take_while(fits).cloned().collect()
+        // Counting first lets the vector be allocated once.
+        let count = self.range(from, to).take_while(fits).count();
+        self.range(from, to).take(count).cloned().collect()
     }
 
     /// Appends one entry and returns it.

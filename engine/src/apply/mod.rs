@@ -184,8 +184,20 @@ impl ApplyTask {
         store: &mut Store<W>,
         budget: &mut Budget,
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
-        let entry = self.entry.clone();
-        let mut decoded = Decoded::new(&entry).map_err(|Undecodable| self.decode_error())?;
+        // The command borrows from the entry while the task changes. Moving it is cheaper than a clone.
+        let entry = std::mem::take(&mut self.entry);
+        let progress = self.start_entry(store, budget, &entry);
+        self.entry = entry;
+        progress
+    }
+
+    fn start_entry<W: WritePages>(
+        &mut self,
+        store: &mut Store<W>,
+        budget: &mut Budget,
+        entry: &[u8],
+    ) -> Result<Progress<ApplyResult>, CacheMiss> {
+        let mut decoded = Decoded::new(entry).map_err(|Undecodable| self.decode_error())?;
         self.request_type = Some(RequestType::of(&decoded.command.write));
         if let Some(error) = check_alarms(store, &decoded.command.write) {
             return Ok(Progress::Done(Err(error)));

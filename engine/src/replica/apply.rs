@@ -20,13 +20,15 @@ use super::view::ReadView;
 use super::{CallId, Config, Fatal, Replica, WritableStore, tokens};
 use crate::apply::{ApplyResult, ApplyTask};
 use crate::auth::AuthResponse;
-use crate::command::RequestId;
+use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
 use crate::mvcc::CacheMiss;
+use crate::mvcc::index::layout::KEY_INLINE_MAX;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::Budget;
+use crate::pager::{CACHE_LINE, prefetch};
 use crate::request::AlarmKind;
 use crate::request_type::RequestType;
 use crate::response::Response;
@@ -37,6 +39,16 @@ use crate::wal::EntryId;
 /// Maximum number of entries that WAL replay applies between two publications. Each may keep an extra page in
 /// memory until then.
 const REPLAY_BATCH_ENTRIES: u64 = 1 << 17;
+
+/// Number of results for which the list of unpublished results keeps its memory for the next batch.
+const RESULTS_CAPACITY_RETAINED: usize = 1024;
+
+/// Number of entries between the one being applied and the one whose index leaf is prefetched. Applying them
+/// takes longer than a read from main memory, and does not push the leaf out of the CPU's cache again.
+const PREFETCH_DISTANCE: usize = 2;
+
+/// Number of bytes that are prefetched of an entry. They usually include its first key.
+const PREFETCH_ENTRY_BYTES: usize = 3 * CACHE_LINE;
 
 /// The record of one applied command, from which the driver derives metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +66,7 @@ pub struct AppliedCommand {
 #[derive(Debug)]
 pub struct ApplyQueue {
     entries: VecDeque<Entry>,
-    /// The partly applied command of the first entry.
+    /// The partly applied command of the first entry, which has taken over that entry's data.
     current: Option<ApplyTask>,
     /// The time of the iteration in which `current` began.
     current_started_at: Option<Instant>,
@@ -159,7 +171,7 @@ impl ApplyQueue {
         config: &Config,
         proposals: &Proposals,
     ) -> Result<EntryProgress, Fatal> {
-        let entry = self.entries.front().expect("the apply queue is not empty");
+        let entry = self.entries.front_mut().expect("the apply queue is not empty");
         let id = EntryId { index: entry.index.0, term: entry.term.0 };
         assert_eq!(id.index, self.applied.index + 1, "entries must be applied in log order");
         let mut progress = EntryProgress::Applied;
@@ -175,11 +187,11 @@ impl ApplyQueue {
                     Err(miss) => return Ok(EntryProgress::Missed(miss)),
                 }
             }
-            EntryKind::Normal if entry.data.is_empty() => {}
+            EntryKind::Normal if self.current.is_none() && entry.data.is_empty() => {}
             EntryKind::Normal => {
                 if self.current.is_none() {
-                    self.current =
-                        Some(ApplyTask::new(entry.data.clone()).map_err(|_| undecodable(id.index))?);
+                    let data = std::mem::take(&mut entry.data);
+                    self.current = Some(ApplyTask::new(data).map_err(|_| undecodable(id.index))?);
                 }
                 let current = self.current.as_mut().expect("the command was just decoded");
                 // No client waits for a request that came from another member, is replayed, or has timed out.
@@ -207,7 +219,22 @@ impl ApplyQueue {
         }
         self.entries.pop_front();
         self.applied = id;
+        self.prefetch_upcoming(store);
         Ok(progress)
+    }
+
+    /// Starts loading what later entries need into the CPU's cache: first the entry itself, and then the leaf
+    /// of its key. In a large store, a write would otherwise spend much of its time waiting for that leaf.
+    fn prefetch_upcoming(&self, store: &WritableStore) {
+        if let Some(Entry { data, .. }) = self.entries.get(2 * PREFETCH_DISTANCE) {
+            prefetch(&data[..data.len().min(PREFETCH_ENTRY_BYTES)]);
+        }
+        if let Some(Entry { kind: EntryKind::Normal, data, .. }) = self.entries.get(PREFETCH_DISTANCE)
+            && let Some(key) = command::first_key(data)
+            && key.len() <= KEY_INLINE_MAX
+        {
+            store.prefetch(key);
+        }
     }
 
     /// Records the command that `apply_first` has just completed in the iteration at `now`.
@@ -230,11 +257,10 @@ impl ApplyQueue {
         Ok(())
     }
 
-    /// Records that all applied entries are published, and returns their results.
-    fn on_published(&mut self, now: Instant) -> Vec<(RequestId, ApplyResult)> {
+    /// Records that all applied entries are published.
+    fn on_published(&mut self, now: Instant) {
         self.published = self.applied;
         self.published_at = Some(now);
-        std::mem::take(&mut self.results)
     }
 }
 
@@ -353,7 +379,7 @@ impl Replica {
         for (previous, revision) in self.store.take_compactions() {
             self.maintenance.hasher.on_compaction(previous, revision);
         }
-        let results = self.applies.on_published(now);
+        self.applies.on_published(now);
         let published = self.applies.published();
         self.raft.applied(LogIndex(published.index));
         if self.raft.conf_state().members().count() == 1 {
@@ -365,9 +391,12 @@ impl Replica {
         let is_over_quota = std::mem::take(&mut self.applies.has_unchecked_growth)
             && published.index > self.applies.replay_end
             && self.maintenance.quota.is_reached(self.db_size());
-        for (id, result) in results {
+        let mut results = std::mem::take(&mut self.applies.results);
+        for (id, result) in results.drain(..) {
             self.deliver(now, id, result);
         }
+        results.shrink_to(RESULTS_CAPACITY_RETAINED);
+        self.applies.results = results;
         if is_over_quota {
             self.raise_no_space_alarm(now);
         }

@@ -72,6 +72,7 @@ mod log;
 pub mod maintenance;
 pub mod message;
 pub mod open;
+mod pending;
 mod propose;
 mod read_index;
 mod repair;

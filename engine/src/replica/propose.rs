@@ -20,10 +20,10 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use bytes::Bytes;
-use foldhash::HashMap;
+use bytes::{Bytes, BytesMut};
 use raft::{EntryKind, LogPosition, ProposeError, Term};
 
+use super::pending::PendingRequests;
 use super::write_timings::{BatchTimings, WriteTimings};
 use super::{CallId, Caller, Event, InternalCall, Replica};
 use crate::apply::{ApplyResult, quota};
@@ -38,20 +38,30 @@ use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 /// header, the request ID, and the field that holds the message.
 const PROPOSAL_OVERHEAD_BYTES: usize = 20;
 
+/// Bytes by which a command is typically longer than the client's message, at most. The Kubernetes API server's
+/// compare-and-swap with a fallback read adds about 130.
+const COMMAND_OVERHEAD_BYTES: usize = 256;
+
+/// Size of the buffers that requests share. A buffer is freed when all its entries have left the Raft log.
+/// Buffers of one moderate size never have to grow, and the allocator reuses their memory.
+const SHARED_BUFFER_BYTES: usize = 64 << 10;
+
+/// A request that is expected to be longer than this gets a buffer of its own.
+const SHARING_REQUEST_BYTES_MAX: usize = SHARED_BUFFER_BYTES / 8;
+
 /// A request and the data of its Raft entry.
 type EncodedRequest = (RequestId, Bytes);
 
 /// The writes that have been admitted and have no response yet.
 #[derive(Debug)]
 pub struct Proposals {
-    /// The encoded requests that have not been proposed yet, back to back.
-    batch: Vec<u8>,
-    /// The end offset of each request in `batch`.
-    ends: Vec<(usize, RequestId)>,
-    next_id: u64,
-    pending: HashMap<RequestId, Caller>,
-    /// Deadlines in ascending order. Completed requests are removed lazily.
-    deadlines: VecDeque<(Instant, RequestId)>,
+    /// The requests that have not been proposed yet.
+    batch: Vec<EncodedRequest>,
+    /// The total size of those requests, in bytes.
+    batch_bytes: usize,
+    /// The unused rest of the buffer into which small requests are encoded, back to back.
+    buffer: BytesMut,
+    pending: PendingRequests,
     /// Proposed batches, oldest first, kept in case the leader changes. A single member keeps none.
     in_flight: VecDeque<ProposedBatch>,
     /// Requests that are known to be lost and must be proposed again, in ascending order of ID.
@@ -74,10 +84,9 @@ impl Proposals {
     pub fn new(first_id: u64) -> Proposals {
         Proposals {
             batch: Vec::new(),
-            ends: Vec::new(),
-            next_id: first_id,
-            pending: HashMap::default(),
-            deadlines: VecDeque::new(),
+            batch_bytes: 0,
+            buffer: BytesMut::new(),
+            pending: PendingRequests::new(first_id),
             in_flight: VecDeque::new(),
             lost: Vec::new(),
             timings: BatchTimings::default(),
@@ -87,18 +96,18 @@ impl Proposals {
     }
 
     pub fn pending_count(&self) -> usize {
-        self.pending.len()
+        self.pending.count()
     }
 
     /// Returns whether this member admitted request `id` and has not responded to it yet.
     pub fn is_pending(&self, id: RequestId) -> bool {
-        self.pending.contains_key(&id)
+        self.pending.contains(id)
     }
 
     /// Returns the call of the driver that waits for request `id`, if there is one.
     pub fn call_of(&self, id: RequestId) -> Option<CallId> {
-        match self.pending.get(&id)? {
-            Caller::Client(call) => Some(*call),
+        match self.pending.caller(id)? {
+            Caller::Client(call) => Some(call),
             _ => None,
         }
     }
@@ -129,55 +138,44 @@ impl Proposals {
     }
 
     /// Adds the request that `encode` writes to the batch, unless its encoding is longer than `len_max`
-    /// bytes.
+    /// bytes. `len_estimate` is the expected length of the encoding; a longer one costs an additional copy.
     fn admit(
         &mut self,
         caller: Caller,
         deadline: Instant,
-        len_max: usize,
-        encode: impl FnOnce(&mut Vec<u8>, RequestId),
+        (len_estimate, len_max): (usize, usize),
+        encode: impl FnOnce(&mut BytesMut, RequestId),
     ) -> Result<(), ApiError> {
-        let start = self.batch.len();
-        encode(&mut self.batch, RequestId(self.next_id));
-        if self.batch.len() - start > len_max {
-            self.batch.truncate(start);
+        let mut own_buffer;
+        let buffer = if len_estimate > SHARING_REQUEST_BYTES_MAX {
+            own_buffer = BytesMut::with_capacity(len_estimate);
+            &mut own_buffer
+        } else {
+            if self.buffer.capacity() < len_estimate {
+                self.buffer = BytesMut::with_capacity(SHARED_BUFFER_BYTES);
+            }
+            &mut self.buffer
+        };
+        encode(buffer, self.pending.next_id());
+        let request = buffer.split().freeze();
+        if request.len() > len_max {
             return Err(ApiError::RequestTooLarge);
         }
-        let id = self.register(caller, deadline);
-        self.ends.push((self.batch.len(), id));
+        self.batch_bytes += request.len();
+        self.batch.push((self.pending.push(caller, deadline), request));
         Ok(())
-    }
-
-    /// Assigns an ID and a deadline to a request without adding it to the batch.
-    fn register(&mut self, caller: Caller, deadline: Instant) -> RequestId {
-        let id = RequestId(self.next_id);
-        self.next_id += 1;
-        self.pending.insert(id, caller);
-        self.deadlines.push_back((deadline, id));
-        id
     }
 
     /// Removes a pending request, and returns its caller and its timings.
     fn remove(&mut self, id: RequestId) -> Option<(Caller, WriteTimings)> {
-        self.pending.remove(&id).map(|caller| (caller, self.timings.get(id)))
+        self.pending.remove(id).map(|caller| (caller, self.timings.get(id)))
     }
 
-    /// Returns the IDs of all pending requests, oldest first.
-    fn pending_ids(&self) -> Vec<RequestId> {
-        self.deadlines.iter().map(|(_, id)| *id).filter(|id| self.pending.contains_key(id)).collect()
-    }
-
-    /// Splits the batch into its requests, omitting those that are no longer pending.
+    /// Removes and returns the requests of the batch, omitting those that are no longer pending.
     fn take_batch(&mut self) -> Vec<EncodedRequest> {
-        let bytes = Bytes::from(std::mem::take(&mut self.batch));
-        let mut start = 0;
-        let mut requests = Vec::with_capacity(self.ends.len());
-        for (end, id) in self.ends.drain(..) {
-            let request = bytes.slice(std::mem::replace(&mut start, end)..end);
-            if self.pending.contains_key(&id) {
-                requests.push((id, request));
-            }
-        }
+        self.batch_bytes = 0;
+        let mut requests = Vec::with_capacity(self.batch.len());
+        requests.extend(self.batch.drain(..).filter(|(id, _)| self.pending.contains(*id)));
         requests
     }
 
@@ -185,7 +183,7 @@ impl Proposals {
     /// clients have been informed that they have no effect.
     fn take_lost(&mut self) -> Vec<EncodedRequest> {
         let mut lost = std::mem::take(&mut self.lost);
-        lost.retain(|(id, _)| self.pending.contains_key(id));
+        lost.retain(|(id, _)| self.pending.contains(*id));
         lost
     }
 
@@ -198,16 +196,15 @@ impl Proposals {
     fn detect_lost(&mut self, applied_term: u64) -> Vec<RequestId> {
         // Requests are applied in order and time out in order, so a batch is complete when its last request
         // is.
-        let is_pending = |batch: &ProposedBatch| {
-            batch.requests.last().is_some_and(|(id, _)| self.pending.contains_key(id))
-        };
+        let is_pending =
+            |batch: &ProposedBatch| batch.requests.last().is_some_and(|(id, _)| self.pending.contains(*id));
         while self.in_flight.front().is_some_and(|batch| !is_pending(batch)) {
             self.in_flight.pop_front();
         }
         let mut internal = Vec::new();
         while let Some(batch) = self.in_flight.pop_front_if(|batch| batch.term.0 < applied_term) {
             for (id, request) in batch.requests {
-                match self.pending.get(&id) {
+                match self.pending.caller(id) {
                     Some(Caller::Client(_)) => self.lost.push((id, request)),
                     Some(_) => internal.push(id),
                     None => {}
@@ -219,33 +216,23 @@ impl Proposals {
 
     /// Cancels the requests of `caller` that have not been proposed yet, and returns their number.
     pub fn withdraw(&mut self, caller: Caller) -> usize {
-        let is_from_caller = |id: &RequestId| self.pending.get(id) == Some(&caller);
-        let ids: Vec<RequestId> = self.ends.iter().map(|(_, id)| *id).filter(is_from_caller).collect();
+        let is_from_caller = |id: &RequestId| self.pending.caller(*id) == Some(caller);
+        let ids: Vec<RequestId> = self.batch.iter().map(|(id, _)| *id).filter(is_from_caller).collect();
         for id in &ids {
-            self.pending.remove(id);
+            self.pending.remove(*id);
         }
         ids.len()
     }
 
-    /// Returns the next pending request whose deadline has passed, together with that deadline.
-    fn poll_expired(&mut self, now: Instant) -> Option<(Instant, RequestId)> {
-        while let Some(&(deadline, id)) = self.deadlines.front() {
-            let is_pending = self.pending.contains_key(&id);
-            if is_pending && deadline > now {
-                break;
-            }
-            self.deadlines.pop_front();
-            if is_pending {
-                return Some((deadline, id));
-            }
-        }
-        None
+    /// Returns the oldest pending request if its deadline has passed, together with that deadline.
+    fn first_expired(&self, now: Instant) -> Option<(Instant, RequestId)> {
+        self.pending.oldest().filter(|(deadline, _)| *deadline <= now)
     }
 
     /// Returns whether a pending request has been proposed and may therefore still take effect.
     fn may_take_effect(&self, id: RequestId) -> bool {
         let is_lost = self.lost.binary_search_by_key(&id, |(id, _)| *id).is_ok();
-        !is_lost && self.ends.first().is_none_or(|(_, first)| id < *first)
+        !is_lost && self.batch.first().is_none_or(|(first, _)| id < *first)
     }
 }
 
@@ -324,14 +311,14 @@ impl Replica {
         }
         self.check_cluster_version(EntryType::of_write(write))?;
         // The batch grows this large only while it cannot be proposed.
-        if self.proposals.batch.len() as u64 > self.config.raft.uncommitted_bytes_max {
+        if self.proposals.batch_bytes as u64 > self.config.raft.uncommitted_bytes_max {
             return Err(ApiError::TooManyRequests);
         }
         let deadline = now + self.config.request_timeout;
         // A transaction of many small operations is longer in our encoding than in the client's message.
         let len_max = self.config.wal.entry_bytes_max;
-        self.proposals
-            .admit(caller, deadline, len_max, |batch, id| command::encode(batch, id, principal, write))
+        let lens = (message_len + COMMAND_OVERHEAD_BYTES, len_max);
+        self.proposals.admit(caller, deadline, lens, |out, id| command::encode(out, id, principal, write))
     }
 
     /// Checks that every member can apply an entry of type `entry`. Every proposal passes this check.
@@ -369,7 +356,7 @@ impl Replica {
         if self.cluster.conf_changes.is_full() {
             return Err(ApiError::TooManyRequests);
         }
-        let id = self.proposals.register(call.into(), now + self.config.request_timeout);
+        let id = self.proposals.pending.push(call.into(), now + self.config.request_timeout);
         self.cluster.conf_changes.submit(id, change);
         Ok(())
     }
@@ -440,11 +427,14 @@ impl Replica {
             return None;
         }
         self.proposals.set_recently_proposed(true);
-        let data = requests.iter().map(|(_, request)| request.clone());
+        // A single member cannot lose a proposal to another leader, so it needs no copy.
+        let (count, has_peers) = (requests.len(), self.raft.conf_state().members().nth(1).is_some());
+        let data =
+            requests.iter_mut().map(|(_, data)| if has_peers { data.clone() } else { std::mem::take(data) });
         let outcome = if self.raft.is_leader() {
             self.raft.propose(data).map(|proposed| (proposed.last.0 + 1 - proposed.first.0) as usize)
         } else {
-            self.raft.forward(EntryKind::Normal, data.collect()).map(|()| requests.len())
+            self.raft.forward(EntryKind::Normal, data.collect()).map(|()| count)
         };
         let accepted = match outcome {
             Ok(accepted) => accepted,
@@ -455,7 +445,7 @@ impl Replica {
             self.fail_proposal(id, ApiError::TooManyRequests);
         }
         let last = requests.last().map(|(id, _)| *id);
-        if last.is_some() && self.raft.conf_state().members().nth(1).is_some() {
+        if last.is_some() && has_peers {
             self.proposals.in_flight.push_back(ProposedBatch { term: self.raft.term(), requests });
         }
         last
@@ -487,7 +477,7 @@ impl Replica {
             self.fail_proposal(id, error);
         }
         if self.is_removed() {
-            for id in self.proposals.pending_ids() {
+            while let Some((_, id)) = self.proposals.pending.oldest() {
                 self.fail_proposal(id, ApiError::Stopped);
             }
             self.reads.fail_all(ApiError::Stopped, &mut self.events);
@@ -526,7 +516,7 @@ impl Replica {
 
     /// Fails the requests whose deadline has passed.
     pub(super) fn expire_proposals(&mut self, now: Instant) {
-        while let Some((deadline, id)) = self.proposals.poll_expired(now) {
+        while let Some((deadline, id)) = self.proposals.first_expired(now) {
             let error = if !self.cluster.conf_changes.withdraw(id) && self.proposals.may_take_effect(id) {
                 self.cluster.leader.timeout_error(deadline - self.config.request_timeout)
             } else {
@@ -570,7 +560,7 @@ mod tests {
         deadline: Instant,
         data: &[u8],
     ) -> Result<(), ApiError> {
-        proposals.admit(caller, deadline, 4, |batch, _| batch.extend_from_slice(data))
+        proposals.admit(caller, deadline, (data.len(), 4), |batch, _| batch.extend_from_slice(data))
     }
 
     #[test]
@@ -603,9 +593,26 @@ mod tests {
     #[test]
     fn completed_requests_do_not_expire() {
         let (mut proposals, clock) = (Proposals::new(10), Clock::new());
-        let ids = [100, 200, 300].map(|deadline| proposals.register(client(deadline), clock.at(deadline)));
+        let ids =
+            [100, 200, 300].map(|deadline| proposals.pending.push(client(deadline), clock.at(deadline)));
         proposals.remove(ids[0]).unwrap();
-        assert_eq!(proposals.poll_expired(clock.at(200)), Some((clock.at(200), ids[1])));
-        assert_eq!(proposals.poll_expired(clock.at(200)), None);
+        assert_eq!(proposals.first_expired(clock.at(200)), Some((clock.at(200), ids[1])));
+        proposals.remove(ids[1]).unwrap();
+        assert_eq!(proposals.first_expired(clock.at(200)), None);
+    }
+
+    #[test]
+    fn requests_stay_intact_whether_or_not_their_length_was_estimated_correctly() {
+        let (mut proposals, deadline) = (Proposals::new(0), Clock::new().at(0));
+        let lens =
+            [0, 100, SHARING_REQUEST_BYTES_MAX, SHARING_REQUEST_BYTES_MAX + 1, SHARED_BUFFER_BYTES + 1];
+        let mut expected = Vec::new();
+        for (estimate, len) in lens.into_iter().flat_map(|estimate| lens.map(|len| (estimate, len))) {
+            let data = vec![expected.len() as u8; len];
+            let encode = |out: &mut BytesMut, _| out.extend_from_slice(&data);
+            proposals.admit(client(1), deadline, (estimate, usize::MAX), encode).unwrap();
+            expected.push((RequestId(expected.len() as u64), Bytes::from(data)));
+        }
+        assert!(proposals.take_batch() == expected);
     }
 }
