@@ -26,13 +26,22 @@ pub(super) enum PopulateError {
     CannotLock,
 }
 
+/// Returns the size of the operating system's pages in bytes.
+///
+/// The C library is asked because rustix's function for this crashes under valgrind, which CI uses to count
+/// instructions.
+fn os_page_size() -> usize {
+    // SAFETY: `sysconf` has no preconditions, and Linux always knows this value.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+}
+
 /// Frees a large buffer and returns its memory to the operating system.
 ///
 /// An ordinary drop returns the memory only to the allocator, which retains free space between live
 /// allocations. A buffer that has other references is simply dropped.
 pub fn free_to_os(buffer: Bytes) {
     let Ok(mut buffer) = buffer.try_into_mut() else { return };
-    let unit = rustix::param::page_size();
+    let unit = os_page_size();
     let skip = buffer.as_ptr().align_offset(unit).min(buffer.len());
     let pages = &mut buffer[skip..];
     if !cfg!(miri) {
@@ -93,7 +102,7 @@ impl ReservedRange {
 impl ReservedRange {
     /// Reserves address space for `units` pages. None of them is accessible yet.
     pub fn reserve(units: usize) -> std::io::Result<ReservedRange> {
-        ReservedRange::reserve_with_page_size(units, rustix::param::page_size())
+        ReservedRange::reserve_with_page_size(units, os_page_size())
     }
 
     /// Reserves address space on a kernel whose pages have `os_page_bytes` bytes.
@@ -326,8 +335,7 @@ mod tests {
 
     /// Returns a range for each page size that this kernel can imitate.
     fn ranges() -> impl Iterator<Item = ReservedRange> {
-        let sizes =
-            [4 << 10, 16 << 10, 64 << 10].into_iter().filter(|size| *size >= rustix::param::page_size());
+        let sizes = [4 << 10, 16 << 10, 64 << 10].into_iter().filter(|size| *size >= os_page_size());
         sizes.map(|size| ReservedRange::reserve_with_page_size(2 * CHUNK_UNITS as usize, size).unwrap())
     }
 
