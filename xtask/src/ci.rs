@@ -3,7 +3,7 @@
 //! CI must finish within 30 minutes on two cores, starting from an empty cache, and its result must not
 //! depend on the speed of the machine. It therefore builds the workspace once, with one profile and one set
 //! of features, and uses fixed seeds. Checks that are slow, need a second build, or wait for real timeouts
-//! run nightly. Speed targets are not checked here at all; they belong to the benchmarks.
+//! run nightly. Speed targets belong to the benchmarks; CI only counts the work that a request takes.
 
 use std::time::Instant;
 
@@ -122,7 +122,7 @@ fn rust_checks() -> Vec<Step> {
     ]
 }
 
-/// Returns the CI checks that start the server as a process. They need Go to build etcd.
+/// Returns the CI checks that start the server as a process. They need Go to build etcd, valgrind and strace.
 fn process_checks() -> Vec<Step> {
     let mut steps = vec![
         script("borrowed/get-etcd.sh", &["etcd37"]),
@@ -132,6 +132,7 @@ fn process_checks() -> Vec<Step> {
     ];
     steps.extend(process_matrix(&CI_DEFAULT_BACKEND, &CI_EACH_BACKEND, &CI_FRONTEND_THREAD));
     steps.push(process(&["damage", "--only", CI_DAMAGE_CELLS]));
+    steps.push(built("counts", &[]).env("KONTIKI_BIN", SERVER));
     steps
 }
 

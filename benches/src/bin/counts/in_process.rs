@@ -1,0 +1,254 @@
+//! A single member that runs on this thread, with an in-memory disk and a simulated clock.
+//!
+//! The same input always causes the same work. Instructions and allocations are counted for what the event
+//! loop does between the socket and the disk. The client, the disk and the writing of checkpoints are left
+//! out, except that their writes count as bytes written.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use engine::disk::mem::MemDisk;
+use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
+use engine::replica::{self, Replica, Work, open};
+use engine::sched::Wakeup;
+use load::{INDEXED_HEADER_BLOCK, TrailerChecker, first_header_block};
+use net::api::version::EtcdVersion;
+use net::h2::frame::{self, Frame, flag, kind};
+use net::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher};
+use net::{grpc, h2};
+
+use crate::request::{KEYS, Request};
+
+const NO_FAILURE: &str = "a member on an in-memory disk does not fail";
+/// The room for the responses to one batch, which is reserved so that collecting them allocates nothing.
+const OUTPUT_BYTES: usize = 1 << 20;
+
+/// The average cost of one request.
+pub struct Usage {
+    pub allocations: f64,
+    pub bytes_written: f64,
+}
+
+/// Fills a store, serves the batches of `request`, and returns their cost.
+pub fn measure(request: Request) -> Result<Usage, Box<dyn Error>> {
+    let mut member = Member::open();
+    let mut client = Client::connect(&mut member, Request::Put);
+    for _ in 0..KEYS / 100 {
+        client.exchange(&mut member, 100)?;
+    }
+    let mut client = Client::connect(&mut member, request);
+    (member.allocations, member.disk.bytes_written) = (Some(0), 0);
+    let (in_flight, batches) = request.batches();
+    for _ in 0..batches {
+        client.exchange(&mut member, in_flight)?;
+    }
+    let average = |total: u64| total as f64 / (in_flight * batches) as f64;
+    Ok(Usage {
+        allocations: average(member.allocations.unwrap_or(0)),
+        bytes_written: average(member.disk.bytes_written),
+    })
+}
+
+/// Calls `work`. callgrind finds this function by its name, and counts only the instructions inside it.
+#[inline(never)]
+fn run_counted(work: &mut dyn FnMut()) {
+    work();
+    // This keeps the call above from becoming a jump.
+    std::hint::black_box(());
+}
+
+/// An in-memory disk that counts the bytes of its writes.
+#[derive(Default)]
+struct CountingDisk {
+    files: MemDisk,
+    bytes_written: u64,
+}
+
+impl Disk for CountingDisk {
+    fn run(&mut self, op: Op) -> Outcome {
+        if let Op::Write { data, .. } = &op {
+            self.bytes_written += data.len() as u64;
+        }
+        self.files.run(op)
+    }
+
+    fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
+        self.files.list()
+    }
+}
+
+struct Member {
+    replica: Replica,
+    dispatcher: Dispatcher,
+    disk: CountingDisk,
+    now: Instant,
+    /// The number of allocations so far, or `None` while the store is being prepared.
+    allocations: Option<u64>,
+}
+
+impl Member {
+    fn open() -> Member {
+        let mut config = replica::Config::new(1, 1, 1);
+        // Small files and tables keep the start short, and the puts that are counted span several checkpoints.
+        config.reserve_bytes = 0;
+        config.checkpoint_log_bytes = 256 << 10;
+        (config.index_limits.page_count_max, config.index_limits.frame_count_max) = (1 << 14, 1 << 14);
+        config.wal.entry_bytes_max = 64 << 10;
+        let segment_bytes = config.wal.min_segment_bytes();
+        (config.wal.segment_bytes_first, config.wal.segment_bytes) = (segment_bytes, segment_bytes);
+        config.wal.preallocated_bytes_min = 0;
+        let (mut disk, now) = (CountingDisk::default(), Instant::now());
+        let replica = open::open(config, &mut disk, None, 1 << 40, now).expect(NO_FAILURE).replica;
+        let dispatcher = Dispatcher::new(service::Config {
+            grpc: grpc::Config {
+                http: h2::Config::default(),
+                message_len_max: 2 << 20,
+                route: service::lookup,
+            },
+            txn_ops_max: 128,
+            range_chunk_bytes: 1 << 20,
+            etcd_version: EtcdVersion::NEWEST,
+            quota_bytes: 2 << 30,
+            clock: service::WallClock { at: now, unix_seconds: 0 },
+            watch: engine::watch::Config::default(),
+            no_leader_timeout: Duration::from_secs(3),
+            client_cert_auth: false,
+            client_memory: Arc::new(ClientMemory::new(512 << 20)),
+            jwt: None,
+        });
+        Member { replica, dispatcher, disk, now, allocations: None }
+    }
+
+    /// Runs `work`, and counts its instructions and allocations unless the store is still being prepared.
+    fn count<T>(&mut self, work: impl FnOnce(&mut Member) -> T) -> T {
+        let Some(before) = self.allocations else { return work(self) };
+        let (mut work, mut result) = (Some(work), None);
+        let mut once = || result = work.take().map(|work| work(self));
+        let allocations = allocation_counter::measure(|| run_counted(&mut once)).count_total;
+        self.allocations = Some(before + allocations);
+        result.expect("the work has run")
+    }
+
+    /// Delivers `input` on `conn`, runs the event loop until it is idle, and returns the connection's output.
+    fn serve(&mut self, conn: ConnId, mut input: &[u8]) -> Vec<u8> {
+        let mut output = Vec::with_capacity(OUTPUT_BYTES);
+        self.count(|Member { dispatcher, replica, now, .. }| {
+            dispatcher
+                .handle_input(*now, conn, &mut input, replica)
+                .expect(NO_FAILURE)
+                .expect("the input is valid");
+        });
+        loop {
+            let len = output.len();
+            let wakeup = self.count(|member| member.iterate(&mut output));
+            if let Wakeup::At(due) = wakeup {
+                self.now = self.now.max(due);
+            }
+            let has_worked = self.perform_work();
+            let is_pending = self.dispatcher.has_pending_work() || self.replica.has_more_work();
+            if !has_worked && !is_pending && wakeup == Wakeup::Never && output.len() == len {
+                return output;
+            }
+        }
+    }
+
+    /// Runs one iteration of the event loop.
+    fn iterate(&mut self, output: &mut Vec<u8>) -> Wakeup {
+        self.dispatcher.advance_replica(self.now, &mut self.replica).expect(NO_FAILURE);
+        self.dispatcher.serve_replica(self.now, &mut self.replica).expect(NO_FAILURE);
+        self.flush(output);
+        self.dispatcher.run_streams(&mut self.replica).expect(NO_FAILURE);
+        self.flush(output);
+        self.dispatcher.finish_replica_iteration(&mut self.replica)
+    }
+
+    fn flush(&mut self, output: &mut Vec<u8>) {
+        while let Some(conn) = self.dispatcher.poll_dirty() {
+            while let bytes @ [_, ..] = self.dispatcher.output(conn, &mut self.replica).expect(NO_FAILURE) {
+                output.extend_from_slice(bytes);
+                let len = bytes.len();
+                self.dispatcher.consume_output(self.now, conn, len);
+            }
+        }
+    }
+
+    /// Completes the replica's disk operations and background jobs. Returns whether there were any.
+    fn perform_work(&mut self) -> bool {
+        let mut has_worked = false;
+        while let Some(work) = self.count(|member| member.replica.poll_work()) {
+            match work {
+                Work::Disk(token, op) => {
+                    let outcome = self.disk.run(op);
+                    self.count(|member| member.replica.on_disk(token, outcome)).expect(NO_FAILURE);
+                }
+                Work::Checkpoint(mut job) => {
+                    let outcome = job.run(&mut self.disk, || ());
+                    self.count(|member| member.replica.on_checkpoint(job, outcome)).expect(NO_FAILURE);
+                }
+                Work::Prefault(prefault) => self.replica.on_prefaulted(prefault.run().expect(NO_FAILURE)),
+                Work::Populate(populate) => self.replica.on_populated(populate.run()).expect(NO_FAILURE),
+            }
+            has_worked = true;
+        }
+        has_worked
+    }
+}
+
+/// The client side of a connection that sends one kind of request.
+struct Client {
+    conn: ConnId,
+    request: Request,
+    sent: u64,
+}
+
+impl Client {
+    fn connect(member: &mut Member, request: Request) -> Client {
+        let conn = member.dispatcher.accept(member.now, ConnKind::Grpc);
+        let mut input = frame::PREFACE.to_vec();
+        // The settings disable the HPACK table for responses and raise the window of streams to 1 GiB.
+        frame::put(&mut input, kind::SETTINGS, 0, 0, &[0, 1, 0, 0, 0, 0, 0, 4, 0x40, 0, 0, 0]);
+        frame::put_window_update(&mut input, 0, 1 << 30);
+        member.serve(conn, &input);
+        input.clear();
+        frame::put(&mut input, kind::SETTINGS, flag::ACK, 0, &[]);
+        member.serve(conn, &input);
+        Client { conn, request, sent: 0 }
+    }
+
+    /// Sends `count` requests at once, and checks that all of them succeed.
+    fn exchange(&mut self, member: &mut Member, count: u64) -> Result<(), Box<dyn Error>> {
+        let mut input = Vec::new();
+        for number in self.sent..self.sent + count {
+            let stream = 2 * number as u32 + 1;
+            let block = if number == 0 {
+                &first_header_block(self.request.path())[..]
+            } else {
+                &INDEXED_HEADER_BLOCK
+            };
+            frame::put(&mut input, kind::HEADERS, flag::END_HEADERS, stream, block);
+            let mut data = Vec::new();
+            grpc::frame::put(&mut data, false, |out| out.extend(self.request.message(number)));
+            frame::put(&mut input, kind::DATA, flag::END_STREAM, stream, &data);
+        }
+        self.sent += count;
+
+        let output = member.serve(self.conn, &input);
+        let (mut rest, mut trailers) = (&output[..], TrailerChecker::default());
+        let (mut responses, mut data_len) = (0, 0);
+        while let Ok(Some(frame)) = Frame::take(&mut rest) {
+            if frame.kind == kind::DATA {
+                data_len += frame.payload.len();
+            } else if frame.kind == kind::HEADERS && frame.has(flag::END_STREAM) {
+                trailers.check(frame.payload)?;
+                responses += 1;
+            }
+        }
+        if responses != count || data_len < count as usize * self.request.response_len_min() {
+            return Err(
+                format!("{count} requests got {responses} responses of {data_len} bytes in total").into()
+            );
+        }
+        Ok(())
+    }
+}
