@@ -38,7 +38,7 @@ fn key(n: u64) -> Vec<u8> {
 }
 
 fn empty_history() -> History {
-    History::new(Config { resident_bytes: RESIDENT_BYTES, ..Config::default() })
+    History::new(Config { cache_bytes: RESIDENT_BYTES, mapped_bytes: 0, ..Config::default() })
 }
 
 fn empty() -> Store<Writer> {

@@ -168,6 +168,7 @@ impl Disk for StagedIndex<'_> {
         let (Op::Write { file, .. }
         | Op::Sync { file }
         | Op::Read { file, .. }
+        | Op::Map { file, .. }
         | Op::Create { file, .. }
         | Op::Rename { from: file, .. }
         | Op::Remove { file }) = &mut op;

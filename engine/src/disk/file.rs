@@ -10,12 +10,13 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use bytes::BytesMut;
 use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
 use rustix::process::geteuid;
 
+use super::mapped::{self, TruncationGuard};
 use super::removal::FileDeleter;
 use super::writeback::WritebackFile;
 use super::zeroes;
@@ -47,6 +48,8 @@ struct HandleCache {
     /// The number of renames and deletions so far. A handle is not cached if this number changed while the
     /// file was being opened, because the name may now refer to another file.
     name_changes: u64,
+    /// The guards of the files that have mappings.
+    guards: BTreeMap<FileName, Weak<TruncationGuard>>,
 }
 
 impl FileDisk {
@@ -139,6 +142,16 @@ impl FileDisk {
         Ok(opened)
     }
 
+    /// Returns the guard that all mappings of `file` share.
+    fn truncation_guard(&self, file: FileName) -> Arc<TruncationGuard> {
+        let guards = &mut self.handles().guards;
+        guards.get(&file).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let guard = Arc::default();
+            guards.insert(file, Arc::downgrade(&guard));
+            guard
+        })
+    }
+
     fn cache_handle(&self, file: FileName, handle: Arc<WritebackFile>) {
         let mut handles = self.handles();
         if handles.files.len() >= HANDLES_MAX {
@@ -204,6 +217,15 @@ impl FileDisk {
                 handle.file.read_exact_at(&mut bytes, *offset)?;
                 return Ok(Output::Data(bytes.freeze()));
             }
+            Op::Map { file, offset, len } => {
+                // The guard is taken first, so that a concurrent deletion either finds it or makes the open fail.
+                let guard = self.truncation_guard(*file);
+                let handle = self.handle(*file)?;
+                if offset.saturating_add(*len as u64) > handle.file.metadata()?.len() {
+                    return Err(truncated());
+                }
+                return mapped::map(&handle.file, *offset, *len, guard).map(Output::Data);
+            }
             Op::Create { file, len } => self.create(*file, *len)?,
             Op::Rename { from, to } => {
                 let target = self.path(*to);
@@ -215,6 +237,9 @@ impl FileDisk {
                 handles.name_changes += 1;
                 if let Some(handle) = handles.files.remove(from) {
                     handles.files.insert(*to, handle);
+                }
+                if let Some(guard) = handles.guards.remove(from) {
+                    handles.guards.insert(*to, guard);
                 }
                 drop(handles);
                 self.sync_parents(&[*from, *to])?;
@@ -236,11 +261,12 @@ impl FileDisk {
                 let mut handles = self.handles();
                 handles.name_changes += 1;
                 handles.files.remove(file);
+                let guard = handles.guards.remove(file).and_then(|guard| guard.upgrade());
                 drop(handles);
                 removed?;
                 self.sync_parents(&[*file])?;
                 if let Some(handle) = Arc::into_inner(handle) {
-                    self.deleter.enqueue(handle.file);
+                    guard.unwrap_or_default().delete_on_drop(handle.file, self.deleter.clone());
                 }
             }
         }
@@ -332,7 +358,7 @@ impl Disk for FileDisk {
         self.execute(&op).map_err(|error| {
             let context = format!("{op} in data directory {}", self.root.display());
             match op {
-                Op::Read { .. } => DiskError::from_read(context, &error),
+                Op::Read { .. } | Op::Map { .. } => DiskError::from_read(context, &error),
                 _ => DiskError::new(context, &error),
             }
         })
@@ -425,12 +451,39 @@ mod tests {
         let open_file = File::open(scratch.0.join(file.path())).unwrap();
         disk.run(Op::Remove { file }).unwrap();
         assert_eq!(disk.list().unwrap(), []);
+        wait_for_truncation(&open_file);
+    }
+
+    fn wait_for_truncation(open_file: &File) {
         // The bound on the number of attempts only keeps a failing test from hanging.
         let is_truncated = |_| {
             std::thread::sleep(std::time::Duration::from_millis(5));
             open_file.metadata().unwrap().len() == 1 << 20
         };
         assert!((0..12_000).any(is_truncated), "the deleted file was not truncated to its last step");
+    }
+
+    #[test]
+    fn deleted_file_is_not_truncated_while_it_is_mapped() {
+        let scratch = Scratch::new("mapped");
+        let mut disk = FileDisk::open(&scratch.0).unwrap();
+        let [mapped, other] = [1, 2].map(FileName::History);
+        let [mapped_file, other_file] = [mapped, other].map(|file| {
+            disk.run(Op::Create { file, len: 2 << 20 }).unwrap();
+            File::open(scratch.0.join(file.path())).unwrap()
+        });
+        assert!(disk.run(Op::Map { file: mapped, offset: 2 << 20, len: 1 }).unwrap_err().is_damage());
+        let bytes = disk.run(Op::Map { file: mapped, offset: 1 << 20, len: 4096 }).unwrap();
+        // The deletion then uses another handle than the mapping did.
+        disk.handles().files.clear();
+        disk.run(Op::Remove { file: mapped }).unwrap();
+        disk.run(Op::Remove { file: other }).unwrap();
+        // Files are truncated in the order in which they are queued.
+        wait_for_truncation(&other_file);
+        assert_eq!(mapped_file.metadata().unwrap().len(), 2 << 20);
+        assert_eq!(bytes, Output::Data(vec![0; 4096].into()));
+        drop(bytes);
+        wait_for_truncation(&mapped_file);
     }
 
     #[test]

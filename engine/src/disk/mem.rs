@@ -281,6 +281,9 @@ impl MemDisk {
                     )),
                 }
             }
+            Op::Map { file, offset, len } => {
+                self.execute(Op::Read { file, offset, len, min_len: len }, fault, submitted_at)
+            }
             Op::Create { file, len } => {
                 if self.files.contains_key(&file) {
                     return Err(error(ErrorKind::AlreadyExists, format!("create {file}")));

@@ -27,7 +27,7 @@
 //! - [`file`](mod@file) performs blocking I/O through the page cache, for startup and background threads.
 //! - [`dma`] writes the WAL with io_uring, and [`thread`] writes it from a dedicated thread where io_uring is
 //!   unavailable.
-//! - [`nowait`] reads from the page cache without blocking.
+//! - [`nowait`] reads from the page cache without blocking, and [`mapped`] maps parts of it into memory.
 //! - [`mem`] is an in-memory disk with fault injection for tests and the simulator. Its random choices come
 //!   from [`pcg`].
 //! - [`overlay`] keeps all changes to another disk in memory, for the offline tools.
@@ -46,6 +46,7 @@ pub use limiter::{IoLimiter, IoPriority};
 pub mod dma;
 pub mod file;
 mod limiter;
+pub mod mapped;
 pub mod mem;
 pub mod nowait;
 pub mod overlay;
@@ -188,6 +189,20 @@ pub enum Op {
         /// has the first `min_len` bytes in memory may return only those.
         min_len: usize,
     },
+    /// Returns `len` bytes at `offset` as a read-only memory mapping, after bringing them into memory. A disk
+    /// without a page cache returns a copy. The bytes must never be written again.
+    ///
+    /// The kernel may drop a mapped page and read it from the disk again, so the caller must verify the bytes
+    /// on every access. They remain readable after the file is deleted. The operation fails if it extends
+    /// past the end of the file, or if the process cannot have another mapping.
+    Map {
+        /// The file to map.
+        file: FileName,
+        /// The offset in the file, in bytes.
+        offset: u64,
+        /// The number of bytes to map.
+        len: usize,
+    },
     /// Creates a file, fills it with `len` zero bytes, and syncs both the file and its directory.
     Create {
         /// The file to create. It must not exist.
@@ -216,6 +231,7 @@ impl Op {
             Op::Write { file, .. }
             | Op::Sync { file }
             | Op::Read { file, .. }
+            | Op::Map { file, .. }
             | Op::Create { file, .. }
             | Op::Remove { file } => file,
             Op::Rename { from, .. } => from,
@@ -232,6 +248,7 @@ impl fmt::Display for Op {
             }
             Op::Sync { file } => write!(f, "sync {file}"),
             Op::Read { file, offset, len, .. } => write!(f, "read {len} bytes at {offset} of {file}"),
+            Op::Map { file, offset, len } => write!(f, "map {len} bytes at {offset} of {file}"),
             Op::Create { file, len } => write!(f, "create {file} with {len} bytes"),
             Op::Rename { from, to } => write!(f, "rename {from} to {to}"),
             Op::Remove { file } => write!(f, "remove {file}"),
@@ -277,7 +294,7 @@ pub type Outcome = Result<Output, DiskError>;
 pub enum Output {
     /// The operation succeeded and returns no data.
     Done,
-    /// The bytes returned by an [`Op::Read`].
+    /// The bytes returned by an [`Op::Read`] or an [`Op::Map`].
     Data(Bytes),
 }
 

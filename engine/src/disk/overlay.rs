@@ -101,7 +101,7 @@ impl Disk for OverlayDisk<'_> {
         match &op {
             Op::Create { .. } | Op::Sync { .. } => {}
             Op::Write { offset, data, .. } => file.write(self.base, *offset, data)?,
-            Op::Read { offset, len, .. } => {
+            Op::Read { offset, len, .. } | Op::Map { offset, len, .. } => {
                 let end = offset.checked_add(*len as u64).filter(|end| *end <= file.len);
                 let end = end.ok_or_else(|| error(ErrorKind::UnexpectedEof))?;
                 return Ok(Output::Data(file.read(self.base, *offset..end)?.into()));

@@ -80,7 +80,7 @@ impl Recorder {
     pub fn begin(&self, op: &Op) -> RecordedOp {
         let mut body = Vec::new();
         match op {
-            Op::Read { .. } => return RecordedOp(None),
+            Op::Read { .. } | Op::Map { .. } => return RecordedOp(None),
             Op::Write { file, offset, data, durability } => {
                 put_op(&mut body, WRITE, *file);
                 body.push(u8::from(*durability == Durability::Synced));

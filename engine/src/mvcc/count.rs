@@ -71,6 +71,8 @@ impl Count {
                 return true;
             };
             let record = record.expect("records newer than a readable revision are not reclaimed");
+            // Looking up a mapped record verifies all of its bytes.
+            budget.charge(record.bytes().len());
             let kv = record.fields();
             if keys.contains(kv.key) {
                 // A tombstone means that the key existed before the change, and version 1 means that it did

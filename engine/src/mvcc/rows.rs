@@ -189,7 +189,8 @@ impl BucketScan {
         while self.next <= bounds.last {
             let Some(run) = view.history.run(self.next)? else { break };
             let end_seq = run.end_seq;
-            for record in run.take_while(|record| record.seq() <= bounds.last) {
+            for record in run.through(bounds.last) {
+                let record = record?;
                 if !budget.spend() {
                     return Ok(Progress::More);
                 }

@@ -33,7 +33,7 @@ use crate::wal::recover::{RecoverError, Voters};
 use crate::wal::{self, Entry, EntryId, inspect};
 
 /// The memory budget for chunks of the history, in bytes.
-const HISTORY_RESIDENT_BYTES: usize = 16 << 20;
+const HISTORY_CACHE_BYTES: usize = 16 << 20;
 
 /// The number of bytes that are collected for one write to the output.
 const WRITE_BYTES: usize = 1 << 20;
@@ -107,7 +107,7 @@ pub fn export(
     on_progress: OnProgress<'_>,
 ) -> Result<Exported, ExportError> {
     on_progress(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
-    config.history.resident_bytes = HISTORY_RESIDENT_BYTES;
+    (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
     let mut disk = OverlayDisk::new(disk).map_err(RecoverError::Disk)?;
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     let (opened, accepted_loss) = open_member(config, &mut disk, options, now)?;

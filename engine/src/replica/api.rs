@@ -18,7 +18,6 @@ use crate::error::ApiError;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
 use crate::membership::ClusterMembers;
 use crate::mvcc::hash::KvHash;
-use crate::mvcc::history::buffer_pool::BufferPool;
 use crate::mvcc::store::Store;
 use crate::mvcc::view::View;
 use crate::pager;
@@ -413,10 +412,5 @@ impl Replica {
     /// second.
     pub fn is_disk_full(&self) -> bool {
         self.maintenance.disk_space.full_since().is_some()
-    }
-
-    /// Returns the pool of history buffers, which a driver with background threads may fill in advance.
-    pub fn buffer_pool_mut(&mut self) -> &mut BufferPool {
-        self.store.history_mut().buffer_pool_mut()
     }
 }

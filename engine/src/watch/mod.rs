@@ -361,7 +361,8 @@ impl Watchers {
                 let next = Seq(self.matched.0 + 1);
                 let run = view.history.run(next)?.expect("published records are in the history");
                 let end = run.end_seq.min(Seq(last.0 + 1));
-                for record in run.take_while(|record| record.seq() < end) {
+                for record in run.through(last) {
+                    let record = record?;
                     if !budget.spend() {
                         return Ok(true);
                     }

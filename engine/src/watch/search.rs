@@ -145,7 +145,13 @@ fn next_in_range<'a>(
             Err(miss) => return Err(miss),
         };
         let end = run.end_seq.min(Seq(limit.0 + 1));
-        for record in run.take_while(|record| record.seq() < end) {
+        let is_mapped = run.is_mapped;
+        for record in run.through(limit) {
+            let record = match record {
+                Ok(record) => record,
+                Err(_) if next > at => return Ok(SearchResult::Stopped(next)),
+                Err(miss) => return Err(miss),
+            };
             if gaps == GapPolicy::Fail && record.seq() > next {
                 return Ok(SearchResult::Gap);
             }
@@ -154,6 +160,9 @@ fn next_in_range<'a>(
             }
             if keys.contains(record.key()) {
                 return Ok(SearchResult::Found(record));
+            }
+            if is_mapped {
+                budget.charge(record.bytes().len());
             }
             next = Seq(record.seq().0 + 1);
         }

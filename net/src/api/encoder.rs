@@ -55,6 +55,8 @@ pub(super) struct RecordList {
     seqs_done: usize,
     /// Bytes of the current record that have been written.
     record_done: usize,
+    /// Length of the current record's message, once a part of it has been written.
+    wire_len: usize,
     fields: KvFields,
     /// The index scan that produces further batches, if the list was too long to collect in advance.
     scan: Option<Box<LazyKvList>>,
@@ -175,7 +177,7 @@ impl Encoder {
         record_list.seqs_done = 0;
     }
 
-    /// Writes the skeleton up to the next list and then at most one record, until `out` is `end` bytes long.
+    /// Writes the skeleton up to the next list and then its known records, until `out` is `end` bytes long.
     /// Returns `None` if encoding can continue.
     fn step(
         &mut self,
@@ -207,10 +209,16 @@ impl Encoder {
             );
             return Some(FillStatus::NeedsBatch);
         };
-        match records.record(seq) {
+        if let Some(record) = record_list.middle_part(records, seq, end - out.len()) {
+            return record_list.write_record(record, out, end);
+        }
+        let seqs = std::mem::take(&mut record_list.seqs);
+        let status = records.batch(&seqs[record_list.seqs_done..]).find_map(|record| match record {
             Ok(record) => record_list.write_record(record, out, end),
             Err(RecordMiss(seq)) => Some(FillStatus::CacheMiss(seq)),
-        }
+        });
+        record_list.seqs = seqs;
+        status
     }
 }
 
@@ -225,6 +233,7 @@ impl RecordList {
             seqs,
             seqs_done: 0,
             record_done: 0,
+            wire_len: 0,
             fields,
             scan: None,
             remaining: encoded_len,
@@ -239,6 +248,22 @@ impl RecordList {
         RecordList { scan: Some(scan), ..record_list }
     }
 
+    /// Returns the current record, `seq`, without verifying it, if it has been started and will not end within
+    /// the next `space` bytes. Verifying a large record for each of its parts would take quadratic time.
+    fn middle_part<'a>(
+        &self,
+        records: &'a (impl Records + ?Sized),
+        seq: Seq,
+        space: usize,
+    ) -> Option<RecordRef<'a>> {
+        // Leaving out fields would interpret the bytes.
+        if self.fields != KvFields::All || self.record_done == 0 || self.record_done + space >= self.wire_len
+        {
+            return None;
+        }
+        records.unverified_wire(seq, self.wire_len).map(|wire| RecordRef { wire })
+    }
+
     /// Writes the rest of the current record, or as much of it as fits before `out` is `end` bytes long.
     fn write_record(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>, end: usize) -> Option<FillStatus> {
         let (before, after) = record.parts(self.fields);
@@ -249,6 +274,7 @@ impl RecordList {
         self.remaining -= copied as u64;
         self.record_done += copied;
         if self.record_done < slices.iter().map(|slice| slice.len()).sum() {
+            self.wire_len = record.wire.len();
             return Some(FillStatus::Full);
         }
         self.record_done = 0;
@@ -405,6 +431,30 @@ mod tests {
             "1a181a160a02187c10011a0e0a01621077187b20022a0374776f",
         ];
         assert!(hex.ends_with(&recorded.concat()), "{hex}");
+    }
+
+    #[test]
+    fn large_record_is_verified_only_for_its_first_and_last_part() {
+        struct Counting(Vec<u8>, std::cell::Cell<usize>);
+        impl Records for Counting {
+            fn record(&self, _: Seq) -> Result<RecordRef<'_>, RecordMiss> {
+                self.1.update(|verified| verified + 1);
+                Ok(RecordRef { wire: &self.0 })
+            }
+
+            fn unverified_wire(&self, _: Seq, len: usize) -> Option<&[u8]> {
+                self.0.get(..len)
+            }
+        }
+        let records = Counting((0..120).collect(), 0.into());
+        let kvs = Kvs::List(KvList { seqs: vec![Seq(1)], encoded_len: 122, fields: KvFields::All });
+        let revision = Revision(1);
+        let response = RangeResponse { revision, read_at: revision, kvs, more: false, count: 0 };
+        let (mut encoder, mut out) =
+            (Encoder::new(HeaderIds::default(), Response::Range(response)), Vec::new());
+        while encoder.fill(&records, &mut out, 10) == FillStatus::Full {}
+        assert!(out.ends_with(&records.0));
+        assert_eq!(records.1.get(), 2);
     }
 
     #[test]

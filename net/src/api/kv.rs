@@ -261,8 +261,8 @@ fn head_and_list(
     let start = out.len();
     put_before(out);
     let list_start = out.len();
-    for &seq in &list.seqs {
-        let Ok(record) = records.record(seq) else {
+    for record in records.batch(&list.seqs) {
+        let Ok(record) = record else {
             out.truncate(start);
             return false;
         };

@@ -22,6 +22,18 @@ pub trait Records {
     ///
     /// Returns [`RecordMiss`] if the record must be loaded from disk first.
     fn record(&self, seq: Seq) -> Result<RecordRef<'_>, RecordMiss>;
+
+    /// Returns the result of [`Records::record`] for each of `seqs`, in order.
+    fn batch<'a>(&'a self, seqs: &[Seq]) -> impl Iterator<Item = Result<RecordRef<'a>, RecordMiss>> {
+        seqs.iter().map(|&seq| self.record(seq))
+    }
+
+    /// Returns the `len` bytes of a record's message without verifying its checksum, if that is cheaper than
+    /// [`Records::record`]. They may be used only for a part of the record that is neither its first nor its
+    /// last, so that a damaged record is never sent completely.
+    fn unverified_wire(&self, _seq: Seq, _len: usize) -> Option<&[u8]> {
+        None
+    }
 }
 
 /// A cache miss for the record with this sequence number. Nothing has been changed, so the caller can load

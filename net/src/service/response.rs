@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
+use engine::mvcc::history::record::Record;
 use engine::mvcc::range::Progress;
 use engine::mvcc::range_stream::RangeStream;
 use engine::replica::view::ReadStore;
@@ -114,11 +115,27 @@ pub struct StoreRecords<'a, B>(pub &'a B);
 
 impl<B: ReadStore> Records for StoreRecords<'_, B> {
     fn record(&self, seq: Seq) -> Result<RecordRef<'_>, records::RecordMiss> {
-        match self.0.view().history.record(seq) {
-            Ok(Some(record)) => Ok(RecordRef { wire: record.wire() }),
-            Ok(None) => unreachable!("record {seq} was reclaimed while a response still refers to it"),
-            Err(_) => Err(records::RecordMiss(seq)),
-        }
+        record_ref(seq, self.0.view().history.record(seq))
+    }
+
+    fn batch<'a>(&'a self, seqs: &[Seq]) -> impl Iterator<Item = Result<RecordRef<'a>, records::RecordMiss>> {
+        self.0.view().history.batch(seqs).zip(seqs).map(|(found, &seq)| record_ref(seq, found))
+    }
+
+    fn unverified_wire(&self, seq: Seq, len: usize) -> Option<&[u8]> {
+        self.0.view().history.unverified_wire(seq, len)
+    }
+}
+
+/// Converts the result of looking up record `seq`, which a response has pinned.
+fn record_ref(
+    seq: Seq,
+    found: Result<Option<Record<'_>>, CacheMiss>,
+) -> Result<RecordRef<'_>, records::RecordMiss> {
+    match found {
+        Ok(Some(record)) => Ok(RecordRef { wire: record.wire() }),
+        Ok(None) => unreachable!("record {seq} was reclaimed while a response still refers to it"),
+        Err(_) => Err(records::RecordMiss(seq)),
     }
 }
 

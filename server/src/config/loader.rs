@@ -248,6 +248,7 @@ fn build(
                 .then(|| duration("compact-hash-check-time")),
         },
         scrub_interval: optional(duration("kontiki-scrub-interval")),
+        history_cache_bytes: values.uint("kontiki-history-cache-bytes"),
         client_memory_bytes: values.uint("kontiki-client-memory-bytes"),
         initial_corrupt_check: flags::gate_enabled(&gates, "InitialCorruptCheck"),
         max_learners: values.int("max-learners"),

@@ -434,6 +434,7 @@ fn flag_values_are_converted_to_settings() {
             && c.feature_gates.iter().all(|(gate, _)| gate.name != "PriorityRequest")
     });
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
+    check("--kontiki-history-cache-bytes=9", |c| c.history_cache_bytes == 9);
     check("--kontiki-client-memory-bytes=9", |c| c.client_memory_bytes == 9);
     check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
     check("--kontiki-driver=portable", |c| c.io_backend == Some(IoBackendKind::Epoll));

@@ -93,15 +93,6 @@ impl DiskIo {
                 work => self.spawn(Rc::clone(self).run_in_background(work)),
             }
         }
-        if let Some(job) = replica.buffer_pool_mut().poll_prefault() {
-            let context = Rc::clone(&self.context);
-            self.spawn(async move {
-                // Touch the pages of new history buffers here, so that the replica thread takes no page
-                // faults.
-                let buffers = context.runtime.spawn_blocking(|| job.prefault()).await;
-                context.state.borrow_mut().store.buffer_pool_mut().on_prefaulted(buffers);
-            });
-        }
         Ok(has_read)
     }
 
@@ -256,7 +247,7 @@ impl DiskIo {
         }
         let blocking = self.blocking.clone();
         match op {
-            Op::Read { .. } => self.run_cold_read(move || blocking.disk().run(op)).await,
+            Op::Read { .. } | Op::Map { .. } => self.run_cold_read(move || blocking.disk().run(op)).await,
             _ => self.context.runtime.spawn_blocking(move || blocking.disk().run(op)).await,
         }
     }

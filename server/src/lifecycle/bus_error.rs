@@ -1,8 +1,9 @@
 //! Turns `SIGBUS` into a message and a failure status.
 //!
-//! The index is read through a memory mapping. If another process truncates the file, the kernel raises
-//! `SIGBUS` at the next access to a lost page, and that access cannot be made to return an error. The next
-//! start finds the file too short, and treats that like any other damage.
+//! The index and the history are read through memory mappings. If another process truncates a file, or the
+//! disk cannot supply a page that the kernel has reclaimed, the next access raises `SIGBUS`, and that access
+//! cannot be made to return an error. The next start finds a short file, or a later read an unreadable one,
+//! and treats that like any other damage.
 
 use std::io;
 use std::path::Path;
@@ -14,9 +15,9 @@ use signal_hook::low_level;
 pub(super) fn install(data_dir: &Path) -> io::Result<()> {
     let dir = data_dir.display();
     let message = format!(
-        "kontiki: exiting after SIGBUS: index.db in {dir} was truncated or became unreadable while it was in \
-         use. Start the member again: a member of a cluster repairs itself from its peers. For a single \
-         member, run `kontiki utl verify {dir}`\n"
+        "kontiki: exiting after SIGBUS: a history segment or index.db in {dir} was truncated or became \
+         unreadable while it was in use. Start the member again: a member of a cluster repairs itself from \
+         its peers. For a single member, run `kontiki utl verify {dir}`\n"
     );
     let handler = move || {
         // SAFETY: `message` is valid for its whole length.

@@ -44,7 +44,7 @@ pub(super) struct ReplicaOpener<'a> {
     /// The value of `--data-dir`, for messages.
     pub data_dir: &'a Path,
     pub blocking_io: &'a BlockingIo,
-    /// Whether the index file may be memory-mapped.
+    /// Whether the index and the history may be memory-mapped.
     pub use_mmap: bool,
     pub log: &'a Logger,
 }
@@ -124,17 +124,19 @@ impl ReplicaOpener<'_> {
         let open_index = || File::open(self.dir.index_file());
         let mapping = self.use_mmap.then_some(&open_index as &dyn Fn() -> io::Result<File>);
         let nonce = u64::from_le_bytes(random());
-        open::open_or_repair(self.settings.clone(), &mut *disk, mapping, nonce, Instant::now()).map_err(
-            |error| {
-                if error.is_full() {
-                    AttemptError::DiskFull(error)
-                } else if error.is_damage() {
-                    AttemptError::Fatal(RunError::Damaged { error, advice: damage::advice(self.data_dir) })
-                } else {
-                    AttemptError::Fatal(RunError::OpenReplica(error))
-                }
-            },
-        )
+        let mut settings = self.settings.clone();
+        if !self.use_mmap {
+            settings.history.mapped_bytes = 0;
+        }
+        open::open_or_repair(settings, &mut *disk, mapping, nonce, Instant::now()).map_err(|error| {
+            if error.is_full() {
+                AttemptError::DiskFull(error)
+            } else if error.is_damage() {
+                AttemptError::Fatal(RunError::Damaged { error, advice: damage::advice(self.data_dir) })
+            } else {
+                AttemptError::Fatal(RunError::OpenReplica(error))
+            }
+        })
     }
 }
 

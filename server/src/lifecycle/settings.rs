@@ -17,9 +17,9 @@ use crate::datadir::import::ApplyLimits;
 use crate::runtime::{random, wall_clock};
 use crate::transport::TransportConfig;
 
-/// The history cache may use at most the memory available to the process divided by this. Data that it evicts
-/// stays in the kernel's page cache for as long as memory is free.
-const HISTORY_CACHE_MEMORY_DIVISOR: u64 = 8;
+/// Mappings of the history may cover at most the memory available to the process divided by this. That makes
+/// it unlikely that the kernel reclaims them, and keeps them within a limit on address space.
+const HISTORY_MAPPING_MEMORY_DIVISOR: u64 = 8;
 
 /// Allowance for encoding overhead on top of `--max-request-bytes`.
 const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;
@@ -62,9 +62,10 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings.quota_bytes = config.quota_backend_bytes;
     settings.lease_checkpoint_interval =
         config.is_gate_enabled("LeaseCheckpoint").then_some(LEASE_CHECKPOINT_INTERVAL);
+    settings.history.cache_bytes = usize::try_from(config.history_cache_bytes).unwrap_or(usize::MAX);
     if let Some(bytes) = tuning::probe::memory::memory_bytes() {
-        let share = usize::try_from(bytes / HISTORY_CACHE_MEMORY_DIVISOR).unwrap_or(usize::MAX);
-        settings.history.resident_bytes = settings.history.resident_bytes.min(share);
+        let share = usize::try_from(bytes / HISTORY_MAPPING_MEMORY_DIVISOR).unwrap_or(usize::MAX);
+        settings.history.mapped_bytes = settings.history.mapped_bytes.min(share);
     }
     settings.wal = wal.for_entries(settings.request_bytes_max.saturating_add(REQUEST_OVERHEAD_BYTES));
     settings

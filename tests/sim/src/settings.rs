@@ -95,10 +95,12 @@ impl Settings {
             seal_after: Duration::from_millis([1, 5, 100][rng.below(3) as usize]),
             checkpoint_entries: [4, 15, 40, 10_000][rng.below(4) as usize],
             checkpoint_idle: Duration::from_millis([3, 20, 2_000][rng.below(3) as usize]),
-            history: history::Config {
-                segment_bytes: [24 << 10, 256 << 10, 600 << 10][rng.below(3) as usize],
-                chunk_bytes: [4 << 10, 16 << 10, 256 << 10][rng.below(3) as usize],
-                resident_bytes: [0, 256 << 10, 64 << 20][rng.below(3) as usize],
+            history: {
+                let segment_bytes = [24 << 10, 256 << 10, 600 << 10][rng.below(3) as usize];
+                let chunk_bytes = [4 << 10, 16 << 10, 256 << 10][rng.below(3) as usize];
+                let (cache_bytes, mapped_bytes) =
+                    [(0, 0), (16 << 10, 256 << 10), (256 << 10, 64 << 20)][rng.below(3) as usize];
+                history::Config { segment_bytes, chunk_bytes, cache_bytes, mapped_bytes }
             },
             foreground_divisor: [4096, 1000, 1][rng.below(3) as usize],
             reclaim_bytes_per_second: [1 << 20, 64 << 20][rng.below(2) as usize],
@@ -216,7 +218,7 @@ impl Settings {
     /// Draws the latency of one disk operation.
     pub fn latency(&self, rng: &mut Pcg, op: &Op) -> Duration {
         let mean_us = match op {
-            Op::Read { .. } => self.disk_us / 2,
+            Op::Read { .. } | Op::Map { .. } => self.disk_us / 2,
             Op::Create { .. } => self.disk_us * 4,
             _ => self.disk_us,
         };

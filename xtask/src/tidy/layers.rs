@@ -79,9 +79,9 @@ const BOUNDARIES: [Boundary; 5] = [
     },
     Boundary {
         inside: &["raft/src/", "engine/src/", "net/src/", "server/src/", "cli/src/"],
-        except: &["engine/src/pager/"],
+        except: &["engine/src/pager/", "engine/src/disk/mapped.rs"],
         words: &["memmap2"],
-        remedy: "only the pager maps memory; use the byte slices that it returns",
+        remedy: "only the pager and disk::mapped map memory; use the bytes that they return",
     },
 ];
 

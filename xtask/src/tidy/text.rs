@@ -9,8 +9,9 @@ const LINES_MAX: usize = 900;
 const GENERATED: &str = "_generated.rs";
 
 /// The directories and files that may contain unsafe code.
-const UNSAFE_ALLOWED: [&str; 9] = [
+const UNSAFE_ALLOWED: [&str; 10] = [
     "engine/src/pager/",
+    "engine/src/disk/mapped.rs",
     "engine/src/disk/writeback.rs",
     // The loom model shares cells between threads on purpose.
     "engine/tests/loom_publish.rs",

@@ -71,8 +71,12 @@ impl World {
         chunk_bytes: usize,
     ) -> World {
         let index = Index::new(TestPages::new(), Root::EMPTY);
-        let history =
-            History::new(Config { segment_bytes: 4 * chunk_bytes as u64, chunk_bytes, resident_bytes });
+        let history = History::new(Config {
+            segment_bytes: 4 * chunk_bytes as u64,
+            chunk_bytes,
+            cache_bytes: resident_bytes.min(chunk_bytes),
+            mapped_bytes: resident_bytes,
+        });
         let store = Store::new(index, history, StoreState::INITIAL, BTreeSet::new(), Reclaim::default());
         let (disk, random) = (MemDisk::default(), Random(seed));
         World { store, disk, random, slice_max, evict_one_in, interrupted_slices: 0, history_misses: 0 }

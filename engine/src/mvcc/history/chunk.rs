@@ -34,6 +34,7 @@ use bytes::Bytes;
 
 use crate::disk::BLOCK_SIZE;
 use crate::mvcc::history::record::{self, CorruptRecord, NewRecord, Record};
+use crate::pager;
 use crate::types::{Revision, Seq};
 
 /// Default size of a chunk, in bytes. A record that does not fit starts a larger chunk.
@@ -132,9 +133,9 @@ impl RecordTable {
     ///
     /// `end` is the offset at which the record area ends, which bounds the last record.
     pub fn extent(&self, seq: Seq, end: usize) -> Option<(usize, usize)> {
-        let row = self.find(seq)?;
-        let next = self.rows.partition_point(|other| other.offset <= row.offset);
-        let until = self.rows.get(next).map_or(end, |other| other.offset as usize);
+        let at = self.position_of(seq)?;
+        let row = self.rows[at];
+        let until = self.rows.get(at + 1).map_or(end, |other| other.offset as usize);
         // A corrupt row may point past `end`. The length is then 0, and parsing the record reports the
         // corruption.
         Some((row.offset as usize, until.saturating_sub(row.offset as usize)))
@@ -147,11 +148,21 @@ impl RecordTable {
 
     /// Returns the row of record `seq`, or `None` if the chunk does not contain it.
     pub fn find(&self, seq: Seq) -> Option<&RecordRow> {
+        self.position_of(seq).map(|at| &self.rows[at])
+    }
+
+    /// Starts moving the rows that bound record `seq` into the CPU's cache, assuming that the chunk has no gaps.
+    pub fn prefetch_row(&self, seq: Seq) {
+        let at = seq.0.saturating_sub(self.first_seq.0) as usize;
+        pager::prefetch(self.rows.get(at..self.rows.len().min(at + 2)).unwrap_or_default());
+    }
+
+    fn position_of(&self, seq: Seq) -> Option<usize> {
         let delta = u32::try_from(seq.0.checked_sub(self.first_seq.0)?).ok()?;
         // Unless reclaim has left gaps in the chunk, the row's position equals its relative sequence number.
         match self.rows.get(delta as usize) {
-            Some(row) if row.seq == delta => Some(row),
-            _ => self.rows.binary_search_by_key(&delta, |row| row.seq).ok().map(|at| &self.rows[at]),
+            Some(row) if row.seq == delta => Some(delta as usize),
+            _ => self.rows.binary_search_by_key(&delta, |row| row.seq).ok(),
         }
     }
 

@@ -1,24 +1,34 @@
-//! The policy that decides which finished chunks stay in memory.
+//! The policy that decides which finished chunks can be read without a load.
 //!
-//! The cache holds recent chunks and chunks that are being read, within `Config::resident_bytes`. Three rules
-//! apply:
+//! A written chunk can be in memory in two ways, which are independent of each other:
 //!
-//! - When the budget is exceeded, the oldest chunks are evicted immediately.
-//! - While there are no writes, the replica calls [`History::sweep`], which runs the CLOCK algorithm (Corbató
-//!   1968). The clock hand resets the read counter of each chunk, and evicts the chunk if the counter is
-//!   still zero on the next pass.
-//! - An evicted chunk whose records are read often is loaded again as a whole, but only if the budget has
-//!   space for it. It never displaces another chunk, so a history that is larger than memory does not thrash.
+//! - The most recently written chunks are *cached*: they keep the buffer in which they were built, within
+//!   `Config::cache_bytes`. The kernel cannot reclaim this memory, so the budget is small.
+//! - Many more chunks are *mapped* from their segment files, within `Config::mapped_bytes`. This memory is
+//!   part of the kernel's page cache. It may have been read from the disk again at any time, so each access
+//!   verifies the record.
+//!
+//! These rules apply to mappings:
+//!
+//! - A chunk is mapped as soon as it is written. When the budget is exceeded, the oldest chunks are unmapped.
+//! - The replica calls [`History::sweep`] regularly, which runs the CLOCK algorithm (Corbató 1968). It unmaps
+//!   chunks whose pages the kernel has reclaimed, because reading them would block an event loop. While there
+//!   are no writes, it also unmaps chunks that have not been read since its last pass.
+//! - A cold chunk whose records are read often is mapped again, but only if the budget has space for it. It
+//!   never displaces another chunk, so a history that is larger than memory does not thrash.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
 
 use super::History;
-use super::chunk::RecordTable;
 use super::cold::LoadRequest;
 use super::delta::HistoryDelta;
+use super::directory::{ChunkInfo, FinishedChunk};
+use crate::disk::mapped;
+use crate::pager;
 use crate::types::Seq;
 
 /// Counts the reads of one chunk, on all threads, since the clock hand last passed it.
@@ -45,6 +55,11 @@ impl ReadCounter {
         }
     }
 
+    /// Starts moving the counter into the CPU's cache.
+    pub(super) fn prefetch(&self) {
+        pager::prefetch(std::slice::from_ref(&*self.0));
+    }
+
     fn is_hot(&self) -> bool {
         self.0.load(Ordering::Relaxed) >= HOT_READS
     }
@@ -54,104 +69,142 @@ impl ReadCounter {
     }
 }
 
-/// The state of the eviction policy. The chunk data itself is held by the chunk directory.
+/// The state of the eviction policy. It identifies chunks by their first sequence numbers, and the chunk
+/// directory holds their data.
 #[derive(Debug, Default)]
 pub(super) struct ChunkCache {
-    /// Size of the resident finished chunks in bytes, as of the last eviction or reload.
-    bytes: usize,
-    /// The clock hand. The next chunk to examine is the first one that ends at or after this sequence number.
+    /// The cached chunks, in the order in which their writes completed.
+    cached: VecDeque<Seq>,
+    cached_bytes: usize,
+    mapped: BTreeSet<Seq>,
+    /// The sum of [`History::mapping_cost`] over the mapped chunks.
+    mapped_bytes: usize,
+    /// The clock hand. The next chunk to examine is the first mapped one at or after this sequence number.
     hand: u64,
-    /// The chunk most recently requested for reloading. Only one reload runs at a time, because reloads share
-    /// a queue with the record loads that clients are waiting for.
-    reloading: Option<Seq>,
-    /// Buffers evicted by the last sweep. They are released in the next sweep, by which time frontend threads
-    /// have normally dropped their references.
-    evicted_buffers: Vec<Bytes>,
+    /// The chunk most recently requested to be mapped again. Only one such request runs at a time, because
+    /// they share a queue with the record loads that clients are waiting for.
+    remapping: Option<Seq>,
 }
 
 impl History {
-    /// Advances the clock hand by 1/200 of the chunks, and evicts those that have not been read since its
-    /// last pass.
+    /// Advances the clock hand by 1/200 of the mapped chunks, and unmaps those that the kernel has partly
+    /// reclaimed. If `is_idle` is set, it also unmaps those that have not been read since its last pass.
     ///
-    /// The memory of evicted chunks is recycled or released to the operating system in the following call.
-    pub fn sweep(&mut self) {
-        self.cache.evicted_buffers.drain(..).for_each(|bytes| self.buffer_pool.recycle(bytes));
-        for _ in 0..self.records.finished.iter().count().div_ceil(SWEEPS_PER_PASS) {
-            let Some(slot) = self.records.finished.from_seq(Seq(self.cache.hand)).first() else {
+    /// A store that is being written keeps its unread chunks mapped, because the next large range request
+    /// would otherwise have to load them all again.
+    pub fn sweep(&mut self, is_idle: bool) {
+        let mut unmapped = 0;
+        for _ in 0..self.cache.mapped.len().div_ceil(SWEEPS_PER_PASS) {
+            let Some(&first) = self.cache.mapped.range(Seq(self.cache.hand)..).next() else {
                 self.cache.hand = 0;
                 return;
             };
-            let first = slot.info.first_seq;
-            self.cache.hand = slot.info.last_seq.0 + 1;
-            let is_unused = slot.reads.take() == 0 && slot.written;
-            if is_unused
-                && self.cache.bytes > self.config.resident_bytes / RESIDENT_MIN_DIVISOR
-                && let Some(bytes) =
-                    self.records.finished.find_by_seq_mut(first).and_then(|slot| slot.bytes.take())
-            {
-                self.push_delta(|| HistoryDelta::Evicted(first));
-                self.cache.bytes = self.cache.bytes.saturating_sub(bytes.len());
-                self.cache.evicted_buffers.push(bytes);
-                if self.cache.evicted_buffers.len() == EVICTIONS_PER_SWEEP_MAX {
-                    return;
-                }
+            self.cache.hand = first.0 + 1;
+            let slot = self.records.finished.find_by_seq(first).expect("a mapped chunk is in the directory");
+            let is_unused = is_idle && slot.reads.take() == 0;
+            if is_unused || !slot.mapped.as_deref().is_some_and(mapped::is_in_memory) {
+                self.unmap(first);
+                unmapped += 1;
+            }
+            if unmapped == UNMAPS_PER_SWEEP_MAX {
+                return;
             }
         }
     }
 
-    /// Evicts the oldest written chunks until the resident chunks fit in the budget.
-    pub(super) fn evict(&mut self) {
-        let History { records, buffer_pool: pool, delta_tracker: tracker, config, cache, .. } = self;
-        cache.bytes = records.finished.evict(config.resident_bytes, |first, bytes| {
-            if let Some(tracker) = tracker {
-                tracker.deltas.push(HistoryDelta::Evicted(first));
-            }
-            pool.recycle(bytes);
-        });
-    }
-
-    /// Handles a cache miss on record `seq` by also requesting its whole chunk, if that chunk should be
-    /// resident.
-    pub(super) fn request_reload(&mut self, seq: Seq) {
-        let is_busy =
-            self.cache.reloading.is_some_and(|first| self.records.cold.is_pending(LoadRequest::Run(first)));
-        if !is_busy && let Some(first) = self.reload_candidate(seq) {
-            self.cache.reloading = Some(first);
-            self.records.cold.enqueue(LoadRequest::Run(first));
+    /// Handles the completed write of the chunk that starts at `first`: requests its mapping, adds it to the
+    /// cache, and evicts the chunks that no longer fit there.
+    pub(super) fn on_chunk_written(&mut self, first: Seq) {
+        let slot = self.records.finished.find_by_seq_mut(first).expect("a written chunk is in the directory");
+        slot.written = true;
+        let info = slot.info;
+        if self.mapping_cost(&info) <= self.config.mapped_bytes {
+            self.records.cold.enqueue(LoadRequest::Mapping(first));
+        }
+        self.cache.cached.push_back(first);
+        self.cache.cached_bytes += info.region as usize;
+        while self.cache.cached_bytes > self.config.cache_bytes {
+            let oldest = self.cache.cached.pop_front().expect("the cached bytes belong to a chunk");
+            let slot = self.records.finished.find_by_seq_mut(oldest);
+            let bytes = slot.and_then(|slot| slot.bytes.take()).expect("a cached chunk has its buffer");
+            self.cache.cached_bytes -= bytes.len();
+            self.buffer_pool.recycle(bytes);
+            self.push_delta(|| HistoryDelta::Evicted(oldest));
         }
     }
 
-    /// Makes a chunk that was loaded and verified resident again, if it should be. Returns whether it did.
-    pub(super) fn readmit(&mut self, seq: Seq, table: &Arc<RecordTable>, bytes: &Bytes) -> bool {
-        let Some(first) = self.reload_candidate(seq) else { return false };
-        let slot =
-            self.records.finished.find_by_seq_mut(first).expect("the chunk was just found in the directory");
-        (slot.table, slot.bytes) = (Some(Arc::clone(table)), Some(bytes.clone()));
-        let replacement = Some(slot.clone());
-        self.push_delta(|| HistoryDelta::Replaced { first, last: first, replacement });
-        self.cache.bytes += bytes.len();
-        true
+    /// Releases the memory of a written chunk that reclaim has removed from the directory.
+    pub(super) fn on_chunk_removed(&mut self, old: FinishedChunk) {
+        let first = old.info.first_seq;
+        if let Some(bytes) = old.bytes {
+            self.cache.cached.retain(|cached| *cached != first);
+            self.cache.cached_bytes -= bytes.len();
+            self.buffer_pool.recycle(bytes);
+        }
+        if self.cache.mapped.remove(&first) {
+            self.cache.mapped_bytes -= self.mapping_cost(&old.info);
+        }
     }
 
-    /// Returns the first sequence number of the chunk that contains `seq`, if that chunk is cold, is read
-    /// often, and fits in the budget.
-    fn reload_candidate(&self, seq: Seq) -> Option<Seq> {
-        let slot = self.records.finished.find_by_seq(seq)?;
-        let fits_budget = self.cache.bytes + slot.info.region as usize <= self.config.resident_bytes;
-        (fits_budget && slot.bytes.is_none() && slot.reads.is_hot()).then_some(slot.info.first_seq)
+    /// Handles a cache miss on record `seq` by also requesting a mapping of its chunk, if the chunk is read
+    /// often and fits in the budget. The chunk's table must be in memory.
+    pub(super) fn request_mapping(&mut self, seq: Seq) {
+        let Some(slot) = self.records.finished.find_by_seq(seq) else { return };
+        let is_pending = |first| self.records.cold.is_pending(LoadRequest::Mapping(first));
+        if slot.reads.is_hot()
+            && slot.mapped.is_none()
+            && self.cache.mapped_bytes + self.mapping_cost(&slot.info) <= self.config.mapped_bytes
+            && !self.cache.remapping.is_some_and(is_pending)
+        {
+            self.cache.remapping = Some(slot.info.first_seq);
+            self.records.cold.enqueue(LoadRequest::Mapping(slot.info.first_seq));
+        }
+    }
+
+    /// Handles the result of mapping the chunk that starts at `first`, which is `None` if that failed. Unmaps
+    /// the oldest chunks if the budget is exceeded.
+    pub(super) fn install_mapping(&mut self, first: Seq, bytes: Option<Bytes>) {
+        let slot = self.records.finished.find_by_seq_mut(first).expect("a mapped chunk is in the directory");
+        let (Some(bytes), Some(table)) = (bytes, slot.table.clone()) else {
+            // The chunk has to become hot again before the next attempt.
+            slot.reads.take();
+            return;
+        };
+        slot.mapped = Some(bytes.clone());
+        let info = slot.info;
+        self.push_delta(|| HistoryDelta::Mapped { first, table, bytes });
+        self.cache.mapped.insert(first);
+        self.cache.mapped_bytes += self.mapping_cost(&info);
+        while self.cache.mapped_bytes > self.config.mapped_bytes {
+            self.unmap(*self.cache.mapped.first().expect("the mapped bytes belong to a chunk"));
+        }
+    }
+
+    fn unmap(&mut self, first: Seq) {
+        let slot = self.records.finished.find_by_seq_mut(first).expect("a mapped chunk is in the directory");
+        slot.mapped = None;
+        slot.reads.take();
+        let info = slot.info;
+        self.cache.mapped.remove(&first);
+        self.cache.mapped_bytes -= self.mapping_cost(&info);
+        self.push_delta(|| HistoryDelta::Unmapped(first));
+    }
+
+    /// Returns the bytes that a mapping of the chunk takes from the budget.
+    ///
+    /// A small chunk counts as a full one, so that the budget also bounds the number of mappings. With the
+    /// defaults there are at most 8,192, an eighth of the kernel's default limit (`vm.max_map_count`).
+    fn mapping_cost(&self, info: &ChunkInfo) -> usize {
+        self.config.chunk_bytes.max(info.region as usize)
     }
 }
 
-/// Number of reads from which a chunk counts as hot. This many cold reads cost about as much as loading the
-/// whole chunk.
-const HOT_READS: u8 = 64;
+/// Number of reads from which a chunk counts as hot. This many cold reads from the page cache cost about as
+/// much as mapping the whole chunk.
+const HOT_READS: u8 = 16;
 
-/// Number of calls to [`History::sweep`] that one pass over all chunks is divided into.
+/// Number of calls to [`History::sweep`] that one pass over all mapped chunks is divided into.
 const SWEEPS_PER_PASS: usize = 200;
 
-/// Maximum number of chunks that one sweep evicts. Releasing a chunk's memory takes about 30 us.
-const EVICTIONS_PER_SWEEP_MAX: usize = 8;
-
-/// Sweeps stop evicting when the resident size falls to the budget divided by this, so a small store always
-/// stays in memory.
-const RESIDENT_MIN_DIVISOR: usize = 128;
+/// Maximum number of chunks that one sweep unmaps. Each takes about 10 us.
+const UNMAPS_PER_SWEEP_MAX: usize = 16;

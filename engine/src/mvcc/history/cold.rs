@@ -37,11 +37,12 @@ pub enum LoadRequest {
     Table(Seq),
     /// The record with this sequence number.
     Record(Seq),
-    /// The whole chunk that starts at this sequence number, for a sequential reader or to make the chunk
-    /// resident again.
+    /// The whole chunk that starts at this sequence number, for a sequential reader.
     Run(Seq),
     /// The whole chunk that starts at this sequence number, for reclaim.
     Chunk(Seq),
+    /// A memory mapping of the chunk that starts at this sequence number. No reader waits for it.
+    Mapping(Seq),
 }
 
 impl LoadRequest {
@@ -51,7 +52,8 @@ impl LoadRequest {
             LoadRequest::Table(seq)
             | LoadRequest::Record(seq)
             | LoadRequest::Run(seq)
-            | LoadRequest::Chunk(seq) => seq,
+            | LoadRequest::Chunk(seq)
+            | LoadRequest::Mapping(seq) => seq,
         }
     }
 }

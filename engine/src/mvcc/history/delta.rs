@@ -27,10 +27,20 @@ pub enum HistoryDelta {
     Appended(ChunkAppend),
     /// The active chunk was finished.
     Finished(FinishedChunk),
-    /// The chunk that starts at this sequence number was evicted from memory.
+    /// The chunk that starts at this sequence number was evicted from the cache.
     Evicted(Seq),
-    /// A range of chunks was replaced or removed by reclaim, or one chunk became resident again and replaces
-    /// its own entry.
+    /// A chunk was mapped.
+    Mapped {
+        /// First sequence number of the chunk.
+        first: Seq,
+        /// The chunk's record table.
+        table: Arc<RecordTable>,
+        /// The mapping of the chunk.
+        bytes: Bytes,
+    },
+    /// The chunk that starts at this sequence number was unmapped.
+    Unmapped(Seq),
+    /// A range of chunks was replaced or removed by reclaim.
     Replaced {
         /// First sequence number of the first chunk in the range.
         first: Seq,
@@ -76,7 +86,8 @@ impl History {
         }
     }
 
-    /// Returns whether a chunk was finished, evicted or replaced since the last [`History::take_deltas`].
+    /// Returns whether a chunk was finished, evicted, mapped, unmapped or replaced since the last
+    /// [`History::take_deltas`].
     pub fn has_deltas(&self) -> bool {
         self.delta_tracker.as_ref().is_some_and(|tracker| !tracker.deltas.is_empty())
     }
@@ -147,6 +158,16 @@ impl Records {
             HistoryDelta::Evicted(first) => {
                 if let Some(slot) = self.finished.find_by_seq_mut(first) {
                     slot.bytes = None;
+                }
+            }
+            HistoryDelta::Mapped { first, table, bytes } => {
+                if let Some(slot) = self.finished.find_by_seq_mut(first) {
+                    (slot.table, slot.mapped) = (Some(table), Some(bytes));
+                }
+            }
+            HistoryDelta::Unmapped(first) => {
+                if let Some(slot) = self.finished.find_by_seq_mut(first) {
+                    slot.mapped = None;
                 }
             }
             HistoryDelta::Replaced { first, last, replacement } => {

@@ -103,8 +103,10 @@ pub struct FinishedChunk {
     pub info: ChunkInfo,
     /// The chunk's record table, once it has been built or loaded.
     pub table: Option<Arc<RecordTable>>,
-    /// The chunk's bytes, while it is resident.
+    /// The buffer in which the chunk was built, while the chunk is unwritten or cached.
     pub bytes: Option<Bytes>,
+    /// The chunk's bytes in its segment file, while they are mapped. They must be verified on every access.
+    pub mapped: Option<Bytes>,
     /// Whether the write to the segment file has completed. Only then may `bytes` be evicted.
     pub written: bool,
     /// Recent reads, for the eviction policy.
@@ -114,7 +116,14 @@ pub struct FinishedChunk {
 impl FinishedChunk {
     /// Creates the entry for a chunk that is only on disk.
     pub fn cold(info: ChunkInfo) -> FinishedChunk {
-        FinishedChunk { info, table: None, bytes: None, written: true, reads: ReadCounter::default() }
+        FinishedChunk {
+            info,
+            table: None,
+            bytes: None,
+            mapped: None,
+            written: true,
+            reads: ReadCounter::default(),
+        }
     }
 
     /// Creates the entry for a chunk that is in memory and has not been written yet.
@@ -139,6 +148,8 @@ impl FinishedChunk {
 #[derive(Clone, Debug, Default)]
 pub struct ChunkDirectory {
     chunks: Vec<FinishedChunk>,
+    /// The first sequence number of each chunk. Searching this compact copy touches few CPU cache lines.
+    firsts: Vec<Seq>,
 }
 
 impl ChunkDirectory {
@@ -156,6 +167,7 @@ impl ChunkDirectory {
                 slot.info
             );
         }
+        self.firsts.push(slot.info.first_seq);
         self.chunks.push(slot);
     }
 
@@ -184,12 +196,13 @@ impl ChunkDirectory {
     ) -> Vec<FinishedChunk> {
         let from = self.chunks.partition_point(|slot| slot.info.first_seq < first);
         let to = self.chunks.partition_point(|slot| slot.info.first_seq <= last);
+        self.firsts.splice(from..to, replacement.as_ref().map(|slot| slot.info.first_seq));
         self.chunks.splice(from..to, replacement).collect()
     }
 
     /// Returns the chunk that covers `seq`. The record itself may have been reclaimed.
     pub fn find_by_seq(&self, seq: Seq) -> Option<&FinishedChunk> {
-        let after = self.chunks.partition_point(|slot| slot.info.first_seq <= seq);
+        let after = self.firsts.partition_point(|first| *first <= seq);
         self.chunks[..after].last().filter(|slot| seq <= slot.info.last_seq)
     }
 
@@ -200,7 +213,7 @@ impl ChunkDirectory {
 
     /// Returns the chunk that covers `seq`, for modification.
     pub fn find_by_seq_mut(&mut self, seq: Seq) -> Option<&mut FinishedChunk> {
-        let after = self.chunks.partition_point(|slot| slot.info.first_seq <= seq);
+        let after = self.firsts.partition_point(|first| *first <= seq);
         self.chunks[..after].last_mut().filter(|slot| seq <= slot.info.last_seq)
     }
 
@@ -208,26 +221,6 @@ impl ChunkDirectory {
     pub fn find_by_revision(&self, revision: Revision) -> Option<&FinishedChunk> {
         let after = self.chunks.partition_point(|slot| slot.info.first_main <= revision);
         self.chunks[..after].last()
-    }
-
-    /// Evicts written chunks, oldest first, until at most `budget` bytes are resident or only unwritten
-    /// chunks remain.
-    ///
-    /// Calls `dropped` with the first sequence number and the bytes of each evicted chunk. Returns the number
-    /// of bytes that are still resident.
-    pub fn evict(&mut self, budget: usize, mut dropped: impl FnMut(Seq, Bytes)) -> usize {
-        let mut resident: usize =
-            self.chunks.iter().filter_map(|slot| slot.bytes.as_ref()).map(Bytes::len).sum();
-        for slot in self.chunks.iter_mut().filter(|slot| slot.written) {
-            if resident <= budget {
-                break;
-            }
-            if let Some(bytes) = slot.bytes.take() {
-                resident -= bytes.len();
-                dropped(slot.info.first_seq, bytes);
-            }
-        }
-        resident
     }
 }
 
@@ -288,12 +281,7 @@ mod tests {
     fn chunks_are_found_by_sequence_number_and_revision() {
         let mut directory = ChunkDirectory::default();
         for (first, last) in [(1, 10), (11, 20), (31, 40)] {
-            let bytes = Some(Bytes::from(vec![0; 100]));
-            directory.push(FinishedChunk {
-                bytes,
-                written: first != 31,
-                ..FinishedChunk::cold(info(first, last))
-            });
+            directory.push(FinishedChunk::cold(info(first, last)));
         }
         let seq = |n| directory.find_by_seq(Seq(n)).map(|slot| slot.info.first_seq.0);
         assert_eq!(
@@ -302,10 +290,5 @@ mod tests {
         );
         let main = |n| directory.find_by_revision(Revision(n)).map(|slot| slot.info.first_seq.0);
         assert_eq!([main(1), main(2), main(25), main(99)], [None, Some(1), Some(11), Some(31)]);
-        let mut dropped = 0;
-        directory.evict(150, |_, bytes| dropped += bytes.len());
-        assert_eq!(dropped, 200, "the oldest chunks are evicted first");
-        directory.evict(0, |_, bytes| dropped += bytes.len());
-        assert_eq!(dropped, 200, "an unwritten chunk is never evicted");
     }
 }

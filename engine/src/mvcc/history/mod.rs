@@ -10,10 +10,11 @@
 //! # Writing
 //!
 //! Records are appended to an in-memory [`ActiveChunk`] of 256 KiB. A full chunk is *finished*: it is written
-//! to a 64 MiB *segment* file, and stays in memory ("resident") while it is recent or being read. Responses
-//! to clients never wait for these writes, because the WAL already holds the same data. After a crash, replay
-//! appends the lost records again at the same offsets. Only a checkpoint syncs the segment files, and its
-//! meta page stores where the durable history ends ([`HistoryMark`]).
+//! to a 64 MiB *segment* file. It keeps its buffer for a short time, and is then read through a memory mapping
+//! of the file while it is recent or being read. Responses to clients never wait for these writes, because
+//! the WAL already holds the same data. After a crash, replay appends the lost records again at the same
+//! offsets. Only a checkpoint syncs the segment files, and its meta page stores where the durable history
+//! ends ([`HistoryMark`]).
 //!
 //! # Reading
 //!
@@ -28,16 +29,17 @@
 //!   chains.
 //! - [`directory`] lists the finished chunks, [`flush`] writes them, and `segments` decides when a file can
 //!   be deleted.
-//! - [`Records`] looks up single records, and [`run`] reads them sequentially.
-//! - [`chunk_cache`], [`cold`] and [`buffer_pool`] manage the memory for chunks and records.
+//! - [`Records`] looks up single records, `batch` looks up many, and [`run`] reads them sequentially.
+//! - [`chunk_cache`], [`cold`] and `buffer_pool` manage the memory for chunks and records.
 //! - [`delta`] keeps the copies on frontend threads up to date.
 //! - [`import`] builds a new history from a snapshot.
 //! - `rewrite` provides the operations that [reclaim](crate::mvcc::reclaim) needs.
 //!
 //! `docs/internals/formats/history.md` describes the design.
 
+mod batch;
 mod bookmarks;
-pub mod buffer_pool;
+mod buffer_pool;
 pub mod chunk;
 pub mod chunk_cache;
 pub mod cold;
@@ -85,13 +87,21 @@ pub struct Config {
     /// Size of a chunk, which must be a multiple of 4096. Only a chunk that starts with an oversized record
     /// is larger.
     pub chunk_bytes: usize,
-    /// Memory budget for finished chunks. When it is exceeded, the oldest chunks are evicted first.
-    pub resident_bytes: usize,
+    /// Budget for the most recently written chunks, which stay in the process's own memory.
+    pub cache_bytes: usize,
+    /// Budget for chunks that are read through mappings of the segment files. The kernel can reclaim this
+    /// memory. Zero disables mappings.
+    pub mapped_bytes: usize,
 }
 
 impl Default for Config {
     fn default() -> Config {
-        Config { segment_bytes: 64 << 20, chunk_bytes: chunk::DEFAULT_CHUNK_BYTES, resident_bytes: 2 << 30 }
+        Config {
+            segment_bytes: 64 << 20,
+            chunk_bytes: chunk::DEFAULT_CHUNK_BYTES,
+            cache_bytes: 16 << 20,
+            mapped_bytes: 2 << 30,
+        }
     }
 }
 
@@ -465,7 +475,7 @@ impl History {
         };
         self.records.cold.enqueue(request);
         if let LoadRequest::Record(seq) = request {
-            self.request_reload(seq);
+            self.request_mapping(seq);
         }
         request
     }
@@ -505,12 +515,18 @@ impl History {
     /// Builds the disk read for `request`. Returns `None` if the data no longer exists or is already in
     /// memory.
     ///
-    /// A resident chunk must not be read from disk: if it was rewritten after the request was queued, its
-    /// write may not have completed yet.
+    /// A chunk that has its buffer must not be read from disk: if it was rewritten after the request was
+    /// queued, its write may not have completed yet.
     fn plan_read(&self, request: LoadRequest) -> Option<(ChunkLocation, Op)> {
-        let slot = self.records.finished.find_by_seq(request.seq()).filter(|slot| slot.bytes.is_none())?;
+        let slot = self.records.finished.find_by_seq(request.seq())?;
+        let (segment, offset, file) = (slot.info.segment, slot.info.offset, slot.info.file());
         let (region, tail) = (slot.info.region as usize, RecordTable::tail_len(slot.info.records));
         let (at, enough, len) = match request {
+            LoadRequest::Mapping(first) => {
+                let is_needed = slot.info.first_seq == first && slot.written && slot.mapped.is_none();
+                return is_needed.then_some(((segment, offset), Op::Map { file, offset, len: region }));
+            }
+            _ if slot.bytes.is_some() => return None,
             LoadRequest::Table(_) => (region - tail, tail, tail),
             // Read-ahead has already cached this chunk, and the request came from a frontend thread.
             LoadRequest::Run(_) if self.records.cold.chunk(&slot.info).is_some() => return None,
@@ -520,8 +536,7 @@ impl History {
                 (at, len, len.max(READ_AHEAD_BYTES.min(region - tail - at)))
             }
         };
-        let (segment, offset) = (slot.info.segment, slot.info.offset);
-        let op = Op::Read { file: slot.info.file(), offset: offset + at as u64, len, min_len: enough };
+        let op = Op::Read { file, offset: offset + at as u64, len, min_len: enough };
         Some(((segment, offset), op))
     }
 
@@ -532,8 +547,8 @@ impl History {
     ///
     /// Returns [`HistoryError::Disk`] if the operation failed, and [`HistoryError::Corrupt`] if the bytes
     /// read fail validation. Both are fatal, because a failed write or sync cannot be retried safely and
-    /// corrupt data must not be served. A write that fails because the disk is full is not an error; see
-    /// [`History::is_full`].
+    /// corrupt data must not be served. A mapping that fails is not an error, and neither is a write that
+    /// finds the disk full; see [`History::is_full`].
     ///
     /// # Panics
     ///
@@ -548,31 +563,36 @@ impl History {
             if let FlushProgress::Written(first) =
                 self.write_queue.on_completed(token.id, outcome).map_err(HistoryError::Disk)?
             {
-                self.records
-                    .finished
-                    .find_by_seq_mut(first)
-                    .expect("a written chunk is in the directory")
-                    .written = true;
-                self.evict();
+                self.on_chunk_written(first);
             }
             return Ok(None);
         }
         let (request, location) =
             self.records.cold.finished(token.id).expect("a completed history read was in flight");
-        let Output::Data(data) = outcome.map_err(HistoryError::Disk)? else {
-            unreachable!("a read returned no data");
+        let data = match outcome {
+            Ok(Output::Data(data)) => Some(data),
+            Ok(Output::Done) => unreachable!("a read returned no data"),
+            // The chunk is read in the ordinary way instead, which also reports any damage.
+            Err(_) if matches!(request, LoadRequest::Mapping(_)) => None,
+            Err(error) => return Err(HistoryError::Disk(error)),
         };
         let slot = self.records.finished.find_by_seq(request.seq());
         if slot.is_none_or(|slot| (slot.info.segment, slot.info.offset) != location) {
             // Reclaim rewrote or removed the chunk during the read. The data is discarded and the waiter
-            // retries.
+            // retries. A mapping has no waiter, and the new chunk's own request may have been dropped as a
+            // duplicate of this one.
+            if let LoadRequest::Mapping(_) = request {
+                self.records.cold.enqueue(request);
+            }
             return Ok(Some(request));
         }
-        match request {
-            LoadRequest::Table(first) => self.install_table(first, &data)?,
-            LoadRequest::Record(seq) => self.install_record(seq, data)?,
-            LoadRequest::Run(first) => self.install_run(first, data)?,
-            LoadRequest::Chunk(first) => self.install_chunk(first, data)?,
+        match (request, data) {
+            (LoadRequest::Mapping(first), data) => self.install_mapping(first, data),
+            (LoadRequest::Table(first), Some(data)) => self.install_table(first, &data)?,
+            (LoadRequest::Record(seq), Some(data)) => self.install_record(seq, data)?,
+            (LoadRequest::Run(first), Some(data)) => self.install_run(first, data)?,
+            (LoadRequest::Chunk(first), Some(data)) => self.install_chunk(first, data)?,
+            (_, None) => unreachable!("only a mapping may fail"),
         }
         Ok(Some(request))
     }
@@ -620,11 +640,6 @@ impl History {
             self.records.cold.cache_read_ahead(last, Bytes::copy_from_slice(neighbour));
             data = following;
         }
-    }
-
-    /// Returns the pool that provides buffers for new chunks.
-    pub fn buffer_pool_mut(&mut self) -> &mut BufferPool {
-        &mut self.buffer_pool
     }
 
     /// Returns the total size of the finished chunks and the filled part of the active chunk, in bytes.

@@ -210,6 +210,11 @@ impl<'a> Record<'a> {
         Ok(record)
     }
 
+    /// Returns record `seq` if it is stored intact at `offset` in `chunk`, which may have come from a disk.
+    pub fn verified(chunk: &'a [u8], offset: usize, seq: Seq) -> Option<Record<'a>> {
+        Record::parse(chunk.get(offset..)?).ok().filter(|record| record.seq() == seq)
+    }
+
     /// Wraps the record at the start of `bytes` without validation. This process must have written or
     /// validated it before.
     ///

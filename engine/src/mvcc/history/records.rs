@@ -9,8 +9,8 @@
 use super::bookmarks::{Bookmarks, SearchId, Target};
 use super::chunk::ActiveChunk;
 use super::cold::ColdRecords;
-use super::directory::{ChunkDirectory, ChunkInfo};
-use super::record::Record;
+use super::directory::{ChunkDirectory, ChunkInfo, FinishedChunk};
+use super::record::{HEADER_LEN, Record};
 use crate::mvcc::CacheMiss;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
@@ -54,14 +54,23 @@ impl Records {
     ///
     /// # Errors
     ///
-    /// Returns [`CacheMiss::Record`] if the record is not in memory.
+    /// Returns [`CacheMiss::Record`] if the record is not in memory. A mapped record that fails verification
+    /// is a miss too, and loading it reports the damage.
     pub fn record(&self, seq: Seq) -> Result<Option<Record<'_>>, CacheMiss> {
         if let Some(active) = &self.active
             && seq >= active.table().first_seq()
         {
             return Ok(active.table().find(seq).map(|row| active.record(row)));
         }
-        let Some(slot) = self.finished.find_by_seq(seq) else { return Ok(None) };
+        self.finished.find_by_seq(seq).map_or(Ok(None), |slot| self.record_in(slot, seq))
+    }
+
+    /// Works like [`Records::record`] for a record that the finished chunk `slot` covers.
+    pub(super) fn record_in<'a>(
+        &'a self,
+        slot: &'a FinishedChunk,
+        seq: Seq,
+    ) -> Result<Option<Record<'a>>, CacheMiss> {
         slot.reads.increment();
         let row = slot.table.as_ref().map(|table| table.find(seq));
         match (row, &slot.bytes) {
@@ -69,6 +78,12 @@ impl Records {
             // ignored.
             (Some(None), _) => Ok(None),
             (Some(Some(row)), Some(bytes)) => Ok(Some(Record::trusted(&bytes[row.offset as usize..]))),
+            (Some(Some(row)), None)
+                if let Some(mapped) = &slot.mapped
+                    && let Some(record) = Record::verified(mapped, row.offset as usize, seq) =>
+            {
+                Ok(Some(record))
+            }
             _ if let Some(bytes) = self.cold.record(seq) => Ok(Some(Record::trusted(bytes))),
             _ => {
                 // A sequential reader may have loaded the whole chunk.
@@ -76,6 +91,18 @@ impl Records {
                 Ok(table.find(seq).map(|row| Record::trusted(&bytes[row.offset as usize..])))
             }
         }
+    }
+
+    /// Returns the first `len` bytes of the encoded `KeyValue` of record `seq` if it is mapped, without
+    /// verifying them.
+    ///
+    /// This is for a large record that is sent in many parts, each of which would otherwise verify all of it.
+    /// The caller must not interpret the bytes, and must take the first and the last part from
+    /// [`Records::record`].
+    pub fn unverified_wire(&self, seq: Seq, len: usize) -> Option<&[u8]> {
+        let slot = self.finished.find_by_seq(seq).filter(|slot| slot.bytes.is_none())?;
+        let start = slot.extent(seq)?.0 + HEADER_LEN;
+        slot.mapped.as_ref()?.get(start..start + len)
     }
 
     /// Returns the number of bytes to read from disk for record `seq`, or `None` if its chunk's table is not

@@ -79,7 +79,7 @@ pub struct ChunkReader {
     bytes: Bytes,
     table: Arc<RecordTable>,
     next: usize,
-    /// Whether the bytes were loaded from disk, so that each record must be validated when it is read.
+    /// Whether the bytes are mapped or were loaded from disk, so that each record must be validated when it is read.
     unchecked: bool,
 }
 
@@ -199,6 +199,7 @@ impl History {
         };
         match (&slot.bytes, &slot.table, &self.loaded) {
             (Some(bytes), Some(table), _) => Ok(source(bytes, table, false)),
+            (_, Some(table), _) if let Some(mapped) = &slot.mapped => Ok(source(mapped, table, true)),
             (_, _, Some(loaded)) if loaded.first == first => Ok(source(&loaded.bytes, &loaded.table, true)),
             _ => Err(CacheMiss::Chunk(first)),
         }
@@ -310,13 +311,13 @@ impl History {
             assert!(old.written, "{:?} was rewritten before its first write completed", old.info);
             self.finished_bytes -= u64::from(old.info.region);
             self.rewrites.obsolete_bytes -= old.info.obsolete_bytes();
-            old.bytes.into_iter().for_each(|bytes| self.buffer_pool.recycle(bytes));
             self.segments.remove(&old.info);
             if self.segment != old.info.segment
                 && self.rewrites.next_location.is_none_or(|(segment, _)| segment != old.info.segment)
             {
                 self.segments.vacate(old.info.segment);
             }
+            self.on_chunk_removed(old);
         }
         self.loaded = None;
         info

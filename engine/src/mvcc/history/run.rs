@@ -4,11 +4,12 @@
 //! in flight. These chunks go to a small cache of their own, so that a pass over the whole history does not
 //! evict the records that point reads have loaded.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::chunk::{RecordRow, RecordTable};
+use super::chunk::RecordTable;
 use super::cold::LoadRequest;
 use super::directory::{ChunkInfo, FinishedChunk};
 use super::record::Record;
@@ -21,20 +22,38 @@ use crate::types::Seq;
 const READ_AHEAD_CHUNKS: usize = 3;
 
 /// An iterator over consecutive records of one chunk.
+///
+/// A mapped record that fails verification yields [`CacheMiss::Run`]. Loading the chunk reports the damage.
 #[derive(Debug)]
 pub struct Run<'a> {
     bytes: &'a [u8],
-    rows: std::slice::Iter<'a, RecordRow>,
+    table: &'a RecordTable,
+    /// The positions in `table` of the remaining records.
+    positions: Range<usize>,
+    /// Whether the chunk is mapped, so that the iterator reads each record in full to verify it.
+    pub is_mapped: bool,
     /// The sequence number at which the next run starts, which is one past the last number that this chunk
     /// covers.
     pub end_seq: Seq,
 }
 
-impl<'a> Iterator for Run<'a> {
-    type Item = Record<'a>;
+impl Run<'_> {
+    /// Ends the iteration after the record `last`.
+    pub fn through(mut self, last: Seq) -> Self {
+        self.positions.end = self.table.position(Seq(last.0 + 1));
+        self
+    }
+}
 
-    fn next(&mut self) -> Option<Record<'a>> {
-        self.rows.next().map(|row| Record::trusted(&self.bytes[row.offset as usize..]))
+impl<'a> Iterator for Run<'a> {
+    type Item = Result<Record<'a>, CacheMiss>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (seq, _, offset) = self.table.row(self.positions.next()?)?;
+        Some(match self.is_mapped {
+            true => Record::verified(self.bytes, offset, seq).ok_or(CacheMiss::Run(self.table.first_seq())),
+            false => Ok(Record::trusted(&self.bytes[offset..])),
+        })
     }
 }
 
@@ -54,10 +73,13 @@ impl Records {
                 active.map(|active| run(active.table(), active.bytes(), from, active.table().last_seq()))
             );
         };
-        let FinishedChunk { info, table, bytes, .. } = slot;
+        let FinishedChunk { info, table, bytes, mapped, .. } = slot;
         let resident = table.as_ref().zip(bytes.as_ref()).or_else(|| self.cold.chunk(info));
         match resident {
             Some((table, bytes)) => Ok(Some(run(table, bytes, from, info.last_seq))),
+            None if let Some((table, mapped)) = table.as_ref().zip(mapped.as_ref()) => {
+                Ok(Some(Run { is_mapped: true, ..run(table, mapped, from, info.last_seq) }))
+            }
             None => Err(CacheMiss::Run(info.first_seq)),
         }
     }
@@ -67,21 +89,18 @@ impl History {
     /// Requests the cold chunks among the `READ_AHEAD_CHUNKS` that follow the chunk that starts at `first`.
     pub(super) fn read_ahead_after(&mut self, first: Seq) {
         let slots = self.records.finished.from_seq(first).iter().skip(1).take(READ_AHEAD_CHUNKS);
-        for slot in slots.filter(|slot| slot.bytes.is_none()) {
+        for slot in slots.filter(|slot| slot.bytes.is_none() && slot.mapped.is_none()) {
             if self.records.cold.chunk(&slot.info).is_none() {
                 self.records.cold.enqueue(LoadRequest::Run(slot.info.first_seq));
             }
         }
     }
 
-    /// Validates a chunk that was loaded as a whole, and makes it resident or caches it for sequential
-    /// readers.
+    /// Validates a chunk that was loaded as a whole, and caches it for sequential readers.
     pub(super) fn install_run(&mut self, first: Seq, data: Bytes) -> Result<(), HistoryError> {
         let info = self.records.finished.find_by_seq(first).expect("a loaded chunk is in the directory").info;
         let table = Arc::new(verify(&info, &data)?);
-        if !self.readmit(first, &table, &data) {
-            self.records.cold.cache_chunk(info, table, data);
-        }
+        self.records.cold.cache_chunk(info, table, data);
         Ok(())
     }
 }
@@ -107,9 +126,15 @@ pub fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError
     Ok(table)
 }
 
-/// Creates the run that starts at `from` in a validated chunk that covers the sequence numbers up to `last`.
+/// Creates the run that starts at `from` in a chunk that covers the sequence numbers up to `last`.
 fn run<'a>(table: &'a RecordTable, bytes: &'a [u8], from: Seq, last: Seq) -> Run<'a> {
-    Run { bytes, rows: table.rows_from(from).iter(), end_seq: Seq(last.0 + 1) }
+    Run {
+        bytes,
+        table,
+        positions: table.position(from)..table.len(),
+        is_mapped: false,
+        end_seq: Seq(last.0 + 1),
+    }
 }
 
 #[cfg(test)]
@@ -126,7 +151,7 @@ mod tests {
             let miss = match world.store.history().records().run(from) {
                 Ok(None) => return seqs,
                 Ok(Some(mut run)) => {
-                    seqs.extend(run.by_ref().map(|record| record.seq().0));
+                    seqs.extend(run.by_ref().map(|record| record.unwrap().seq().0));
                     from = run.end_seq;
                     continue;
                 }

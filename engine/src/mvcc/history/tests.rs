@@ -26,7 +26,7 @@ impl Disk for Files {
                 bytes.resize(bytes.len().max(end), 0);
                 bytes[offset as usize..end].copy_from_slice(&data);
             }
-            Op::Read { file, offset, len, .. } => {
+            Op::Read { file, offset, len, .. } | Op::Map { file, offset, len } => {
                 let bytes = &self.0[&file][offset as usize..offset as usize + len];
                 return Ok(Output::Data(Bytes::copy_from_slice(bytes)));
             }
@@ -61,7 +61,12 @@ fn read_with_loads<T>(
     panic!("the read still misses after 10,000 loads");
 }
 
-const SMALL: Config = Config { segment_bytes: 1 << 20, chunk_bytes: 256 << 10, resident_bytes: 512 << 10 };
+const SMALL: Config = Config {
+    segment_bytes: 1 << 20,
+    chunk_bytes: 256 << 10,
+    cache_bytes: 256 << 10,
+    mapped_bytes: 512 << 10,
+};
 
 /// Writes `count` versions of one key and returns their sequence numbers. Every tenth version is a tombstone.
 /// Each transaction also writes a second key.
@@ -84,6 +89,12 @@ fn write_versions(history: &mut History, count: u64, value_len: usize) -> Vec<Se
         });
     }
     seqs
+}
+
+/// Returns the number of chunks that have their buffer, and the number that are mapped.
+fn cached_and_mapped(records: &Records) -> (usize, usize) {
+    let count = |has: fn(&&FinishedChunk) -> bool| records.finished.iter().filter(has).count();
+    (count(|slot| slot.bytes.is_some()), count(|slot| slot.mapped.is_some()))
 }
 
 fn check_versions(history: &mut History, files: &mut Files, seqs: &[Seq], step: usize) {
@@ -110,9 +121,7 @@ fn every_old_version_is_found_whether_resident_or_cold() {
     let seqs = write_versions(&mut history, 3_000, 600);
     check_versions(&mut history, &mut files, &seqs, 7);
     drive(&mut history, &mut files);
-    let resident: usize =
-        history.records.finished.iter().filter_map(|s| s.bytes.as_ref()).map(Bytes::len).sum();
-    assert!(resident <= SMALL.resident_bytes, "{resident} bytes resident");
+    assert_eq!(cached_and_mapped(history.records()), (1, 2));
     assert!(files.0.len() >= 3, "the history spans several segments");
     check_versions(&mut history, &mut files, &seqs, 7);
 }
@@ -121,7 +130,8 @@ fn every_old_version_is_found_whether_resident_or_cold() {
 #[test]
 fn search_for_an_old_version_finishes_when_the_chain_is_larger_than_the_cache() {
     const VERSIONS: i64 = 100;
-    let (mut history, mut files) = (History::new(Config { resident_bytes: 0, ..SMALL }), Files::default());
+    let (mut history, mut files) =
+        (History::new(Config { cache_bytes: 0, mapped_bytes: 0, ..SMALL }), Files::default());
     let write = |history: &mut History, prev| {
         let main = history.last_main().next();
         // Version 2 gets no jump pointer, so the search has to visit every record.
@@ -231,7 +241,6 @@ fn value_larger_than_a_chunk_is_read_back_among_small_values() {
     history.end_transaction();
     write_more(&mut history, vec![seq], 2_000);
     drive(&mut history, &mut files);
-    history.evict();
     let value = read_with_loads(&mut history, &mut files, |h| {
         h.records().record(seq).map(|r| r.unwrap().fields().value.to_vec())
     });
@@ -322,29 +331,94 @@ fn deltas_apply_to_copies_made_before_and_after_a_checkpoint() {
     }
 }
 
+/// Keeps no written chunk in the cache, and has space to map all of them.
+const ALL_MAPPED: Config = Config { cache_bytes: 0, mapped_bytes: 4 << 20, ..SMALL };
+
 #[test]
-fn unread_chunks_are_evicted_and_hot_chunks_are_reloaded() {
-    let (mut history, mut files) =
-        (History::new(Config { resident_bytes: 4 << 20, ..SMALL }), Files::default());
+fn unread_chunks_are_unmapped_while_idle_and_hot_chunks_are_mapped_again() {
+    let (mut history, mut files) = (History::new(ALL_MAPPED), Files::default());
     let seqs = write_versions(&mut history, 2_000, 600);
-    drive(&mut history, &mut files);
     history.enable_deltas();
     history.take_deltas();
     let mut frontend = history.records().copy();
-    let resident = |records: &Records| records.finished.iter().filter(|slot| slot.bytes.is_some()).count();
-    assert!(resident(history.records()) > 8);
-    for _ in 0..100 {
-        history.sweep();
-        history.take_deltas().into_iter().for_each(|delta| frontend.apply_delta(delta));
-        assert!(frontend.record(seqs[1_000]).is_ok(), "a chunk that a frontend thread reads stays resident");
+    drive(&mut history, &mut files);
+    let chunks = history.records().chunks().count();
+    assert!(chunks > 8);
+    for (is_idle, mapped) in [(false, chunks), (true, 1)] {
+        for _ in 0..100 {
+            history.sweep(is_idle);
+            history.take_deltas().into_iter().for_each(|delta| frontend.apply_delta(delta));
+            assert!(
+                frontend.record(seqs[1_000]).is_ok(),
+                "a chunk that a frontend thread reads stays mapped"
+            );
+        }
+        assert_eq!([history.records(), &frontend].map(cached_and_mapped), [(0, mapped); 2]);
     }
-    assert_eq!([resident(history.records()), resident(&frontend)], [1, 1]);
 
     for &seq in &seqs[..150] {
         read_with_loads(&mut history, &mut files, |history| history.records().record(seq).map(drop));
     }
     history.take_deltas().into_iter().for_each(|delta| frontend.apply_delta(delta));
-    assert_eq!([resident(history.records()), resident(&frontend)], [2, 2]);
+    assert_eq!([history.records(), &frontend].map(cached_and_mapped), [(0, 2); 2]);
     assert_eq!(frontend.record(seqs[0]).unwrap().unwrap().seq(), seqs[0]);
     check_versions(&mut history, &mut files, &seqs, 7);
+}
+
+#[test]
+fn history_is_readable_when_no_chunk_can_be_mapped() {
+    let (mut history, mut files) = (History::new(ALL_MAPPED), Files::default());
+    let seqs = write_versions(&mut history, 1_000, 600);
+    while let Some((token, op)) = history.poll_disk() {
+        let outcome = match op {
+            Op::Map { .. } => Err(DiskError::new("map", &std::io::ErrorKind::OutOfMemory.into())),
+            op => files.run(op),
+        };
+        history.on_completed(token, outcome).unwrap();
+    }
+    assert_eq!(cached_and_mapped(history.records()), (0, 0));
+    check_versions(&mut history, &mut files, &seqs, 7);
+}
+
+/// The kernel can drop a mapped page and read it from a damaged disk at any time.
+#[test]
+fn record_that_changes_in_the_mapping_is_never_returned() {
+    let (first, damaged) = (Seq(1), Seq(3));
+    for miss in [CacheMiss::Record(damaged), CacheMiss::Run(first)] {
+        let (mut history, mut files) = (History::new(ALL_MAPPED), Files::default());
+        write_versions(&mut history, 500, 600);
+        drive(&mut history, &mut files);
+        assert!(history.records().record(damaged).is_ok());
+        let slot = history.records.finished.find_by_seq_mut(first).unwrap();
+        let file = files.0.get_mut(&slot.info.file()).unwrap();
+        file[slot.extent(damaged).unwrap().0 + 300] ^= 1;
+        slot.mapped = Some(Bytes::copy_from_slice(&file[..slot.info.region as usize]));
+
+        assert_eq!(history.records().record(damaged), Err(CacheMiss::Record(damaged)));
+        let run = history.records().run(first).unwrap().unwrap().through(damaged);
+        let seqs: Vec<_> = run.map(|record| record.map(|record| record.seq())).collect();
+        assert_eq!(seqs, [Ok(first), Ok(Seq(2)), Err(CacheMiss::Run(first))]);
+        assert!(matches!(history.scan(first, damaged, 10), Err(CacheMiss::Corrupt(_))));
+        history.fetch(&miss);
+        let (token, op) = history.poll_disk().unwrap();
+        assert!(history.on_completed(token, files.run(op)).unwrap_err().is_damage());
+    }
+}
+
+#[test]
+fn batch_returns_the_same_as_single_lookups() {
+    let (mut history, mut files) = (History::new(SMALL), Files::default());
+    write_versions(&mut history, 1_000, 600);
+    drive(&mut history, &mut files);
+    // These records are cold, mapped, cached, in the active chunk, or do not exist.
+    let seqs: Vec<Seq> = (0..2_100).map(|n| Seq(n * 397 % 2_100)).collect();
+    let records = history.records();
+    for len in (0..20).chain([seqs.len()]) {
+        let expected = seqs[..len].iter().map(|&seq| records.record(seq));
+        assert!(records.batch(&seqs[..len]).eq(expected), "a batch of {len}");
+    }
+    let mapped = records.finished.iter().find(|slot| slot.bytes.is_none() && slot.mapped.is_some());
+    let seq = mapped.unwrap().info.last_seq;
+    let wire = records.record(seq).unwrap().unwrap().wire();
+    assert_eq!(records.unverified_wire(seq, wire.len()), Some(wire));
 }

@@ -62,7 +62,7 @@ impl Disk for MemDisk {
                 self.stable = self.file.clone().expect("the file exists");
                 self.pending.clear();
             }
-            Op::Read { offset, len, .. } => {
+            Op::Read { offset, len, .. } | Op::Map { offset, len, .. } => {
                 let file = self.file.as_ref().expect("the file exists");
                 let bytes = file.get(offset as usize..offset as usize + len);
                 return match bytes {

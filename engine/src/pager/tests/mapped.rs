@@ -62,7 +62,7 @@ impl Disk for FileDisk {
             }
             Op::Write { offset, data, .. } => self.file().write_all_at(&data, offset),
             Op::Sync { .. } => self.file().sync_data(),
-            Op::Read { offset, len, .. } => {
+            Op::Read { offset, len, .. } | Op::Map { offset, len, .. } => {
                 let mut data = vec![0; len];
                 self.file().read_exact_at(&mut data, offset).unwrap();
                 return Ok(Output::Data(Bytes::from(data)));

@@ -29,11 +29,7 @@ impl MemoryTrimmer {
     pub fn run(&mut self, now: Instant, is_idle: bool, store: &mut WritableStore, views: &mut ViewPublisher) {
         self.next_at = (self.next_at + self.interval).max(now);
         store.pages_mut().trim_memory();
-        // A store that is in use keeps as much history cached as its budget allows. Otherwise the next large
-        // range request would have to load it all again.
-        if is_idle {
-            store.history_mut().sweep();
-        }
+        store.history_mut().sweep(is_idle);
         if store.history().has_deltas() {
             // Read views would otherwise not receive these changes until the next write.
             views.send_deltas(store.history_mut());

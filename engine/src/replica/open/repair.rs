@@ -159,6 +159,6 @@ impl Disk for WithoutWrites<'_> {
     }
 
     fn run(&mut self, op: Op) -> Outcome {
-        if matches!(op, Op::Read { .. }) { self.0.run(op) } else { Ok(Output::Done) }
+        if matches!(op, Op::Read { .. } | Op::Map { .. }) { self.0.run(op) } else { Ok(Output::Done) }
     }
 }

@@ -355,7 +355,8 @@ impl OutgoingTransfer {
                 panic!("the history ends before record {end}, but the snapshot extends to record {last}")
             });
             let run_end = run.end_seq;
-            for record in run.take_while(|record| record.seq() <= last) {
+            for record in run.through(last) {
+                let record = record?;
                 if bytes.len() >= CHUNK_BYTES || examined == CHUNK_RECORDS_MAX {
                     return Ok(false);
                 }

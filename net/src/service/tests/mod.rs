@@ -610,7 +610,6 @@ fn streamed_response_stays_within_its_byte_budget_per_iteration() {
 
 #[test]
 fn cold_data_is_loaded_on_demand_after_a_restart() {
-    let no_cache = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
     let mut node = Node::with(no_cache);
     let client = node.connect(WINDOW);
     fill(&mut node, client, 18_000, 300);
@@ -653,7 +652,7 @@ fn cold_data_is_loaded_on_demand_after_a_restart() {
 /// Regression test: ten clients that listed 1 MiB values made every event-loop iteration take 100 ms.
 #[test]
 fn prefetch_of_large_records_is_limited_in_bytes() {
-    let mut node = Node::with(|config| config.history.resident_bytes = 0);
+    let mut node = Node::with(no_cache);
     let client = node.connect(WINDOW);
     let value = "v".repeat(100 << 10);
     for n in 0..40 {
@@ -675,7 +674,6 @@ fn prefetch_of_large_records_is_limited_in_bytes() {
 #[test]
 fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
     const COUNT: usize = 80;
-    let no_cache = |config: &mut engine::replica::Config| config.history.resident_bytes = 0;
     let mut node = Node::with(no_cache);
     let client = node.connect(WINDOW);
     let value = "v".repeat(1 << 20);
@@ -766,4 +764,9 @@ fn delete_and_compaction_free_space_on_a_full_disk() {
     node.take_response::<pb::DefragmentResponse>(client, defragment).unwrap();
     let left = node.disk_bytes();
     assert!(left + (5 << 20) < full, "{left} of {full} bytes");
+}
+
+/// Makes every history chunk cold as soon as it has been written.
+fn no_cache(config: &mut engine::replica::Config) {
+    (config.history.cache_bytes, config.history.mapped_bytes) = (0, 0);
 }

@@ -418,6 +418,9 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Maximum memory that all threads together hold for client connections, in bytes. Above it, \
              calls of the connection that holds the most fail with RESOURCE_EXHAUSTED. A value below four \
              times the size limit of a gRPC message is raised to that."),
+        define("kontiki-history-cache-bytes", Uint, "16777216", Supported,
+            "Size of the most recently written keys and values that the server keeps in its own memory, in \
+             bytes. Older ones are read from the kernel's page cache, which the kernel can reclaim."),
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),

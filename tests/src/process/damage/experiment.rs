@@ -104,7 +104,7 @@ impl<'a> Experiment<'a> {
             None => hash.unwrap_or_default(),
         };
         let mut outcome = self.observe(hash)?;
-        if outcome == Outcome::Refuses && cell.part == Part::Index && self.has_logged(BUS_ERROR) {
+        if outcome == Outcome::Refuses && self.has_logged(BUS_ERROR) {
             // An access to a truncated mapping cannot return an error, so the member asks to be restarted.
             self.check_exit(&location)?;
             self.members.launch(self.damaged, &[])?;
