@@ -23,7 +23,7 @@ use crate::mvcc::history::record::{Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, IndexView, KeyPosition, Root};
-use crate::mvcc::reclaim::{self, Reclaim, ReclaimBudget};
+use crate::mvcc::reclaim::{self, Reclaim, ReclaimBudget, ReclaimMode};
 use crate::mvcc::view::View;
 use crate::pager::page::WritePages;
 use crate::request::{AlarmKind, Put};
@@ -486,9 +486,9 @@ impl<W: WritePages> Store<W> {
         self.reclaim.advance(&mut self.index, &mut self.history, watermark, budget)
     }
 
-    /// Switches the mode for a nearly full disk on or off; see [`Reclaim::set_low_space`].
-    pub fn set_reclaim_low_space(&mut self, low_space: bool) {
-        self.reclaim.set_low_space(low_space);
+    /// Sets how much copying reclaim accepts in order to free space.
+    pub fn set_reclaim_mode(&mut self, mode: ReclaimMode) {
+        self.reclaim.set_mode(mode);
     }
 
     /// Returns whether a read at or above `watermark` can still need `record`.

@@ -352,7 +352,7 @@ impl Replica {
     /// this from [`MemberStatus::urgent_compaction`]. While a NOSPACE alarm is active, all compactions are
     /// urgent without this call.
     pub fn expedite_reclaim(&mut self, revision: Revision) {
-        self.maintenance.reclaim.expedite(revision);
+        self.maintenance.reclaim.expedite(revision, &mut self.store);
     }
 
     /// Returns whether compacted data is waiting to be reclaimed. If not, the driver can skip computing the

@@ -5,18 +5,44 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::mvcc::history::History;
 use crate::types::Seq;
 
-/// Obsolete records may take the size of the history divided by this. Above that, the most obsolete chunks
-/// are rewritten.
-pub const OBSOLETE_MAX_DIVISOR: u64 = 8;
+/// Specifies how much copying reclaim accepts in order to free space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReclaimMode {
+    /// Obsolete records may take half of the history. While keys are being overwritten, most of the records
+    /// that a rewrite would copy become obsolete by themselves, so waiting saves disk writes (Rosenblum and
+    /// Ousterhout, "The Design and Implementation of a Log-Structured File System", 1992).
+    Lazy,
+    /// Obsolete records may take an eighth of the history.
+    Eager,
+    /// The disk is nearly full. Reclaim empties one segment file at a time, starting with the one that needs
+    /// the least copying, so that space is freed as early as possible.
+    LowSpace,
+}
+
+impl ReclaimMode {
+    /// Returns how many bytes of a history of `history_bytes` may stay obsolete. Above that, the most obsolete
+    /// chunks are rewritten.
+    pub fn obsolete_bytes_max(self, history_bytes: u64) -> u64 {
+        history_bytes / if self == ReclaimMode::Lazy { 2 } else { 8 }
+    }
+
+    /// Returns the live bytes up to which a chunk of `chunk_bytes` is rewritten in any case.
+    fn live_bytes_max(self, chunk_bytes: u64) -> u64 {
+        chunk_bytes / if self == ReclaimMode::Lazy { 16 } else { 2 }
+    }
+}
 
 /// A chunk is not worth rewriting if its obsolete bytes are less than its size divided by this.
 const CHUNK_OBSOLETE_MIN_DIVISOR: u64 = 16;
 
 /// Returns the first sequence numbers of the chunks to rewrite now.
 ///
-/// It selects chunks that are at least half obsolete or lie in a mostly empty segment, and as many of the
-/// others, most obsolete first, as it takes to meet [`OBSOLETE_MAX_DIVISOR`].
-pub fn chunks(history: &History) -> BTreeSet<Seq> {
+/// It selects chunks that have few live records or lie in a mostly empty segment, and as many of the others,
+/// most obsolete first, as it takes to meet [`ReclaimMode::obsolete_bytes_max`].
+pub fn chunks(history: &History, mode: ReclaimMode) -> BTreeSet<Seq> {
+    if mode == ReclaimMode::LowSpace {
+        return one_segment(history);
+    }
     let sparse: BTreeSet<u64> = history.sparse_segments().collect();
     let mut selected = BTreeSet::new();
     let mut others = Vec::new();
@@ -24,7 +50,7 @@ pub fn chunks(history: &History) -> BTreeSet<Seq> {
     for info in history.rewritable_chunks() {
         let (region, obsolete_bytes) = (u64::from(info.region), info.obsolete_bytes());
         all += region;
-        if obsolete_bytes * 2 >= region || sparse.contains(&info.segment) {
+        if region - obsolete_bytes <= mode.live_bytes_max(region) || sparse.contains(&info.segment) {
             selected.insert(info.first_seq);
         } else if obsolete_bytes * CHUNK_OBSOLETE_MIN_DIVISOR >= region {
             obsolete += obsolete_bytes;
@@ -33,7 +59,7 @@ pub fn chunks(history: &History) -> BTreeSet<Seq> {
     }
     others.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
     for (_, first, obsolete_bytes) in others {
-        if obsolete * OBSOLETE_MAX_DIVISOR <= all {
+        if obsolete <= mode.obsolete_bytes_max(all) {
             break;
         }
         obsolete -= obsolete_bytes;
@@ -45,7 +71,7 @@ pub fn chunks(history: &History) -> BTreeSet<Seq> {
 /// Selects chunks when the disk is nearly full: all chunks of the one segment with the fewest live bytes.
 ///
 /// That segment needs the least free space to be emptied, and can then be deleted.
-pub fn one_segment(history: &History) -> BTreeSet<Seq> {
+fn one_segment(history: &History) -> BTreeSet<Seq> {
     let mut files = BTreeMap::<u64, (u64, u64)>::new();
     for info in history.rewritable_chunks().filter(|info| !history.is_append_target(info.segment)) {
         let (live, obsolete) = files.entry(info.segment).or_default();

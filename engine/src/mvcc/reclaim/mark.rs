@@ -90,7 +90,7 @@ impl Reclaim {
         if scan.next > last {
             self.marked = scan.watermark;
             self.scan = None;
-            self.nothing_to_rewrite = false;
+            self.exhausted_in = None;
         }
         Ok(())
     }

@@ -23,6 +23,8 @@
 //! - the most obsolete of the other chunks, while their obsolete records exceed an eighth of the history;
 //! - the remaining chunks of a segment file that is mostly empty.
 //!
+//! In [`ReclaimMode::Lazy`], the first two limits are fifteen sixteenths and one half.
+//!
 //! The active chunk is finished early if half of its records are obsolete. In a small store it may be the
 //! entire history, and a compaction must be able to bring such a store back under its quota.
 //!
@@ -57,7 +59,7 @@ use crate::types::{Revision, Seq};
 use mark::ObsoleteScan;
 use rewrite::Rewrite;
 
-pub use choose::OBSOLETE_MAX_DIVISOR;
+pub use choose::ReclaimMode;
 pub use rewrite::is_record_needed;
 
 /// The key under which [`Table::Misc`] stores the [`ReclaimCheckpoint`].
@@ -132,13 +134,12 @@ pub struct Reclaim {
     rewrite: Option<Rewrite>,
     /// First sequence numbers of the chunks that are selected for rewriting.
     selected: BTreeSet<Seq>,
-    /// Whether chunks are selected one segment at a time, because the disk is nearly full.
-    low_space: bool,
+    mode: ReclaimMode,
     /// The chunk that was finished early in order to be rewritten. Selection waits until its write has
     /// completed.
     finished_early: Option<Seq>,
-    /// Whether the last selection found nothing to rewrite, and no scan has completed since.
-    nothing_to_rewrite: bool,
+    /// The mode of the last selection, if it found nothing to rewrite and no scan has completed since.
+    exhausted_in: Option<ReclaimMode>,
     /// First sequence numbers of the chunks whose index rows are out of date.
     dirty: BTreeSet<Seq>,
     /// The state that was last written to the index.
@@ -164,27 +165,36 @@ impl Default for Reclaim {
 }
 
 impl Reclaim {
-    /// Switches the mode for a nearly full disk on or off.
-    ///
-    /// In this mode reclaim empties one segment file at a time, starting with the one that needs the least
-    /// copying, so that space is freed as early as possible.
-    pub fn set_low_space(&mut self, low_space: bool) {
-        if std::mem::replace(&mut self.low_space, low_space) != low_space {
+    /// Sets the mode for the following selections of chunks. A new state machine is eager.
+    pub fn set_mode(&mut self, mode: ReclaimMode) {
+        let previous = std::mem::replace(&mut self.mode, mode);
+        if (previous == ReclaimMode::LowSpace) != (mode == ReclaimMode::LowSpace) {
             self.selected.clear();
-            self.nothing_to_rewrite = false;
+            self.exhausted_in = None;
         }
+    }
+
+    /// Returns the mode that [`Reclaim::set_mode`] has set.
+    pub fn mode(&self) -> ReclaimMode {
+        self.mode
+    }
+
+    /// Returns whether a selection is known to find no chunk. The lazy mode selects no chunk that the eager
+    /// mode leaves.
+    fn has_nothing_to_rewrite(&self) -> bool {
+        self.exhausted_in.is_some_and(|mode| mode == self.mode || mode == ReclaimMode::Eager)
     }
 
     /// Creates the state machine from the state that a checkpoint stored.
     pub fn new(saved: ReclaimCheckpoint) -> Reclaim {
         Reclaim {
             marked: saved.marked,
-            low_space: false,
+            mode: ReclaimMode::Eager,
             scan: saved.scan.map(|(watermark, next)| ObsoleteScan::resumed(watermark, next)),
             rewrite: None,
             selected: BTreeSet::new(),
             finished_early: None,
-            nothing_to_rewrite: false,
+            exhausted_in: None,
             dirty: BTreeSet::new(),
             saved,
             stats: ReclaimStats::default(),
@@ -201,7 +211,7 @@ impl Reclaim {
     /// Empty segment files may still be waiting for checkpoints before they are deleted.
     pub fn is_done(&self, watermark: Revision) -> bool {
         let idle = self.scan.is_none() && self.rewrite.is_none() && self.dirty.is_empty();
-        self.marked >= watermark && idle && self.nothing_to_rewrite
+        self.marked >= watermark && idle && self.has_nothing_to_rewrite()
     }
 
     /// Returns the watermark that reclaim has already acted on. No new reader may start below it.
@@ -248,15 +258,15 @@ impl Reclaim {
                 self.scan = Some(ObsoleteScan::begin(history, self.marked, watermark)?);
             } else if let Some(first) = self.selected.pop_first() {
                 self.rewrite = Some(Rewrite::begin(history, first, self.marked)?);
-            } else if !self.nothing_to_rewrite {
+            } else if !self.has_nothing_to_rewrite() {
                 if self.finished_early.is_some_and(|first| history.is_unwritten(first)) {
                     return Ok(false);
                 }
-                self.selected =
-                    if self.low_space { choose::one_segment(history) } else { choose::chunks(history) };
+                self.selected = choose::chunks(history, self.mode);
                 self.finished_early =
                     if self.selected.is_empty() { history.finish_if_mostly_obsolete() } else { None };
-                self.nothing_to_rewrite = self.selected.is_empty() && self.finished_early.is_none();
+                let is_exhausted = self.selected.is_empty() && self.finished_early.is_none();
+                self.exhausted_in = is_exhausted.then_some(self.mode);
             } else if !self.dirty.is_empty() {
                 self.write_row(index, history)?;
                 budget.steps -= 1;

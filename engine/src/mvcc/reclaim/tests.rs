@@ -158,7 +158,12 @@ fn run(seed: u64) -> ReclaimStats {
     let mut world = World::with_chunks(seed, 30, evict, resident, 4096);
     let mut model = Model::default();
     let mut watermark = Revision::NEVER_COMPACTED;
-    for _ in 0..30 {
+    for round in 0..30 {
+        world.store.set_reclaim_mode(if (seed + round) % 5 < 2 {
+            ReclaimMode::Lazy
+        } else {
+            ReclaimMode::Eager
+        });
         for _ in 0..world.random.below(25) {
             write(&mut world, 400);
             if watermark.0 > 0 {
@@ -204,6 +209,45 @@ fn reclaim_drops_only_obsolete_records() {
         sum.obsolete_records > 1000 && sum.removed_keys > 100 && sum.rewritten_bytes > 100 << 12,
         "{sum:?}"
     );
+}
+
+/// Overwrites random keys and compacts often. Returns the live bytes that reclaim copied per byte written, once
+/// the size of the history is stable.
+fn copies_per_write(mode: ReclaimMode) -> f64 {
+    const KEYS: usize = 200;
+    let mut world = World::with_chunks(1, 30, 0, 1 << 30, 16 << 10);
+    world.store.set_reclaim_mode(mode);
+    let (mut written, mut copied) = (0, 0);
+    for round in 0..24 {
+        let size_before_writes = world.store.history().size();
+        for _ in 0..KEYS / 2 {
+            let key = world.random.below(KEYS).to_string();
+            world.run(&Write::Put(Put { key: key.as_bytes(), value: &[7; 400], ..Put::default() })).unwrap();
+        }
+        let revision = world.store.revision();
+        compact(&mut world, revision);
+        world.drive_history();
+        let size = world.store.history().size();
+        let rewritten_before = world.store.reclaim_state().stats().rewritten_bytes;
+        while !world.store.reclaim_state().is_done(revision) {
+            reclaim(&mut world, revision, 100);
+            world.drive_history();
+        }
+        let history = world.store.history();
+        assert!(history.obsolete_bytes() <= history.size() / 2, "{mode:?}, round {round}");
+        if round >= 12 {
+            let rewritten = world.store.reclaim_state().stats().rewritten_bytes - rewritten_before;
+            written += size - size_before_writes;
+            copied += rewritten + history.size() - size;
+        }
+    }
+    copied as f64 / written as f64
+}
+
+#[test]
+fn lazy_reclaim_copies_little_while_keys_are_overwritten() {
+    let [lazy, eager] = [ReclaimMode::Lazy, ReclaimMode::Eager].map(copies_per_write);
+    assert!(lazy < 0.5 && eager > 1.0, "lazy: {lazy}, eager: {eager}");
 }
 
 #[test]

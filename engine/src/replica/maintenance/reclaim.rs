@@ -5,7 +5,8 @@
 //! records may have been freed.
 //!
 //! The scheduler limits the time that reclaim takes, and a token bucket limits the bytes that it rewrites.
-//! Both limits rise with the backlog.
+//! Both limits rise with the backlog. Reclaim is [lazy](ReclaimMode::Lazy) while entries are being applied,
+//! unless the space is needed or a client is waiting for it.
 //!
 //! A slice runs at the start of an iteration, before anything is applied. At that point the driver holds
 //! every response of the earlier iterations, and has reported the oldest revision that it still reads. The
@@ -16,7 +17,7 @@
 use std::time::{Duration, Instant};
 
 use super::disk_reserve::DiskReserve;
-use crate::mvcc::reclaim::{OBSOLETE_MAX_DIVISOR, ReclaimBudget};
+use crate::mvcc::reclaim::{ReclaimBudget, ReclaimMode};
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::view::ViewPublisher;
 use crate::replica::{Fatal, WritableStore};
@@ -59,6 +60,10 @@ pub struct ReclaimInput<'a> {
     pub limit: Option<Revision>,
     /// Whether too much history is waiting to be written.
     pub is_history_behind: bool,
+    /// Whether nothing has been applied recently.
+    pub is_idle: bool,
+    /// Whether the database has reached half of its quota.
+    pub is_half_full: bool,
     pub reserve: &'a DiskReserve,
 }
 
@@ -72,6 +77,8 @@ pub struct ReclaimTask {
     pin: Option<Revision>,
     /// The newest compaction for which slow clients get no grace period.
     urgent_compaction: Option<Revision>,
+    /// Whether reclaim must stay eager until it has finished with `urgent_compaction`.
+    is_awaited: bool,
     /// Whether reclaim waits for a load after a cache miss.
     blocked: bool,
     /// Whether the last poll left work to do.
@@ -102,8 +109,16 @@ impl ReclaimTask {
     }
 
     /// Marks the compactions up to `revision` as urgent.
-    pub fn expedite(&mut self, revision: Revision) {
+    ///
+    /// Reclaim stops being lazy at once, so that it does not count as done while it has postponed work.
+    pub fn expedite(&mut self, revision: Revision, store: &mut WritableStore) {
         self.urgent_compaction = self.urgent_compaction.max(Some(revision));
+        self.is_awaited = true;
+        if store.reclaim_state().mode() == ReclaimMode::Lazy {
+            let was_done = store.reclaim_state().is_done(revision);
+            store.set_reclaim_mode(ReclaimMode::Eager);
+            self.unfinished |= was_done && !store.reclaim_state().is_done(revision);
+        }
     }
 
     pub fn on_loaded(&mut self) {
@@ -156,7 +171,7 @@ impl ReclaimTask {
             self.unfinished = false;
             return Ok(false);
         }
-        store.set_reclaim_low_space(reserve.is_space_scarce());
+        self.update_mode(&input, store);
         self.unfinished = !store.reclaim_state().is_done(limit);
         if !self.unfinished {
             self.last_seq = store.history().records().last_seq().0;
@@ -188,6 +203,19 @@ impl ReclaimTask {
         Ok(unpublished_removals >= UNPUBLISHED_REMOVALS_MAX || (!self.unfinished && !store.is_published()))
     }
 
+    /// Makes reclaim lazy if records are becoming obsolete and nothing needs their space yet.
+    fn update_mode(&mut self, input: &ReclaimInput<'_>, store: &mut WritableStore) {
+        self.is_awaited &=
+            self.urgent_compaction.is_some_and(|urgent| !store.reclaim_state().is_done(urgent));
+        store.set_reclaim_mode(if input.reserve.is_space_scarce() {
+            ReclaimMode::LowSpace
+        } else if self.is_awaited || input.is_idle || input.is_half_full {
+            ReclaimMode::Eager
+        } else {
+            ReclaimMode::Lazy
+        });
+    }
+
     /// Records that the publication which [`ReclaimTask::poll`] requested has happened.
     pub fn on_published(&mut self, store: &WritableStore) {
         self.published_removals = store.reclaim_state().stats().removed_keys;
@@ -197,7 +225,8 @@ impl ReclaimTask {
     fn refill(&mut self, now: Instant, store: &WritableStore) {
         let history = store.history();
         // Reclaim deliberately leaves a fraction of the history obsolete, so that part is not backlog.
-        let backlog_bytes = history.obsolete_bytes().saturating_sub(history.size() / OBSOLETE_MAX_DIVISOR);
+        let tolerated_bytes = store.reclaim_state().mode().obsolete_bytes_max(history.size());
+        let backlog_bytes = history.obsolete_bytes().saturating_sub(tolerated_bytes);
         self.speedup = speedup(backlog_bytes, self.base_bytes_per_second)
             .max(speedup(store.records_to_scan(), RECORDS_PER_SECOND));
         let elapsed =

@@ -118,12 +118,10 @@ impl Dispatcher {
     }
 
     /// Handles `Defragment`. Reclaim frees space continuously, so the call only waits until the space of
-    /// everything compacted so far has been freed.
+    /// everything compacted so far has been freed. It waits even if reclaim has finished, because a waiting
+    /// call makes reclaim do the work that it has postponed.
     pub(in crate::service) fn defragment(&mut self, call_key: CallKey, replica: &Replica) -> HandlerResult {
         let compacted = replica.store().published().1.compacted;
-        if replica.is_reclaimed(compacted) {
-            return HandlerResult::Message(maintenance::defragment());
-        }
         let waiter = ReclaimWaiter { compacted, response: None };
         self.calls.insert(call_key, CallState::AwaitingReclaim(Box::new(waiter)));
         HandlerResult::Pending

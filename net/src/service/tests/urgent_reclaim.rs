@@ -5,7 +5,7 @@ use std::time::Duration;
 use engine::types::Revision;
 
 use super::node::{Node, ON_FRONTEND};
-use super::{ALARM, COMPACT, DEFRAGMENT, RANGE, WINDOW, fill, range};
+use super::{ALARM, COMPACT, DEFRAGMENT, PUT, RANGE, WINDOW, fill, put, range};
 use crate::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 
 const KEYS: usize = 40;
@@ -129,6 +129,45 @@ fn stalled_client_does_not_hold_up_urgent_reclaim() {
 fn stalled_client_of_a_frontend_thread_does_not_hold_up_urgent_reclaim() {
     ON_FRONTEND.set(true);
     check_all();
+}
+
+#[test]
+fn reclaim_postpones_copying_until_the_member_is_idle_or_the_space_is_wanted() {
+    for reason in ["idle", "defragment", "quota"] {
+        let mut node = Node::with(|config| {
+            config.history.chunk_bytes = 16 << 10;
+            config.quota_bytes = Some(1 << 20);
+        });
+        let client = node.connect(WINDOW);
+        fill(&mut node, client, 300, 500);
+        for n in (0..300).filter(|n| n % 3 > 0) {
+            node.send(client, PUT, &put(&format!("k{n:06}"), &"w".repeat(500)));
+        }
+        node.send(client, COMPACT, &pb::CompactionRequest { revision: 501, physical: false });
+        let run_for = |node: &mut Node, seconds| {
+            for _ in 0..20 * seconds {
+                node.run_until_idle();
+                node.advance_time(Duration::from_millis(50));
+            }
+        };
+        run_for(&mut node, 1);
+        assert!(node.replica.is_reclaimed(Revision(501)));
+        assert_eq!(node.replica.store().reclaim_state().stats().rewritten_bytes, 0);
+        match reason {
+            "idle" => run_for(&mut node, 6),
+            "defragment" => {
+                let call = node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
+                run_for(&mut node, 1);
+                node.take_response::<pb::DefragmentResponse>(client, call).unwrap();
+            }
+            _ => {
+                node.send(client, PUT, &put("large", &"w".repeat(240 << 10)));
+                run_for(&mut node, 1);
+            }
+        }
+        let history = node.replica.store().history();
+        assert!(history.obsolete_bytes() <= history.size() / 8, "{reason}");
+    }
 }
 
 #[test]
