@@ -25,6 +25,10 @@ use super::recover::Recovered;
 use crate::disk::{DiskError, FileName, Op};
 use crate::seeded::{self, Bug};
 
+/// Each checkpoint lowers the estimate of the space between two checkpoints by at most itself divided by this.
+/// Reclaim causes checkpoints in quick succession, and the spares must outlast them.
+const CYCLE_DECAY_DIVISOR: u64 = 64;
+
 /// A WAL segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
@@ -84,7 +88,7 @@ pub(super) struct SegmentAllocator {
     checkpoint: u64,
     /// The applied index of the previous checkpoint. Segments with no later entries can be recycled.
     releasable: u64,
-    /// The size of the retained segments at the newest checkpoint, which estimates how much space the WAL
+    /// The largest size of the retained segments at a recent checkpoint, which estimates how much space the WAL
     /// will need before the next one. It is `None` when disk space is low, and then no extra spares are kept.
     cycle_bytes: Option<u64>,
     in_flight: Option<FileOp>,
@@ -357,7 +361,8 @@ impl SegmentAllocator {
     /// instead of being kept as spares.
     pub fn release(&mut self, upto: u64, low_on_space: bool) {
         assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
-        self.cycle_bytes = (!low_on_space).then(|| self.retained_bytes());
+        let earlier_bytes = self.cycle_bytes.map_or(0, |bytes| bytes - bytes.div_ceil(CYCLE_DECAY_DIVISOR));
+        self.cycle_bytes = (!low_on_space).then(|| self.retained_bytes().max(earlier_bytes));
         self.releasable = if seeded::is(Bug::ReleaseWalEarly) { upto } else { self.checkpoint };
         self.checkpoint = upto;
         self.manifest.released = self.manifest.released.max(self.releasable);
@@ -628,6 +633,31 @@ mod tests {
                 allocator.total_bytes()
             );
         }
+    }
+
+    /// Regression test: the short checkpoint cycles that follow a compaction used to delete spares, which the
+    /// next long cycle had to fill with zeroes again.
+    #[test]
+    fn spares_outlast_a_few_short_cycles_but_not_a_lasting_fall_of_the_load() {
+        let (mut allocator, mut index) = (new_allocator(), 0);
+        let mut run = |allocator: &mut SegmentAllocator, cycles: &[u64]| {
+            let mut done = Vec::new();
+            for &blocks in cycles {
+                for _ in 0..blocks {
+                    append_block(allocator, &mut index);
+                    done.extend(complete_all(allocator));
+                }
+                allocator.release(index, false);
+            }
+            done.retain(|op| !op.starts_with("rename"));
+            done
+        };
+        let uneven = [200, 200, 40, 40, 40].repeat(10);
+        run(&mut allocator, &uneven);
+        assert_eq!(run(&mut allocator, &uneven), Vec::<String>::new());
+        let busy_bytes = allocator.total_bytes();
+        run(&mut allocator, &[40; 100]);
+        assert!(allocator.total_bytes() < busy_bytes * 3 / 4, "{} of {busy_bytes}", allocator.total_bytes());
     }
 
     #[test]
