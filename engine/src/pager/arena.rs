@@ -20,6 +20,10 @@ pub(super) const FREE_FRAMES_MIN: u32 = 1024;
 /// The maximum number of frames to prefault in advance (512 MiB, the size of a large checkpoint).
 const FREE_FRAMES_MAX: u32 = 1 << 17;
 
+/// The maximum number of chunks in one [`Prefault`] job (16 MiB). A job takes several iterations of the event
+/// loop to start and return, and WAL replay uses about one chunk per iteration.
+const PREFAULT_CHUNKS_MAX: u32 = 8;
+
 const _: () =
     assert!(FREE_FRAMES_MIN.is_multiple_of(CHUNK_UNITS) && FREE_FRAMES_MAX.is_multiple_of(CHUNK_UNITS));
 
@@ -108,22 +112,25 @@ impl FrameArena {
         self.free.len() as u32
     }
 
-    /// Returns a job that prefaults one more chunk, if too few frames are ready for a checkpoint of `dirty`
-    /// pages.
+    /// Returns a job that prefaults more chunks, if too few frames are ready for a checkpoint of `dirty`
+    /// pages. The job covers about a quarter of the missing frames.
     pub fn poll_prefault(&mut self, dirty: u32) -> Option<Prefault> {
-        if self.prefaulting || self.free.len() as u32 >= dirty.clamp(FREE_FRAMES_MIN, FREE_FRAMES_MAX) {
+        let missing = dirty.clamp(FREE_FRAMES_MIN, FREE_FRAMES_MAX).saturating_sub(self.free_count());
+        if self.prefaulting || missing == 0 {
             return None;
         }
-        let first = self.next_chunk()?;
-        self.prefaulting = true;
-        Some(Prefault { space: Arc::clone(&self.space), first })
+        // The frames of a job are unavailable until it returns, so it must leave most of them to the writer.
+        let count = (missing.min(self.available()) / 4 / CHUNK_UNITS).clamp(1, PREFAULT_CHUNKS_MAX);
+        let chunks: Vec<Frame> = (0..count).map_while(|_| self.next_chunk()).collect();
+        self.prefaulting = !chunks.is_empty();
+        self.prefaulting.then(|| Prefault { space: Arc::clone(&self.space), chunks })
     }
 
     /// Adds the frames of a completed [`Prefault`] job to the free list.
     pub fn on_prefaulted(&mut self, done: Prefaulted) {
         assert!(self.prefaulting, "a prefault completed, but none was in progress");
         self.prefaulting = false;
-        self.add_chunk(done.first);
+        done.chunks.into_iter().for_each(|first| self.add_chunk(first));
     }
 
     fn next_chunk(&mut self) -> Option<Frame> {
@@ -150,30 +157,31 @@ fn chunk_of(frame: Frame) -> usize {
     (frame.0 / CHUNK_UNITS) as usize
 }
 
-/// A job that faults in one chunk of frames. Run it on a background thread and pass the result to
+/// A job that faults in chunks of frames. Run it on a background thread and pass the result to
 /// [`Writer::on_prefaulted`](super::Writer::on_prefaulted).
 #[must_use = "the frames are unavailable until the job has run"]
 #[derive(Debug)]
 pub struct Prefault {
     space: Arc<AddressSpace>,
-    first: Frame,
+    /// The first frame of each chunk.
+    chunks: Vec<Frame>,
 }
 
-/// The result of a [`Prefault`] job: a chunk of frames that is ready for use.
+/// The result of a [`Prefault`] job: chunks of frames that are ready for use.
 #[must_use = "the frames are unavailable until this is passed to the writer"]
 #[derive(Debug)]
 pub struct Prefaulted {
-    first: Frame,
+    chunks: Vec<Frame>,
 }
 
 impl Prefault {
-    /// Faults in the chunk's memory, which can take several milliseconds.
+    /// Faults in the chunks' memory, which can take several milliseconds for each.
     ///
     /// # Errors
     ///
     /// Returns an error if the operating system cannot provide the memory.
     pub fn run(self) -> std::io::Result<Prefaulted> {
-        self.space.prefault_chunk(self.first)?;
-        Ok(Prefaulted { first: self.first })
+        self.chunks.iter().try_for_each(|first| self.space.prefault_chunk(*first))?;
+        Ok(Prefaulted { chunks: self.chunks })
     }
 }

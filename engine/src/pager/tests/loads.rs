@@ -105,7 +105,7 @@ fn idle_store_prefaults_only_a_few_chunks() {
     let root = build(&mut writer, &[1]);
     writer.publish(root, [0; TAG_WORDS]);
     while let Some(prefault) = writer.poll_prefault() {
-        assert!(writer.poll_prefault().is_none(), "only one chunk is prefaulted at a time");
+        assert!(writer.poll_prefault().is_none(), "only one job runs at a time");
         writer.on_prefaulted(prefault.run().unwrap());
     }
     let usage = writer.usage();
