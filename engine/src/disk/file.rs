@@ -1,8 +1,8 @@
 //! Blocking access to the files of a data directory, for startup, recovery and background threads.
 //!
-//! I/O goes through the page cache. A running server writes its WAL with direct I/O instead, through
-//! [`dma`](super::dma) or [`thread`](super::thread). This is one of the few modules in the engine that may
-//! access the file system.
+//! I/O goes through the page cache, except for reads of whole WAL blocks. A running server writes its WAL with
+//! direct I/O instead, through [`dma`](super::dma) or [`thread`](super::thread). This is one of the few modules
+//! in the engine that may access the file system.
 #![allow(clippy::disallowed_methods, reason = "this I/O backend opens files on behalf of the state machines")]
 
 use std::collections::BTreeMap;
@@ -170,6 +170,14 @@ impl FileDisk {
     ///
     /// Returns an error if the file is missing, too short or unreadable.
     pub fn read_uncached(&self, file: FileName, offset: u64, len: usize) -> Outcome {
+        self.read_direct(file, offset, len).map(Output::Data).map_err(|error| {
+            let op = Op::Read { file, offset, len, min_len: len };
+            DiskError::from_read(format!("{op} in data directory {}", self.root.display()), &error)
+        })
+    }
+
+    /// Implements [`FileDisk::read_uncached`].
+    fn read_direct(&self, file: FileName, offset: u64, len: usize) -> io::Result<bytes::Bytes> {
         let mut buffer = vec![0; len + BLOCK_SIZE];
         let start = buffer.as_ptr().align_offset(BLOCK_SIZE);
         let mut read = |flags: OFlags| {
@@ -181,15 +189,11 @@ impl FileDisk {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty()),
             outcome => outcome,
         };
-        let outcome = outcome.map_err(|error| match error.kind() {
+        outcome.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => truncated(),
             _ => error,
-        });
-        outcome.map_err(|error| {
-            let op = Op::Read { file, offset, len, min_len: len };
-            DiskError::from_read(format!("{op} in data directory {}", self.root.display()), &error)
         })?;
-        Ok(Output::Data(bytes::Bytes::from(buffer).slice(start..start + len)))
+        Ok(bytes::Bytes::from(buffer).slice(start..start + len))
     }
 
     fn execute(&self, op: &Op) -> io::Result<Output> {
@@ -212,6 +216,12 @@ impl FileDisk {
                 // Check the length before allocating, because it may have been decoded from corrupt data.
                 if offset.saturating_add(*len as u64) > handle.file.metadata()?.len() {
                     return Err(truncated());
+                }
+                // Recovery reads the WAL once. Filling the page cache with it would take several times as long
+                // as the read itself.
+                let is_aligned = (*offset | *len as u64).is_multiple_of(BLOCK_SIZE as u64);
+                if matches!(file, FileName::Wal(_)) && is_aligned {
+                    return self.read_direct(*file, *offset, *len).map(Output::Data);
                 }
                 let mut bytes = BytesMut::zeroed(*len);
                 handle.file.read_exact_at(&mut bytes, *offset)?;

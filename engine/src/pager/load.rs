@@ -230,7 +230,7 @@ impl Loader {
 
 impl Writer {
     /// Returns whether the page is part of the tree and is not in memory.
-    fn needs_load(&self, no: PageNo) -> bool {
+    pub(super) fn needs_load(&self, no: PageNo) -> bool {
         self.slots.is_live(no) && self.space.location(no) == PageLocation::NotResident
     }
 
@@ -274,7 +274,7 @@ pub struct Populated {
 }
 
 #[derive(Debug)]
-enum Residency {
+pub(super) enum Residency {
     Locked,
     CannotLock,
 }
@@ -282,29 +282,13 @@ enum Residency {
 impl Populate {
     /// Runs the job, blocking until the pages have been read. Any error is carried in the result.
     pub fn run(self) -> Populated {
-        Populated { id: self.id, outcome: self.populate_and_verify() }
-    }
-
-    fn populate_and_verify(&self) -> Result<Residency, PagerError> {
-        match self.space.populate(self.window.first(), self.window.span()) {
-            Ok(()) => {}
-            Err(PopulateError::CannotLock) => return Ok(Residency::CannotLock),
-            Err(PopulateError::Read(error)) => {
-                return Err(PagerError::unreadable(self.window.first(), &error));
-            }
-        }
-        for no in self.window.pages() {
-            // SAFETY: The page was just populated. A slot is not reused while it is being loaded, so nothing
-            // writes to it.
-            layout::check_page(unsafe { self.space.mapped_page(no) }, no)?;
-        }
-        Ok(Residency::Locked)
+        Populated { id: self.id, outcome: self.window.populate_and_verify(&self.space) }
     }
 }
 
 /// A non-empty subset of 64 consecutive pages, starting at a multiple of 64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Window {
+pub(super) struct Window {
     base: u32,
     /// Bit `i` is set if page `base + i` is included. At least one bit is set.
     mask: u64,
@@ -312,22 +296,38 @@ struct Window {
 
 impl Window {
     /// Returns the pages in the window at `base` that satisfy `include`, or `None` if there are none.
-    fn select(base: u32, include: impl Fn(PageNo) -> bool) -> Option<Window> {
+    pub fn select(base: u32, include: impl Fn(PageNo) -> bool) -> Option<Window> {
         let mask = (0..WINDOW_PAGES).filter(|i| include(PageNo(base + i))).fold(0, |mask, i| mask | 1 << i);
         (mask != 0).then_some(Window { base, mask })
     }
 
-    fn first(&self) -> PageNo {
+    pub fn first(&self) -> PageNo {
         PageNo(self.base + self.mask.trailing_zeros())
     }
 
     /// Returns the number of pages from the first included page to the last, counting gaps.
-    fn span(&self) -> u32 {
+    pub fn span(&self) -> u32 {
         WINDOW_PAGES - self.mask.leading_zeros() - self.mask.trailing_zeros()
     }
 
-    fn pages(self) -> impl Iterator<Item = PageNo> {
+    pub fn pages(self) -> impl Iterator<Item = PageNo> {
         (0..WINDOW_PAGES).filter(move |i| self.mask & 1 << i != 0).map(move |i| PageNo(self.base + i))
+    }
+
+    /// Faults in the window, locks it in memory and verifies its pages. The caller must keep their slots from
+    /// being reused until this returns.
+    pub fn populate_and_verify(&self, space: &AddressSpace) -> Result<Residency, PagerError> {
+        match space.populate(self.first(), self.span()) {
+            Ok(()) => {}
+            Err(PopulateError::CannotLock) => return Ok(Residency::CannotLock),
+            Err(PopulateError::Read(error)) => return Err(PagerError::unreadable(self.first(), &error)),
+        }
+        for no in self.pages() {
+            // SAFETY: The page was just populated. A slot is not reused while it is being loaded, so nothing
+            // writes to it.
+            layout::check_page(unsafe { space.mapped_page(no) }, no)?;
+        }
+        Ok(Residency::Locked)
     }
 
     fn contains(&self, no: PageNo) -> bool {
@@ -361,7 +361,7 @@ impl InflightLoads {
         self.windows.values().any(|window| window.contains(no))
     }
 
-    fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.windows.len()
     }
 

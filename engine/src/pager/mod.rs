@@ -76,6 +76,7 @@ pub mod mapping;
 mod open;
 pub mod page;
 mod prefetch;
+mod preload;
 mod range;
 mod reader;
 mod scrub;

@@ -199,6 +199,14 @@ impl ReservedRange {
         Ok(())
     }
 
+    /// Asks the kernel to start reading units of the file mapping into the page cache.
+    pub fn read_ahead(&self, first: u32, count: u32) {
+        let before = first % self.units_per_os_page;
+        let (start, len) = self.address_and_len(first - before, before + count);
+        // SAFETY: The units are inside the mapping, and the call does not change their contents.
+        unsafe { libc::madvise(start, len, libc::MADV_WILLNEED) };
+    }
+
     /// Faults in units of the file mapping and locks them in memory.
     pub fn populate(&self, first: u32, count: u32) -> Result<(), PopulateError> {
         // The start must be aligned. The kernel extends the end to a page boundary by itself.
@@ -308,6 +316,10 @@ impl ReservedRange {
 
     pub fn map_file(&self, _: &std::fs::File, _: usize) -> std::io::Result<()> {
         Err(std::io::ErrorKind::Unsupported.into())
+    }
+
+    pub fn read_ahead(&self, _: u32, _: u32) {
+        unreachable!("nothing can be mapped under Miri")
     }
 
     pub fn populate(&self, _: u32, _: u32) -> Result<(), PopulateError> {

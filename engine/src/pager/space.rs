@@ -269,6 +269,17 @@ impl AddressSpace {
         self.range.populate(first.0, count)
     }
 
+    /// Starts reading `count` pages of the mapping into the page cache, so that a later
+    /// [`AddressSpace::populate`] need not wait for the disk.
+    pub fn read_ahead(&self, first: PageNo, count: u32) {
+        assert!(self.mapped, "the file is not mapped");
+        assert!(
+            first.0 + count <= self.limits.page_count_max,
+            "{count} pages starting at {first:?} are out of range"
+        );
+        self.range.read_ahead(first.0, count);
+    }
+
     /// Undoes [`AddressSpace::populate`], allowing the pages to leave memory. No table entry may point to
     /// them until they have been populated again.
     pub fn depopulate(&self, first: PageNo, count: u32) {

@@ -36,9 +36,10 @@ use crate::sched::Task;
 use crate::seeded::{self, Bug};
 use crate::wal::EntryId;
 
-/// Maximum number of entries that WAL replay applies between two publications. Each may keep an extra page in
-/// memory until then.
-const REPLAY_BATCH_ENTRIES: u64 = 1 << 17;
+/// Maximum number of entries that WAL replay applies between two publications. Their results stay in memory
+/// until then. The number exceeds the default distance between checkpoints, because every batch copies the
+/// index pages that it changes.
+const REPLAY_BATCH_ENTRIES: u64 = 1 << 19;
 
 /// Number of results for which the list of unpublished results keeps its memory for the next batch.
 const RESULTS_CAPACITY_RETAINED: usize = 1024;

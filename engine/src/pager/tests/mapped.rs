@@ -141,6 +141,29 @@ fn mapped_index_opens_without_reading_the_tree_and_populates_on_a_miss() {
 }
 
 #[test]
+fn preloading_during_startup_loads_the_tree_and_leaves_a_corrupt_page_to_the_loader() {
+    let mut disk = FileDisk::new("preload");
+    let mut writer = disk.open().writer;
+    let root = build(&mut writer, &(0..200).collect::<Vec<_>>());
+    writer.publish(root, [0; TAG_WORDS]);
+    checkpoint(&mut disk, &mut writer);
+    let leaves = children(writer.page(root).unwrap());
+
+    let mut writer = disk.open().writer;
+    assert_eq!(writer.preload_during(|| ("result", 200)), "result");
+    assert_eq!(values(&writer, root).unwrap(), (0..200).collect::<Vec<_>>());
+    assert_eq!(frames_in_use(&writer), 0);
+
+    let mut writer = disk.open().writer;
+    let corrupt = leaves[3];
+    disk.file().write_all_at(&[0xff], corrupt.0 as u64 * PAGE_SIZE as u64 + 99).unwrap();
+    writer.preload_during(|| ((), 200));
+    assert!(writer.page(corrupt).is_err() && writer.page(leaves[199]).is_ok());
+    let error = Loader::new().load(&mut writer, &mut disk, corrupt).unwrap_err();
+    assert!(matches!(error, PagerError::Corrupt { page, .. } if page == corrupt), "{error}");
+}
+
+#[test]
 fn corrupt_or_truncated_file_causes_an_error_and_not_a_signal() {
     let mut disk = FileDisk::new("rot");
     let mut writer = disk.open().writer;

@@ -1,9 +1,10 @@
 //! Opens a data directory and builds the [`Replica`].
 //!
 //! Opening installs a received Raft snapshot if there is one. It then reads the newest checkpoint of the
-//! index, the history that the checkpoint refers to, and the WAL. It blocks on the disk, but reads no keys:
+//! index, the history that the checkpoint refers to, and the WAL. It blocks on the disk, but needs no keys:
 //! only the metadata tables, the one unfinished chunk of the history, and the WAL. The replica's first
-//! iterations apply the WAL entries after the checkpoint.
+//! iterations apply the WAL entries after the checkpoint, and the index is preloaded for them while the WAL is
+//! read.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store. A
 //! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
@@ -245,7 +246,11 @@ pub(super) fn open_with_policy(
     let OpenedStore { mut store, loader, leases, members } =
         open_store(&config, disk, opened.writer, checkpoint)?;
     let applied = checkpoint.map_or(EntryId::default(), |meta| meta.applied);
-    let mut recovered = recover(&config, disk, applied, members.as_ref())?;
+    let mut recovered = store.pages_mut().preload_during(|| {
+        let recovered = recover(&config, disk, applied, members.as_ref());
+        let replayed = recovered.as_ref().map_or(0, |recovered| recovered.entries.len());
+        (recovered, replayed)
+    })?;
     if config.has_lost_data && !recovered.has_unknown_loss() {
         if newest_voters(&config, &recovered, members.clone())? == Voters::Single {
             return Err(Error::NoOtherVoter(NoOtherVoter));
