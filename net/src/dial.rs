@@ -1,19 +1,18 @@
 //! Outgoing sockets for connections to other members.
 //!
-//! The sockets are created here because neither I/O backend (io_uring through glommio, or epoll through
-//! tokio) can set the required options before connecting. [`dial`] starts a non-blocking connect and returns
+//! The sockets are created here because some of their options must be set
+//! before connecting. [`dial`] starts a non-blocking connect and returns
 //! immediately. The first write then waits until the connection is established, or returns the connect error.
 //! The same code therefore serves both backends, and both TCP and Unix sockets. Like
 //! [`listen`](crate::listen), this module is an exception to the rule that this crate does no I/O.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use glommio::net::TcpStream;
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
 /// The resolved address of another member.
@@ -91,13 +90,9 @@ impl OutboundSocket {
         })
     }
 
-    /// Converts to a glommio stream for the executor of the current thread. This works for a Unix socket too;
-    /// see [`Listener::into_glommio`](crate::listen::Listener::into_glommio).
-    pub fn into_glommio(self) -> TcpStream {
-        let descriptor = self.0.into_raw_fd();
-        // SAFETY: The descriptor is a stream socket with no other owner. glommio takes ownership and closes
-        // it.
-        unsafe { TcpStream::from_raw_fd(descriptor) }
+    /// Returns the non-blocking socket, for the io_uring backend.
+    pub fn into_socket(self) -> Socket {
+        self.0
     }
 }
 

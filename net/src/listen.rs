@@ -1,18 +1,15 @@
 //! Listening sockets for both I/O backends.
 //!
-//! The sockets are created here because glommio's `bind` always sets SO_REUSEPORT. That would let a second
-//! server start on the same port, whereas it must fail with "address in use", as etcd does. A finished socket
-//! is passed to glommio as a file descriptor. Like [`dial`](crate::dial), this module is an exception to the
-//! rule that this crate does no I/O.
+//! The sockets are created here, with the options that Go uses, and are then passed to the executor. Like
+//! [`dial`](crate::dial), this module is an exception to the rule that this crate does no I/O.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
-use std::os::fd::{BorrowedFd, FromRawFd, IntoRawFd, RawFd};
+use std::os::fd::{BorrowedFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
 
-use glommio::net::TcpListener;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{FdFlags, fcntl_setfd};
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
@@ -154,16 +151,9 @@ impl Listener {
         })
     }
 
-    /// Converts to a glommio listener for the executor of the current thread.
-    ///
-    /// A Unix socket is returned as a `TcpListener` too, because glommio's Unix listener cannot be created
-    /// from a descriptor. This works because accepting, receiving and sending through io_uring do not use the
-    /// address.
-    pub fn into_glommio(self) -> TcpListener {
-        let descriptor = self.0.into_raw_fd();
-        // SAFETY: The descriptor is a listening stream socket with no other owner. glommio takes ownership
-        // and closes it.
-        unsafe { TcpListener::from_raw_fd(descriptor) }
+    /// Returns the non-blocking socket, for the io_uring backend.
+    pub fn into_socket(self) -> Socket {
+        self.0
     }
 }
 
@@ -189,8 +179,8 @@ pub fn canonical(mut address: SocketAddr) -> SocketAddr {
 
 /// Sets close-on-exec on all open file descriptors except standard input, output and error.
 ///
-/// Call this before the process re-executes itself. Connections that glommio accepted would otherwise stay
-/// open, and their peers would keep sending to sockets that the new program never reads.
+/// Call this before the process re-executes itself. A descriptor that a library has opened without that
+/// flag would otherwise stay open in the new program.
 ///
 /// # Errors
 ///

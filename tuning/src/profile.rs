@@ -30,16 +30,6 @@ const FRONTEND_CPUS_MIN: usize = 4;
 /// useful.
 const EXECUTORS_MAX: usize = 8;
 
-/// The number of entries in each io_uring queue. Deeper queues were not faster in measurements.
-const RING_DEPTH: usize = 128;
-
-/// The default size of each executor's I/O buffers.
-const IO_MEMORY_BYTES: u64 = 1024 * 1024;
-/// The smallest size of an executor's I/O buffers that the io_uring runtime accepts.
-pub const IO_MEMORY_BYTES_MIN: u64 = 512 * 1024;
-/// The bytes of memory that the runtime locks for each byte of I/O buffers.
-const LOCKED_PER_IO_MEMORY: u64 = 3;
-
 /// The time spent measuring the disk, which delays every startup. It yields about 25 samples of each kind on
 /// an NVMe disk.
 const FLUSH_BUDGET: Duration = Duration::from_millis(8);
@@ -174,10 +164,6 @@ pub struct Profile {
     pub wal_sizes: Setting<WalSizes>,
     /// Whether WAL writes bypass the page cache.
     pub direct_io: Setting<bool>,
-    /// The number of entries in each executor's io_uring queue.
-    pub ring_depth: Setting<usize>,
-    /// The size of each executor's I/O buffers, in bytes.
-    pub io_memory_bytes: Setting<usize>,
 }
 
 /// Chooses the settings for `host`.
@@ -200,8 +186,6 @@ pub fn decide(host: &Host, requested: Option<IoBackendKind>) -> Result<Profile, 
             Ok(unit) => Setting::new(true, format!("direct I/O works with an alignment of {unit} bytes")),
             Err(error) => Setting::new(false, error.0.clone()),
         },
-        ring_depth: Setting::new(RING_DEPTH, "deeper queues were not faster in measurements"),
-        io_memory_bytes: io_memory(host.memlock_bytes, executors.value),
         executors,
         io_backend: backend,
     })
@@ -279,21 +263,6 @@ pub fn log_mode(host: &Host, backend: IoBackendKind, requested: Option<LogMode>)
     )
 }
 
-fn io_memory(memlock_bytes: Option<u64>, executors: usize) -> Setting<usize> {
-    let needed = LOCKED_PER_IO_MEMORY * IO_MEMORY_BYTES * executors as u64;
-    match memlock_bytes {
-        Some(limit) if limit < needed => Setting::new(
-            IO_MEMORY_BYTES_MIN as usize,
-            format!(
-                "the locked memory limit is {} KiB, but the default buffers need {} KiB",
-                limit / 1024,
-                needed / 1024
-            ),
-        ),
-        _ => Setting::new(IO_MEMORY_BYTES as usize, "the locked memory limit allows the default size"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -320,7 +289,6 @@ mod tests {
         assert_eq!(profile.executors.value, 1);
         assert_eq!(profile.replica_cpu.value, Some(1));
         assert_eq!(profile.log_mode.value, LogMode::Dsync);
-        assert_eq!(profile.io_memory_bytes.value, 1 << 20);
         assert_eq!(host().errors(), []);
     }
 
@@ -405,14 +373,5 @@ mod tests {
         );
         // A low limit on open files is a problem for either backend.
         assert_eq!(Host { open_files: Some(100), ..host() }.errors().len(), 1);
-    }
-
-    #[test]
-    fn low_memlock_limit_selects_small_buffers() {
-        for (limit, executors, bytes) in
-            [(None, 8, 1 << 20), (Some(8 << 20), 2, 1 << 20), (Some(8 << 20), 3, 512 << 10)]
-        {
-            assert_eq!(io_memory(limit, executors).value, bytes, "{limit:?}");
-        }
     }
 }

@@ -1,8 +1,8 @@
 //! Blocking access to the files of a data directory, for startup, recovery and background threads.
 //!
 //! I/O goes through the page cache, except for reads of whole WAL blocks. A running server writes its WAL with
-//! direct I/O instead, through [`dma`](super::dma) or [`thread`](super::thread). This is one of the few modules
-//! in the engine that may access the file system.
+//! direct I/O instead, through io_uring or [`thread`](super::thread). This is one of the few modules in the
+//! engine that may access the file system.
 #![allow(clippy::disallowed_methods, reason = "this I/O backend opens files on behalf of the state machines")]
 
 use std::collections::BTreeMap;

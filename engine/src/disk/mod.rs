@@ -25,8 +25,8 @@
 //! # Implementations
 //!
 //! - [`file`](mod@file) performs blocking I/O through the page cache, for startup and background threads.
-//! - [`dma`] writes the WAL with io_uring, and [`thread`] writes it from a dedicated thread where io_uring is
-//!   unavailable.
+//! - [`thread`] writes the WAL from a dedicated thread where io_uring is unavailable. The server has the
+//!   writer for io_uring.
 //! - [`nowait`] reads from the page cache without blocking, and [`mapped`] maps parts of it into memory.
 //! - [`mem`] is an in-memory disk with fault injection for tests and the simulator. Its random choices come
 //!   from [`pcg`].
@@ -43,7 +43,6 @@ use bytes::Bytes;
 
 pub use limiter::{IoLimiter, IoPriority};
 
-pub mod dma;
 pub mod file;
 mod limiter;
 pub mod mapped;

@@ -1,6 +1,6 @@
 //! WAL I/O on a dedicated thread with blocking system calls, for hosts where io_uring is unavailable.
 //!
-//! This backend replaces [`dma`](super::dma) and gives the same guarantee: a synced write is durable when its
+//! This backend gives the same guarantee as io_uring: a synced write is durable when its
 //! completion is reported. The thread takes all queued operations, in order, as one *group*. It performs the
 //! group's writes, merging adjacent ones, and then issues one `fdatasync` for each file that needs it. Only
 //! then does it report any of the group's operations as complete. The next group accumulates in the meantime,

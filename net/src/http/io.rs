@@ -1,4 +1,4 @@
-//! Stream adapters for `hyper`. [`Stream`] adapts a `futures` stream, such as glommio's, to hyper's I/O
+//! Stream adapters for `hyper`. [`Stream`] adapts a `futures` stream to hyper's I/O
 //! traits. [`Rewind`] replays bytes that were read to detect the protocol.
 
 use std::io;

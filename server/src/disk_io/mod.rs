@@ -9,6 +9,7 @@
 
 mod blocking;
 mod checkpoint;
+mod ring_wal;
 mod wal;
 
 use std::cell::{Cell, RefCell};
@@ -29,6 +30,7 @@ use crate::context::ThreadContext;
 use crate::runtime::{BlockingPool, JobKind};
 pub(crate) use blocking::BlockingIo;
 use checkpoint::SyncTimer;
+pub(crate) use ring_wal::RingWal;
 pub(crate) use wal::WalIo;
 
 /// Maximum length of an inline read. A longer one, such as that of a whole chunk, is worth moving to a

@@ -2,21 +2,22 @@
 
 use std::rc::Rc;
 
-use engine::disk::dma::DmaWal;
 use engine::disk::thread::WalThread;
 use engine::disk::{FileName, Op, Outcome};
 use tokio::sync::oneshot;
 
+use super::RingWal;
+
 /// The mechanism that writes WAL blocks.
 pub(crate) enum WalIo {
     /// Writes are submitted to the replica thread's io_uring.
-    Uring(Rc<DmaWal>),
+    Uring(Rc<RingWal>),
     /// Writes are made by a dedicated thread. The epoll backend uses this.
     Thread(WalThread),
 }
 
 enum PendingOp {
-    Uring(Rc<DmaWal>, Op),
+    Uring(Rc<RingWal>, Op),
     Thread(oneshot::Receiver<Outcome>),
 }
 

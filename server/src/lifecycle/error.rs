@@ -60,8 +60,6 @@ pub(super) enum RunError {
     ForceNewCluster(Cause),
     #[error("cannot start the WAL writer thread: {0}")]
     WalThread(io::Error),
-    #[error("cannot start the watchdog thread: {0}")]
-    Watchdog(io::Error),
     #[error("cannot start the executor of the replica thread: {0}")]
     Executor(io::Error),
     /// The text is etcd's.

@@ -5,7 +5,6 @@
 
 use std::rc::Rc;
 
-use engine::disk::dma::DmaWal;
 use engine::disk::record::Recorder;
 use engine::disk::thread::{self, WalThread};
 use engine::wal;
@@ -17,7 +16,7 @@ use super::host_limits::ThreadBudget;
 use super::uring_trial;
 use crate::config::Config;
 use crate::datadir::DataDir;
-use crate::disk_io::WalIo;
+use crate::disk_io::{RingWal, WalIo};
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
 
@@ -51,9 +50,8 @@ impl IoBackend {
         let executors = config.executors.map_or(preferred.executors.value, |count| count.min(THREADS_MAX));
         let threads = ThreadBudget::measure(executors);
         if preferred.io_backend.value == IoBackendKind::IoUring {
-            host.io_uring = threads
-                .check_uring()
-                .and_then(|()| uring_trial::check(dir.wal_dir(), config.fail_io_uring, log));
+            host.io_uring =
+                threads.check_uring().and_then(|()| uring_trial::check(config.fail_io_uring, log));
         }
         let mut profile = decide(&host)?;
         profile.executors.value = threads.limit_executors(executors, host.open_files, log);
@@ -126,7 +124,7 @@ impl IoBackend {
         let directory = dir.wal_dir().to_owned();
         let dsync = !config.unsafe_no_fsync && self.profile.log_mode.value == LogMode::Dsync;
         Ok(match self.runtime {
-            Runtime::Uring => WalIo::Uring(Rc::new(DmaWal::new(directory, dsync, recorder))),
+            Runtime::Uring => WalIo::Uring(Rc::new(RingWal::new(directory, dsync, recorder))),
             Runtime::Epoll => {
                 let mode = thread::Mode { dsync, direct: self.profile.direct_io.value };
                 let started = WalThread::start(directory, mode, recorder);

@@ -1,12 +1,11 @@
 //! Process setup that is cheap only while the process has a single thread.
 //!
-//! Once there are several threads, each of these system calls waits for an RCU grace period, which blocks the
+//! Once there are several threads, growing the table of file descriptors waits for an RCU grace period, which blocks the
 //! caller for 10 to 40 ms.
 
 use std::io::stderr;
 
 use rustix::io::fcntl_dupfd_cloexec;
-use rustix::thread::{MembarrierCommand, membarrier};
 use tuning::probe::limits::{self, open_files};
 
 /// Number of slots to preallocate in the kernel's file descriptor table. Each takes 8 bytes.
@@ -20,6 +19,4 @@ pub(super) fn prepare_process() {
     // 64th descriptor, at the 128th and so on, while clients are waiting.
     let highest = open_files().unwrap_or(FD_TABLE_SLOTS).clamp(1, FD_TABLE_SLOTS) - 1;
     let _ = fcntl_dupfd_cloexec(stderr(), highest as i32);
-    // glommio would otherwise make this registration before it first sleeps.
-    let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
 }

@@ -29,7 +29,6 @@ use crate::conn::{self, AcceptBalancer, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::DamageHandler;
 use crate::runtime::Runtime;
-use crate::runtime::watchdog::{self, WatchdogTick};
 use crate::tasks::maintenance;
 use crate::tasks::rolling_switch::{RollbackGuard, wait_for_verification};
 use crate::telemetry::logging::{Logger, Value};
@@ -106,7 +105,7 @@ pub(super) async fn serve(
         bcrypt_cost: config.bcrypt_cost,
         rollback: RollbackGuard::new(&dir),
     };
-    let replica = ReplicaThread::start(deps, start_watchdog(runtime)?);
+    let replica = ReplicaThread::start(deps);
     let context = Rc::clone(replica.context());
     runtime.spawn_local(maintenance::run(context, config.auto_compaction));
     runtime.spawn_local(reopener.run(Rc::clone(&replica)));
@@ -165,14 +164,6 @@ pub(super) async fn serve(
     }
     shutdown::shut_down(&replica, reason, ports.guards, config).await;
     Ok(reason)
-}
-
-/// Starts the watchdog thread, which only the io_uring backend needs.
-fn start_watchdog(runtime: Runtime) -> Result<WatchdogTick, RunError> {
-    match runtime {
-        Runtime::Uring => watchdog::start().map_err(RunError::Watchdog),
-        Runtime::Epoll => Ok(WatchdogTick::default()),
-    }
 }
 
 /// The values from which the settings of each event-loop thread are built.

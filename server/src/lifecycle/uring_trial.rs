@@ -1,14 +1,13 @@
 //! Tries the io_uring runtime in a child process before the server depends on it.
 //!
-//! glommio panics if the host does not meet its expectations while it builds an executor or opens its first
-//! file. A panic cannot be caught, because it aborts the process. The server therefore executes itself with
-//! [`TRIAL_ARGUMENT`], and the child performs both steps and reports the outcome on its standard output. If
+//! glommio panics if the host does not meet its expectations while it builds an executor.
+//! A panic cannot be caught, because it aborts the process. The server therefore executes itself with
+//! [`TRIAL_ARGUMENT`], and the child runs an executor and reports the outcome on its standard output. If
 //! the trial fails, the server can still choose the epoll backend.
 
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
@@ -33,10 +32,7 @@ const FAILED: &str = "failed: ";
 /// The time after which a silent trial counts as failed. A trial normally takes a few milliseconds.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The length of the file that the trial opens. glommio reads its first block.
-const SCRATCH_BYTES: u64 = 4096;
-
-/// Runs the trial in this process. Standard input must be a scratch file in the WAL directory.
+/// Runs the trial in this process.
 pub fn run_trial() -> ExitCode {
     // Exiting from the hook avoids a core dump.
     std::panic::set_hook(Box::new(|panic| {
@@ -46,21 +42,19 @@ pub fn run_trial() -> ExitCode {
     preinit::prepare_process();
     let is_injected = std::env::args_os().nth(2).is_some_and(|argument| argument == PANIC_ARGUMENT);
     assert!(!is_injected, "--kontiki-fail-io-uring is set");
-    // `self` is resolved here, because the kernel may open the file on a worker thread.
-    let process = Path::new("/proc/self").canonicalize().unwrap_or_default();
-    match runtime::try_uring(&process.join("fd/0")) {
+    match runtime::try_uring() {
         Ok(()) => print!("{PASSED}"),
         Err(error) => print!("{FAILED}{error}"),
     }
     ExitCode::SUCCESS
 }
 
-/// Checks that the io_uring runtime starts and can open a file in `wal_dir`. With `inject_panic`, the trial
+/// Checks that the io_uring runtime starts. With `inject_panic`, the trial
 /// panics on purpose.
 ///
 /// The check passes if the host does not let the server execute itself, as when `/proc` is not mounted.
-pub(super) fn check(wal_dir: &Path, inject_panic: bool, log: &Logger) -> Result<(), ProbeError> {
-    let (mut child, mut socket) = match start(wal_dir, inject_panic) {
+pub(super) fn check(inject_panic: bool, log: &Logger) -> Result<(), ProbeError> {
+    let (mut child, mut socket) = match start(inject_panic) {
         Ok(started) => started,
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::OutOfMemory) => {
             return Err(ProbeError(format!("cannot start a process to try the io_uring runtime: {error}")));
@@ -90,15 +84,13 @@ pub(super) fn check(wal_dir: &Path, inject_panic: bool, log: &Logger) -> Result<
 }
 
 /// Starts the child, and returns it with the socket that receives its output.
-fn start(wal_dir: &Path, inject_panic: bool) -> io::Result<(Child, UnixStream)> {
-    // The file has no name, so a crash cannot leave it behind. On a full disk, the trial goes without it.
-    let scratch = tempfile::tempfile_in(wal_dir).and_then(|file| file.set_len(SCRATCH_BYTES).map(|()| file));
+fn start(inject_panic: bool) -> io::Result<(Child, UnixStream)> {
     let (ours, theirs) = UnixStream::pair()?;
     ours.set_read_timeout(Some(TRIAL_TIMEOUT))?;
     let child = Command::new("/proc/self/exe")
         .arg(TRIAL_ARGUMENT)
         .args(inject_panic.then_some(PANIC_ARGUMENT))
-        .stdin(scratch.map_or_else(|_| Stdio::null(), Stdio::from))
+        .stdin(Stdio::null())
         .stdout(OwnedFd::from(theirs))
         .stderr(Stdio::null())
         .spawn()?;

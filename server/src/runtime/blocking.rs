@@ -4,11 +4,14 @@
 //! starve another. Disk writes have no limit, and use [`Runtime::spawn_blocking`] directly.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
 
 use super::Runtime;
-use super::affinity::{half_of_cpus, run_off_replica_cpu};
+use super::affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
 
 /// A kind of job that may occupy only a part of the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +67,33 @@ thread_local! {
     });
 }
 
+/// The time for which an idle blocking thread is kept, which is for the life of the process.
+///
+/// The pool then always has a thread for queued work, whatever the host allows later.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
+
+/// Returns a builder for a tokio runtime whose pool grows on demand to `threads_max`. Both backends use tokio's
+/// pool.
+pub(super) fn pool_builder(threads_max: usize) -> Builder {
+    let mut builder = Builder::new_current_thread();
+    builder
+        .max_blocking_threads(threads_max)
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
+        .thread_name("background")
+        .on_thread_start(reset_affinity);
+    builder
+}
+
+/// Starts the first thread of `pool` now, while the room that startup has found for it is still there.
+pub(super) fn start_first_thread(pool: &Handle) {
+    pool.spawn_blocking(|| ());
+}
+
+/// Waits for the result of `job`, and passes on its panic.
+pub(super) async fn join<T>(job: JoinHandle<T>) -> T {
+    job.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
 /// The blocking thread pool of the current thread's executor.
 pub struct BlockingPool;
 
@@ -112,7 +142,6 @@ impl BlockingSlot {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
 
     use super::*;
 

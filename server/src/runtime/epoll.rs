@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use net::dial::StdStream;
 use net::listen::StdListener;
-use tokio::runtime::{Builder, LocalOptions};
+use tokio::runtime::LocalOptions;
 
-use super::affinity::{pin_replica_thread, reset_affinity};
-use super::blocking::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
+use super::blocking;
 use super::stream::{Listener, Stream};
 
 /// Number of task polls after which tokio checks the sockets even though more tasks are ready.
@@ -20,33 +19,14 @@ use super::stream::{Listener, Stream};
 /// default of 61, a new request could go unnoticed for 100 ms.
 const POLLS_BETWEEN_EVENTS: u32 = 8;
 
-/// The time for which an idle blocking thread is kept, which is for the life of the process.
-///
-/// The pool then always has a thread for queued work, whatever the host allows later.
-const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
-
-pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
-    pin_replica_thread();
-    block_on(REPLICA_POOL_SIZE, main)
-}
-
-/// Runs a frontend thread's executor, which is not pinned to a CPU.
-pub(super) fn run_frontend<T>(main: impl Future<Output = T>) -> io::Result<T> {
-    block_on(FRONTEND_POOL_SIZE, main)
-}
-
-fn block_on<T>(background_threads: usize, main: impl Future<Output = T>) -> io::Result<T> {
-    let runtime = Builder::new_current_thread()
+/// Runs `main` and the tasks that it spawns on the current thread, with a pool of at most `blocking_threads`.
+pub(super) fn run<T>(blocking_threads: usize, main: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = blocking::pool_builder(blocking_threads)
         .event_interval(POLLS_BETWEEN_EVENTS)
         .enable_io()
         .enable_time()
-        .max_blocking_threads(background_threads)
-        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
-        .thread_name("background")
-        .on_thread_start(reset_affinity)
         .build_local(LocalOptions::default())?;
-    // Start the first blocking thread now, while the room that startup has found for it is still there.
-    runtime.spawn_blocking(|| ());
+    blocking::start_first_thread(runtime.handle());
     let outcome = runtime.block_on(main);
     // Do not wait for the pool: a DNS lookup can block for 30 s, and its result is no longer needed.
     runtime.shutdown_background();
@@ -67,10 +47,7 @@ pub(super) async fn yield_to_io() {
 }
 
 pub(super) async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
+    blocking::join(tokio::task::spawn_blocking(work)).await
 }
 
 pub(super) fn listen(socket: StdListener) -> io::Result<Listener> {

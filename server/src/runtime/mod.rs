@@ -16,7 +16,6 @@ mod stream;
 mod system;
 pub(crate) mod tls_stream;
 mod uring;
-pub(crate) mod watchdog;
 
 use std::io;
 use std::pin::pin;
@@ -32,7 +31,7 @@ pub use stream::{Listener, Stream};
 pub use system::random;
 pub(crate) use system::wall_clock;
 pub use tls_stream::TlsStream;
-pub(crate) use uring::try_uring;
+pub(crate) use uring::{Ring, current_ring, try_uring};
 
 /// A handle to the executor of the current thread. It can be copied freely.
 ///
@@ -55,10 +54,11 @@ impl Runtime {
     /// Fails if the operating system does not provide the resources that the executor needs.
     pub fn run<T>(self, profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
         affinity::record(profile.replica_cpu.value);
-        match self {
-            Runtime::Uring => uring::run(profile, main),
-            Runtime::Epoll => epoll::run(main),
-        }
+        self.block_on(REPLICA_POOL_SIZE, async {
+            // The threads that an executor starts at once exist by now, so they do not inherit the affinity.
+            affinity::pin_replica_thread();
+            main.await
+        })
     }
 
     /// Turns the current thread into a frontend thread and runs `main` to completion. The thread may run on
@@ -69,9 +69,13 @@ impl Runtime {
     /// Fails if the operating system does not provide the resources that the executor needs.
     pub fn run_frontend<T>(self, main: impl Future<Output = T>) -> io::Result<T> {
         reset_affinity();
+        self.block_on(FRONTEND_POOL_SIZE, main)
+    }
+
+    fn block_on<T>(self, blocking_threads: usize, main: impl Future<Output = T>) -> io::Result<T> {
         match self {
-            Runtime::Uring => uring::run_frontend(main),
-            Runtime::Epoll => epoll::run_frontend(main),
+            Runtime::Uring => uring::run(blocking_threads, main),
+            Runtime::Epoll => epoll::run(blocking_threads, main),
         }
     }
 
@@ -122,7 +126,7 @@ impl Runtime {
     /// from noticing socket, disk and thread completions until it was done.
     pub async fn yield_to_io(self) {
         match self {
-            Runtime::Uring => uring::yield_to_io().await,
+            Runtime::Uring => uring::sleep(Duration::ZERO).await,
             Runtime::Epoll => epoll::yield_to_io().await,
         }
     }
@@ -146,7 +150,7 @@ impl Runtime {
     /// Fails if the socket cannot be registered with epoll.
     pub fn listen(self, socket: net::listen::Listener) -> io::Result<Listener> {
         match self {
-            Runtime::Uring => Ok(Listener::Uring(socket.into_glommio())),
+            Runtime::Uring => Ok(Listener::Uring(uring::Socket::new(socket.into_socket()))),
             Runtime::Epoll => epoll::listen(socket.into_std()?),
         }
     }
@@ -159,7 +163,7 @@ impl Runtime {
     /// Fails if the socket cannot be registered with epoll.
     pub fn dial(self, socket: net::dial::OutboundSocket) -> io::Result<Stream> {
         match self {
-            Runtime::Uring => Ok(Stream::Uring(socket.into_glommio())),
+            Runtime::Uring => Ok(Stream::Uring(uring::Socket::new(socket.into_socket()))),
             Runtime::Epoll => epoll::dial(socket.into_std()?),
         }
     }

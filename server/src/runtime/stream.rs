@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll, Waker, ready};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_io::{AsyncRead, AsyncWrite};
@@ -13,12 +13,13 @@ use socket2::SockRef;
 use tokio::io::{AsyncWrite as _, ReadBuf};
 
 use super::tls_stream::TlsStream;
+use super::uring;
 
 /// A listening socket.
 #[derive(Debug)]
 pub enum Listener {
-    /// A TCP or Unix socket on the io_uring backend. glommio's TCP type is used for both address families.
-    Uring(glommio::net::TcpListener),
+    /// A TCP or Unix socket on the io_uring backend.
+    Uring(uring::Socket),
     /// A TCP socket on the epoll backend.
     Epoll(tokio::net::TcpListener),
     /// A Unix socket on the epoll backend.
@@ -33,7 +34,9 @@ impl Listener {
     /// Returns the error of `accept(2)`, for example when the process has no free file descriptors.
     pub async fn accept(&self) -> io::Result<Stream> {
         match self {
-            Listener::Uring(listener) => Ok(Stream::Uring(listener.accept().await?)),
+            Listener::Uring(listener) => {
+                Ok(Stream::Uring(poll_fn(|context| listener.poll_accept(context)).await?))
+            }
             Listener::Epoll(listener) => Ok(Stream::Epoll(listener.accept().await?.0)),
             Listener::EpollUnix(listener) => Ok(Stream::EpollUnix(listener.accept().await?.0)),
         }
@@ -46,8 +49,8 @@ impl Listener {
 /// buffered until the stream is flushed.
 #[derive(Debug)]
 pub enum Stream {
-    /// A TCP or Unix socket on the io_uring backend. glommio's TCP type is used for both address families.
-    Uring(glommio::net::TcpStream),
+    /// A TCP or Unix socket on the io_uring backend.
+    Uring(uring::Socket),
     /// A TCP socket on the epoll backend.
     Epoll(tokio::net::TcpStream),
     /// A Unix socket on the epoll backend.
@@ -62,7 +65,7 @@ impl Stream {
         // Errors are ignored: the option does not apply to Unix sockets, and the first read detects a
         // connection that is already closed.
         let _ = match self {
-            Stream::Uring(stream) => stream.set_nodelay(true).is_ok(),
+            Stream::Uring(stream) => stream.inner().set_tcp_nodelay(true).is_ok(),
             Stream::Epoll(stream) => stream.set_nodelay(true).is_ok(),
             Stream::EpollUnix(_) => true,
             Stream::Tls(tls) => return tls.socket.set_nodelay(),
@@ -73,7 +76,7 @@ impl Stream {
     /// the listener accepts both families.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         match self {
-            Stream::Uring(stream) => stream.peer_addr().ok().map(listen::canonical),
+            Stream::Uring(stream) => stream.inner().peer_addr().ok()?.as_socket().map(listen::canonical),
             Stream::Epoll(stream) => stream.peer_addr().ok().map(listen::canonical),
             Stream::EpollUnix(_) => None,
             Stream::Tls(tls) => tls.socket.peer_addr(),
@@ -83,7 +86,7 @@ impl Stream {
     /// Returns the kernel's estimate of the round-trip time, or `None` if there is none.
     pub fn round_trip(&self) -> Option<Duration> {
         match self {
-            Stream::Uring(stream) => dial::round_trip(stream),
+            Stream::Uring(stream) => dial::round_trip(stream.inner()),
             Stream::Epoll(stream) => dial::round_trip(stream),
             Stream::EpollUnix(_) => None,
             Stream::Tls(tls) => tls.socket.round_trip(),
@@ -103,10 +106,7 @@ impl Stream {
     pub fn shutdown(&mut self) {
         // An error only means that the peer has already closed the connection.
         let _ = match self {
-            Stream::Uring(stream) => {
-                // glommio's `shutdown` always completes on its first poll.
-                pin!(stream.shutdown(Shutdown::Both)).poll(&mut Context::from_waker(Waker::noop())).is_ready()
-            }
+            Stream::Uring(stream) => stream.inner().shutdown(Shutdown::Both).is_ok(),
             Stream::Epoll(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
             Stream::EpollUnix(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
             Stream::Tls(tls) => {
@@ -148,7 +148,7 @@ impl AsyncRead for Stream {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Uring(stream) => Pin::new(stream).poll_read(context, buffer),
+            Stream::Uring(stream) => stream.poll_read(context, buffer),
             Stream::Epoll(stream) => poll_read(stream, context, buffer),
             Stream::EpollUnix(stream) => poll_read(stream, context, buffer),
             Stream::Tls(tls) => tls.poll_read(context, buffer),
@@ -170,7 +170,7 @@ fn poll_read<S: tokio::io::AsyncRead + Unpin>(
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Uring(stream) => Pin::new(stream).poll_write(context, bytes),
+            Stream::Uring(stream) => stream.poll_write(context, bytes),
             Stream::Epoll(stream) => Pin::new(stream).poll_write(context, bytes),
             Stream::EpollUnix(stream) => Pin::new(stream).poll_write(context, bytes),
             Stream::Tls(tls) => tls.poll_write(context, bytes),
@@ -179,7 +179,7 @@ impl AsyncWrite for Stream {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Uring(stream) => Pin::new(stream).poll_flush(context),
+            Stream::Uring(_) => Poll::Ready(Ok(())),
             Stream::Epoll(stream) => Pin::new(stream).poll_flush(context),
             Stream::EpollUnix(stream) => Pin::new(stream).poll_flush(context),
             Stream::Tls(tls) => tls.poll_flush(context),
@@ -188,7 +188,7 @@ impl AsyncWrite for Stream {
 
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Uring(stream) => Pin::new(stream).poll_close(context),
+            Stream::Uring(stream) => Poll::Ready(stream.inner().shutdown(Shutdown::Write)),
             Stream::Epoll(stream) => Pin::new(stream).poll_shutdown(context),
             Stream::EpollUnix(stream) => Pin::new(stream).poll_shutdown(context),
             Stream::Tls(tls) => tls.poll_close(context),

@@ -141,7 +141,6 @@ impl FrontendThread {
         loop {
             let wait = connections.next_timeout().unwrap_or(TICK_INTERVAL_MAX);
             context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX)).await;
-            self.signals.record_tick();
             let now = Instant::now();
             // JWTs expire by the system clock, which may have been set since the previous tick.
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());

@@ -28,7 +28,6 @@ use crate::context::{LoopState, ThreadContext};
 use crate::disk_io::{BlockingIo, DiskIo, WalIo};
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
-use crate::runtime::watchdog::WatchdogTick;
 use crate::tasks::rolling_switch::RollbackGuard;
 use crate::tasks::{Readiness, ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
@@ -72,11 +71,11 @@ pub(crate) struct ReplicaThread {
 
 impl ReplicaThread {
     /// Builds the components and spawns the event loop and the timer task on the current thread.
-    pub fn start(deps: ReplicaDeps, watchdog: WatchdogTick) -> Rc<ReplicaThread> {
+    pub fn start(deps: ReplicaDeps) -> Rc<ReplicaThread> {
         let thread = Rc::new(ReplicaThread::new(deps));
         let context = thread.context();
         context.runtime.spawn_local(Rc::clone(&thread).run());
-        context.runtime.spawn_local(Rc::clone(&thread).run_timers(watchdog));
+        context.runtime.spawn_local(Rc::clone(&thread).run_timers());
         context.wake();
         thread
     }
@@ -254,7 +253,7 @@ impl ReplicaThread {
     }
 
     /// Runs the timers of the replica and of the connections until the process exits.
-    async fn run_timers(self: Rc<Self>, watchdog: WatchdogTick) {
+    async fn run_timers(self: Rc<Self>) {
         let (context, connections) = (self.context(), &self.handler.connections);
         let (mut replica_due, mut iterations_before) = (Instant::now(), 0);
         loop {
@@ -265,7 +264,6 @@ impl ReplicaThread {
             let wait = replica_due.saturating_duration_since(Instant::now());
             let wait = connections.next_timeout().map_or(wait, |timeout| timeout.min(wait));
             context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, interval_max)).await;
-            watchdog.record();
             let now = Instant::now();
             if context.is_store_closed.get() {
                 replica_due = now + TICK_INTERVAL_MAX;
@@ -278,7 +276,6 @@ impl ReplicaThread {
             }
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);
-            self.frontends.wake_stalled(now);
             self.disk_io.update_checkpoint_urgency();
             context.signal_tick();
         }

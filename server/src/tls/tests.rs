@@ -44,7 +44,9 @@ fn listen_on_loopback(runtime: Runtime) -> (Listener, SocketAddr) {
 
 async fn connect(runtime: Runtime, server: SocketAddr) -> Stream {
     match runtime {
-        Runtime::Uring => Stream::Uring(glommio::net::TcpStream::connect(server).await.unwrap()),
+        Runtime::Uring => {
+            runtime.dial(net::dial::dial(&net::dial::Address::Tcp(server), Duration::ZERO).unwrap()).unwrap()
+        }
         Runtime::Epoll => Stream::Epoll(tokio::net::TcpStream::connect(server).await.unwrap()),
     }
 }

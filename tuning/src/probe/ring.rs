@@ -15,13 +15,13 @@ use crate::ProbeError;
 const SYSCTL: &str = "/proc/sys/kernel/io_uring_disabled";
 
 /// The oldest kernel version that has all io_uring operations that the runtime uses.
-const KERNEL_MIN: (u32, u32) = (5, 8);
+const KERNEL_MIN: (u32, u32) = (6, 1);
 
 /// Checks that io_uring works by creating a small instance and closing it again.
 ///
 /// # Errors
 ///
-/// Returns a [`ProbeError`] that names the likely cause and its remedy if the kernel is older than 5.8 or the
+/// Returns a [`ProbeError`] that names the likely cause and its remedy if the kernel is older than 6.1 or the
 /// instance cannot be created.
 pub fn allowed() -> Result<(), ProbeError> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -90,8 +90,8 @@ mod tests {
             (Err(Errno::PERM), "6.6.0", Some(0), "seccomp profile: allow io_uring_setup"),
             (Err(Errno::PERM), "5.15.0", None, "seccomp profile: allow io_uring_setup"),
             (Err(Errno::NOSYS), "6.6.0", Some(0), "seccomp profile: allow io_uring_setup"),
-            (Err(Errno::NOSYS), "4.19.0-rc1", None, "run 5.8 or newer"),
-            (Ok(()), "5.4.0", None, "run 5.8 or newer"),
+            (Err(Errno::NOSYS), "4.19.0-rc1", None, "run 6.1 or newer"),
+            (Ok(()), "6.0.19", None, "run 6.1 or newer"),
             (Err(Errno::NOMEM), "6.6.0", Some(0), "LimitMEMLOCK="),
             (Err(Errno::MFILE), "6.6.0", Some(0), "LimitNOFILE="),
             (Err(Errno::INVAL), "6.6.0", Some(0), "see the kernel's log"),
@@ -99,7 +99,7 @@ mod tests {
             let text = explain(result, release, sysctl).unwrap_err().to_string();
             assert!(text.contains(remedy), "{text}");
         }
-        for release in ["5.8.0", "6.18.44-fc-v595", "nonsense"] {
+        for release in ["6.1.0", "6.18.44-generic", "nonsense"] {
             assert_eq!(explain(Ok(()), release, Some(0)), Ok(()));
         }
     }

@@ -26,8 +26,7 @@ const LAYERS: [Layer; 10] = [
 
 /// The modules that perform I/O on behalf of the state machines. [`BOUNDARIES`] does not apply to them, so keep
 /// this list short.
-const IO_MODULES: [&str; 11] = [
-    "engine/src/disk/dma.rs",
+const IO_MODULES: [&str; 10] = [
     "engine/src/disk/file.rs",
     "engine/src/disk/limiter.rs",
     "engine/src/disk/nowait.rs",
@@ -35,7 +34,7 @@ const IO_MODULES: [&str; 11] = [
     "engine/src/disk/zeroes.rs",
     "net/src/listen.rs",
     "net/src/dial.rs",
-    "server/src/runtime/uring.rs",
+    "server/src/runtime/uring/mod.rs",
     "server/src/runtime/epoll.rs",
     "server/src/runtime/stream.rs",
 ];
@@ -173,7 +172,7 @@ mod tests {
         check("raft/src/log.rs", "// not a HashMap", 0);
         check("raft/src/log.rs", "#[cfg(test)]\nmod tests { use std::fs; }", 0);
         check("engine/src/wal/writer.rs", "use glommio::io::DmaFile;", 1);
-        check("engine/src/disk/dma.rs", "use glommio::io::DmaFile;", 0);
+        check("server/src/runtime/uring/mod.rs", "use glommio::io::DmaFile;", 0);
         check("server/src/version.rs", "glommio::executor().yield_now().await;", 1);
         check("server/src/version.rs", "let now = Instant::now();", 0);
         check("engine/src/pager/file.rs", "use memmap2::Mmap;", 0);

@@ -9,7 +9,7 @@ const LINES_MAX: usize = 900;
 const GENERATED: &str = "_generated.rs";
 
 /// The directories and files that may contain unsafe code.
-const UNSAFE_ALLOWED: [&str; 10] = [
+const UNSAFE_ALLOWED: [&str; 11] = [
     "engine/src/pager/",
     "engine/src/disk/mapped.rs",
     "engine/src/disk/writeback.rs",
@@ -19,6 +19,7 @@ const UNSAFE_ALLOWED: [&str; 10] = [
     "net/src/dial.rs",
     "server/src/config/flags/yaml/events.rs",
     "server/src/lifecycle/bus_error.rs",
+    "server/src/runtime/uring/ring.rs",
     "tuning/src/probe/allocator.rs",
     "tuning/src/probe/ring_driver.rs",
 ];

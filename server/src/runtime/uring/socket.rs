@@ -1,0 +1,94 @@
+//! Non-blocking sockets whose readiness the thread's ring reports.
+//!
+//! Data is received and sent with ordinary system calls. The ring could receive it too, but it would then keep
+//! reading from a client that the server has paused, and backpressure relies on leaving such input in the
+//! kernel. A request costs one receive and its response one send; the poll is submitted once per connection.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendFlags, SocketFlags, accept_with, recv, send};
+
+use super::current_ring;
+use super::ring::{Readiness, Ring};
+
+/// A listening or connected stream socket of any address family. One task at a time may wait to read or accept,
+/// and one may wait to write.
+#[derive(Debug)]
+pub struct Socket {
+    socket: socket2::Socket,
+    readiness: Rc<Readiness>,
+    ring: Rc<Ring>,
+}
+
+impl Socket {
+    /// Takes over a non-blocking socket for the current thread.
+    pub(in crate::runtime) fn new(socket: socket2::Socket) -> Socket {
+        Socket { socket, readiness: Rc::default(), ring: current_ring() }
+    }
+
+    /// Returns the socket itself, for options and addresses.
+    pub(in crate::runtime) fn inner(&self) -> &socket2::Socket {
+        &self.socket
+    }
+
+    pub(in crate::runtime) fn poll_accept(&self, context: &mut Context<'_>) -> Poll<io::Result<Socket>> {
+        let accept = || accept_with(&self.socket, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK);
+        self.poll_input(context, accept).map_ok(|accepted| Socket::new(accepted.into()))
+    }
+
+    pub(in crate::runtime) fn poll_read(
+        &self,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let capacity = buffer.len();
+        self.poll_input(context, || recv(&self.socket, buffer, RecvFlags::empty())).map_ok(|(len, _)| {
+            // A short read has emptied the socket, so the next read can wait without asking the kernel first.
+            // The end of the stream is reported only once, possibly together with the last data.
+            self.readiness.is_drained.set((1..capacity).contains(&len) && !self.readiness.has_ended.get());
+            len
+        })
+    }
+
+    pub(in crate::runtime) fn poll_write(
+        &self,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match send(&self.socket, bytes, SendFlags::NOSIGNAL) {
+            Err(Errno::AGAIN) => {
+                self.readiness.writer.set(context.waker());
+                self.ring.watch(self.socket.as_fd(), &self.readiness);
+                Poll::Pending
+            }
+            result => Poll::Ready(Ok(result?)),
+        }
+    }
+
+    /// Calls `read` unless the socket is known to have no input.
+    fn poll_input<T>(
+        &self,
+        context: &mut Context<'_>,
+        read: impl FnOnce() -> Result<T, Errno>,
+    ) -> Poll<io::Result<T>> {
+        if !self.readiness.is_drained.get() {
+            match read() {
+                Err(Errno::AGAIN) => self.readiness.is_drained.set(true),
+                result => return Poll::Ready(Ok(result?)),
+            }
+        }
+        self.readiness.reader.set(context.waker());
+        self.ring.watch(self.socket.as_fd(), &self.readiness);
+        Poll::Pending
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        self.ring.unwatch(&self.readiness);
+    }
+}
