@@ -93,6 +93,10 @@ impl<S: StoreHandle> Flusher<S> {
 
     /// Sends as much as the socket accepts now, without asking to be woken when it accepts more.
     pub fn try_send(&self, socket: &Http2Socket, state: &mut LoopState<S>) -> Result<SendOutcome, Fatal> {
+        if socket.is_blocked.get() {
+            // A send would replace the waker of the task that waits for this socket, which would never end.
+            return Ok(SendOutcome::SocketFull);
+        }
         socket.send(&mut Context::from_waker(Waker::noop()), state)
     }
 

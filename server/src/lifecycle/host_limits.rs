@@ -15,14 +15,15 @@ use crate::telemetry::logging::Logger;
 /// writer or glommio's own helper, and two to spare for threads that have ended but are still being counted.
 const HELPER_THREADS: usize = 4;
 
-/// The threads that the epoll backend needs at least. Its pool grows on demand, and works with one thread.
+/// The threads that the epoll backend needs at least. The pool grows on demand, and works with one thread.
 const THREADS_MIN: usize = HELPER_THREADS + 1;
 
-/// The threads for a server without frontend threads whose pool has its full size, as io_uring requires.
+/// The threads for a server without frontend threads whose pool has its full size. io_uring requires them,
+/// because a pool that grew up to the limit would leave no room for the kernel's workers.
 const REPLICA_THREADS: usize = HELPER_THREADS + REPLICA_POOL_SIZE;
 
-/// The threads for one frontend thread and its pool.
-const FRONTEND_THREADS: usize = 1 + FRONTEND_POOL_SIZE;
+/// The threads for one frontend thread, glommio's helper for it, and its pool.
+const FRONTEND_THREADS: usize = 2 + FRONTEND_POOL_SIZE;
 
 const THREAD_LIMITS: &str = "ulimit -u, LimitNPROC=, TasksMax=, --pids-limit";
 

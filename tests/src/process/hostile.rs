@@ -13,9 +13,9 @@ use crate::harness::client::{Client, Reply};
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::requests::{get, op, put, txn};
 use crate::harness::server::{Binary, Server};
-use crate::harness::wire::{Conn, Request};
+use crate::harness::wire::{Conn, Frame, FrameKind, Request};
 
-use super::{CheckResult, Failure, ensure, expect_ok};
+use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
 /// One case. It receives a connected client and the server's address.
 type Case = fn(&mut Client, SocketAddr) -> Result<(), Failure>;
@@ -61,7 +61,31 @@ pub fn run(binary: &Binary) -> CheckResult {
             format!("{name}: the store changed from revision {before} to {revision}; marker: {:?}", after.kvs)
         })?;
     }
-    Ok(format!("{} cases", cases.len()))
+    violate_protocol_without_reading(&server)?;
+    Ok(format!("{} cases", cases.len() + 1))
+}
+
+/// Breaks the protocol on connections whose responses have filled the socket. The server must close them all.
+fn violate_protocol_without_reading(server: &Server) -> Result<(), Failure> {
+    let count_sockets = || {
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", server.id())).into_iter().flatten();
+        let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+        targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count()
+    };
+    let (before, message) = (count_sockets(), get("medium").encode_to_vec());
+    expect_ok(Client::open(server.client())?.put(b"medium", &[0; 50_000]))?;
+    for _ in 0..4 {
+        let mut conn = Conn::open(server.client())?;
+        for _ in 0..12 {
+            conn.start(&Request::grpc("/etcdserverpb.KV/Range", &message))?;
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        // An increment of zero is a protocol error.
+        conn.send(&Frame::new(FrameKind::WindowUpdate, 0, 0, [0; 4]))?;
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let closed = wait_until(HANG_TIMEOUT, || count_sockets() <= before);
+    ensure(closed.is_some(), || format!("{} sockets are open, but {before} were before", count_sockets()))
 }
 
 /// Writes the key that must survive a case, and returns its revision.

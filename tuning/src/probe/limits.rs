@@ -19,10 +19,10 @@ const STORE_FDS_MAX: u64 = 512;
 
 /// The file descriptors that a frontend thread needs for its executor and its copies of the listening
 /// sockets.
-const FRONTEND_FDS: u64 = 8;
+const FRONTEND_FDS: u64 = 10;
 
 /// Each frontend thread requires this many unreserved descriptors, so that most are left for its clients.
-const FDS_PER_FRONTEND_MIN: u64 = 4 * FRONTEND_FDS;
+const FDS_PER_FRONTEND_MIN: u64 = 32;
 
 /// The minimum limit on address space, in bytes. The index reserves five eighths of the limit, and the rest
 /// must hold the program, the threads' stacks and the heap.
