@@ -71,7 +71,7 @@ pub fn is_in_memory(bytes: &[u8]) -> bool {
     if cfg!(miri) {
         return true;
     }
-    let page_bytes = rustix::param::page_size();
+    let page_bytes = crate::pager::os_page_size();
     let before = bytes.as_ptr().addr() % page_bytes;
     let (start, len) = (bytes.as_ptr().wrapping_sub(before), before + bytes.len());
     let mut pages = vec![0; len.div_ceil(page_bytes)];

@@ -28,9 +28,9 @@ pub(super) enum PopulateError {
 
 /// Returns the size of the operating system's pages in bytes.
 ///
-/// The C library is asked because rustix's function for this crashes under valgrind, which CI uses to count
+/// The C library is asked because rustix's function for this does not work under valgrind, which CI uses to count
 /// instructions.
-fn os_page_size() -> usize {
+pub(crate) fn os_page_size() -> usize {
     // SAFETY: `sysconf` has no preconditions, and Linux always knows this value.
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }

@@ -101,6 +101,10 @@ impl Records {
     /// [`Records::record`].
     pub fn unverified_wire(&self, seq: Seq, len: usize) -> Option<&[u8]> {
         let slot = self.finished.find_by_seq(seq).filter(|slot| slot.bytes.is_none())?;
+        if self.cold.record(seq).is_some() || self.cold.chunk(&slot.info).is_some() {
+            // The first and the last part could come from that copy, and would then not verify the mapping.
+            return None;
+        }
         let start = slot.extent(seq)?.0 + HEADER_LEN;
         slot.mapped.as_ref()?.get(start..start + len)
     }

@@ -421,4 +421,9 @@ fn batch_returns_the_same_as_single_lookups() {
     let seq = mapped.unwrap().info.last_seq;
     let wire = records.record(seq).unwrap().unwrap().wire();
     assert_eq!(records.unverified_wire(seq, wire.len()), Some(wire));
+
+    // A cached copy would hide damage to the mapping from the parts that are verified.
+    let len = wire.len();
+    history.records.cold.cache_record(seq, Bytes::new());
+    assert_eq!(history.records().unverified_wire(seq, len), None);
 }
