@@ -26,6 +26,10 @@ use super::plan::{ResponsePlan, plan, plan_chunk};
 use super::records::{RecordMiss, RecordRef, Records};
 use crate::pb::wire::{VARINT_LEN_MAX, len_tag, write_varint};
 
+/// The bytes of values that a keys-only list may leave out in one turn. Reading a record can verify its whole
+/// checksum, so the size of the output does not bound the work.
+pub(super) const OMITTED_BYTES_MAX: usize = 4 << 20;
+
 /// Produces the bytes of one response incrementally.
 #[derive(Debug)]
 pub struct Encoder {
@@ -58,6 +62,8 @@ pub(super) struct RecordList {
     /// Length of the current record's message, once a part of it has been written.
     wire_len: usize,
     fields: KvFields,
+    /// Bytes of values that have been left out since the last [`FillStatus::Paused`].
+    omitted_bytes: usize,
     /// The index scan that produces further batches, if the list was too long to collect in advance.
     scan: Option<Box<LazyKvList>>,
     /// Bytes of the list that have not been written yet.
@@ -71,6 +77,8 @@ pub enum FillStatus {
     Done,
     /// The byte budget has been used up.
     Full,
+    /// Little was written, but the values that were left out took long to verify. Other work should run first.
+    Paused,
     /// The record with this sequence number must be loaded first.
     CacheMiss(Seq),
     /// The caller must advance [`Encoder::scan`] and pass the resulting batch to [`Encoder::feed`].
@@ -234,6 +242,7 @@ impl RecordList {
             seqs_done: 0,
             record_done: 0,
             wire_len: 0,
+            omitted_bytes: 0,
             fields,
             scan: None,
             remaining: encoded_len,
@@ -279,6 +288,11 @@ impl RecordList {
         }
         self.record_done = 0;
         self.seqs_done += 1;
+        self.omitted_bytes += record.wire.len() - before.len() - after.len();
+        if self.omitted_bytes > OMITTED_BYTES_MAX && self.remaining > 0 {
+            self.omitted_bytes = 0;
+            return Some(FillStatus::Paused);
+        }
         None
     }
 }
@@ -342,6 +356,7 @@ mod tests {
             match fill {
                 FillStatus::Done => break,
                 FillStatus::Full => assert_eq!(out.len() - before, budget),
+                FillStatus::Paused => {}
                 FillStatus::CacheMiss(seq) => store.load(seq),
                 FillStatus::NeedsBatch => {
                     assert!(encoder.scan().is_some());
@@ -431,6 +446,29 @@ mod tests {
             "1a181a160a02187c10011a0e0a01621077187b20022a0374776f",
         ];
         assert!(hex.ends_with(&recorded.concat()), "{hex}");
+    }
+
+    #[test]
+    fn keys_only_list_of_large_values_is_encoded_in_several_turns() {
+        struct Repeated(Vec<u8>);
+        impl Records for Repeated {
+            fn record(&self, _: Seq) -> Result<RecordRef<'_>, RecordMiss> {
+                Ok(RecordRef { wire: &self.0 })
+            }
+        }
+        let kv =
+            KeyValue { key: "k".into(), value: vec![7; OMITTED_BYTES_MAX / 4].into(), ..KeyValue::default() };
+        let records = Repeated(prost::Message::encode_to_vec(&kv));
+        let fields = KvFields::WithoutValueAndLease;
+        let kvs = Kvs::List(KvList { seqs: vec![Seq(1); 12], encoded_len: 12 * 5, fields });
+        let revision = Revision(1);
+        let response =
+            Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 0 });
+        let mut out = Vec::new();
+        assert!(!crate::api::kv::encode_small(HEADER_IDS, &response, &records, &mut out) && out.is_empty());
+        let mut encoder = Encoder::new(HEADER_IDS, response);
+        let statuses = [(); 3].map(|()| encoder.fill(&records, &mut out, 1000));
+        assert_eq!(statuses, [FillStatus::Paused, FillStatus::Paused, FillStatus::Done]);
     }
 
     #[test]

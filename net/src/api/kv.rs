@@ -13,6 +13,7 @@ use engine::response::{
 use engine::validate;
 
 use super::RpcError;
+use super::encoder::OMITTED_BYTES_MAX;
 use super::header::{Header, HeaderIds};
 use super::plan::field;
 use super::records::Records;
@@ -247,7 +248,7 @@ fn delete_range(
 }
 
 /// Appends the fields that precede a record list, and then the list. Returns `false` and appends nothing if
-/// the list is too long or a record is not in memory.
+/// the list or its records are too long, or a record is not in memory.
 fn head_and_list(
     number: u32,
     list: &KvList,
@@ -261,8 +262,10 @@ fn head_and_list(
     let start = out.len();
     put_before(out);
     let list_start = out.len();
+    let mut read_bytes = 0;
     for record in records.batch(&list.seqs) {
-        let Ok(record) = record else {
+        read_bytes += record.map_or(0, |record| record.wire.len());
+        let (Ok(record), ..=OMITTED_BYTES_MAX) = (record, read_bytes) else {
             out.truncate(start);
             return false;
         };

@@ -343,6 +343,11 @@ impl Dispatcher {
             match fill {
                 FillStatus::Done => return Ok(true),
                 FillStatus::Full => return Ok(false),
+                FillStatus::Paused => {
+                    turn.budget.0 = 0;
+                    server.want_writable(call_key.call);
+                    return Ok(false);
+                }
                 FillStatus::CacheMiss(seq) => {
                     let miss = store.view().history.record(seq).err().unwrap_or(CacheMiss::Record(seq));
                     self.wait_for_load(call_key, &miss, turn, store)?;
