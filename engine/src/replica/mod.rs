@@ -431,7 +431,8 @@ impl Replica {
             limit: is_quiescent.then(|| self.reclaim_limit()),
             is_history_behind: self.is_history_behind(),
             is_idle: self.applies.is_idle(now),
-            is_half_full: self.maintenance.quota.is_reached(2 * self.db_size()),
+            is_half_full: self.maintenance.quota.is_reached(2 * self.db_size())
+                || self.store.has_alarm(AlarmKind::NoSpace),
             reserve: &self.maintenance.reserve,
         };
         let (store, loader, views) = (&mut self.store, &mut self.loader, &mut self.views);

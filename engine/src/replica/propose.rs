@@ -157,7 +157,12 @@ impl Proposals {
             &mut self.buffer
         };
         encode(buffer, self.pending.next_id());
-        let request = buffer.split().freeze();
+        let mut request = buffer.split().freeze();
+        if len_estimate > SHARING_REQUEST_BYTES_MAX && request.len() < len_estimate / 2 {
+            // The client's message had fields that are not stored. The limits on the log count only lengths,
+            // so a short entry must not keep a large buffer alive.
+            request = Bytes::copy_from_slice(&request);
+        }
         if request.len() > len_max {
             return Err(ApiError::RequestTooLarge);
         }
@@ -572,6 +577,14 @@ mod tests {
         admit(&mut proposals, client(2), deadline, b"bc").unwrap();
         assert_eq!(proposals.withdraw(revoke), 1);
         assert_eq!(proposals.take_batch(), [(RequestId(11), Bytes::from_static(b"bc"))]);
+    }
+
+    #[test]
+    fn short_entry_does_not_keep_the_buffer_of_a_long_message() {
+        let mut proposals = Proposals::new(10);
+        proposals.admit(client(1), Clock::new().at(0), (1 << 20, 4), |out, _| out.extend(b"a")).unwrap();
+        let (_, entry) = proposals.take_batch().remove(0);
+        assert_eq!(entry.try_into_mut().unwrap().capacity(), 1);
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub struct ReclaimInput<'a> {
     pub is_history_behind: bool,
     /// Whether nothing has been applied recently.
     pub is_idle: bool,
-    /// Whether the database has reached half of its quota.
+    /// Whether the database has reached half of its quota, or a NOSPACE alarm is active.
     pub is_half_full: bool,
     pub reserve: &'a DiskReserve,
 }
