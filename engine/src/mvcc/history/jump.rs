@@ -10,12 +10,11 @@
 //! entry starts a new list, and its older records remain reachable one by one through `prev`. The table
 //! therefore affects only the speed of reads, never their results.
 
-use foldhash::HashMap;
-
 use crate::types::Seq;
 
-/// Maximum number of keys in the table. The table is cleared when it is full.
-const STACKS_MAX: usize = 64 * 1024;
+/// The number of recent records for which the table has a slot. A key that is written less often than that has
+/// a short chain compared with the whole history.
+const SLOTS: u64 = 64 * 1024;
 
 /// The version from which a key gets an entry. Most Kubernetes objects never reach it.
 const VERSION_MIN: i64 = 4;
@@ -23,10 +22,14 @@ const VERSION_MIN: i64 = 4;
 /// The trees of one key, oldest first. Each element holds the number of records in the tree and its root.
 type Stack = Vec<(u64, Seq)>;
 
-/// The tree roots of frequently written keys, indexed by the sequence number of each key's newest record.
+/// The tree roots of frequently written keys, in a ring with one slot for each recent record.
+///
+/// The slot of a key's newest record holds its roots, the last of which is that record. Records are numbered
+/// consecutively, so the ring is written in order and needs no hashing.
 #[derive(Debug, Default)]
 pub struct JumpTable {
-    by_newest: HashMap<Seq, Stack>,
+    /// The slots, which are allocated when they are first used.
+    ring: Vec<Stack>,
 }
 
 impl JumpTable {
@@ -35,14 +38,15 @@ impl JumpTable {
     /// `version` is the key's version in the new record, or 0 for a tombstone.
     pub fn push(&mut self, prev: Option<Seq>, seq: Seq, version: i64) -> Option<Seq> {
         let prev = prev?;
-        let mut stack = match self.by_newest.remove(&prev) {
-            Some(stack) => stack,
+        if seq.0 - prev.0 > SLOTS {
+            return None;
+        }
+        let slot = self.ring.get_mut((prev.0 % SLOTS) as usize);
+        let mut stack = match slot.filter(|stack| stack.last().is_some_and(|(_, root)| *root == prev)) {
+            Some(stack) => std::mem::take(stack),
             // Skip keys with few versions. Version 1 with a predecessor is not skipped: that key was deleted
             // and created again, which lock keys do indefinitely.
             None if version != 1 && version < VERSION_MIN => return None,
-            // Skip keys that are written rarely compared with the whole history. Their chains are short, and
-            // many such keys would only cause the table to be cleared.
-            None if seq.0 - prev.0 > STACKS_MAX as u64 => return None,
             None => vec![(1, prev)],
         };
         match stack[..] {
@@ -53,10 +57,11 @@ impl JumpTable {
             _ => stack.push((1, seq)),
         }
         let jump = stack.len().checked_sub(2).map(|below| stack[below].1);
-        if self.by_newest.len() >= STACKS_MAX {
-            self.by_newest.clear();
+        let slot = (seq.0 % SLOTS) as usize;
+        if slot >= self.ring.len() {
+            self.ring.resize_with(slot + 1, Stack::new);
         }
-        self.by_newest.insert(seq, stack);
+        self.ring[slot] = stack;
         jump
     }
 }
@@ -118,11 +123,21 @@ mod tests {
     }
 
     #[test]
-    fn jump_table_size_is_bounded() {
-        let mut table = JumpTable::default();
-        for n in 0..3 * STACKS_MAX as u64 {
-            table.push(Some(Seq(2 * n + 1)), Seq(2 * n + 2), 10);
-            assert!(table.by_newest.len() <= STACKS_MAX);
+    fn table_is_bounded_and_keeps_a_frequently_written_key() {
+        let (mut table, mut longest_jump) = (JumpTable::default(), 0);
+        for n in 1..3 * SLOTS {
+            // Every other record belongs to one key.
+            let jump = table.push(Some(Seq(2 * n - 1)), Seq(2 * n + 1), 10);
+            longest_jump = longest_jump.max(jump.map_or(0, |jump| 2 * n + 1 - jump.0));
+            assert!(table.ring.len() as u64 <= SLOTS);
         }
+        assert!(longest_jump > SLOTS, "{longest_jump}");
+    }
+
+    #[test]
+    fn roots_of_an_older_record_in_the_same_slot_are_not_used() {
+        let mut table = JumpTable::default();
+        assert_eq!(table.push(Some(Seq(5)), Seq(6), 10), Some(Seq(5)));
+        assert_eq!(table.push(Some(Seq(SLOTS + 6)), Seq(SLOTS + 7), 10), Some(Seq(SLOTS + 6)));
     }
 }
