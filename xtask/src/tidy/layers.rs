@@ -26,7 +26,7 @@ const LAYERS: [Layer; 10] = [
 
 /// The modules that perform I/O on behalf of the state machines. [`BOUNDARIES`] does not apply to them, so keep
 /// this list short.
-const IO_MODULES: [&str; 10] = [
+const IO_MODULES: [&str; 11] = [
     "engine/src/disk/file.rs",
     "engine/src/disk/limiter.rs",
     "engine/src/disk/nowait.rs",
@@ -35,6 +35,7 @@ const IO_MODULES: [&str; 10] = [
     "net/src/listen.rs",
     "net/src/dial.rs",
     "server/src/runtime/uring/mod.rs",
+    "server/src/runtime/blocking.rs",
     "server/src/runtime/epoll.rs",
     "server/src/runtime/stream.rs",
 ];
