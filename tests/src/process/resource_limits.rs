@@ -130,7 +130,9 @@ fn out_of_memory(binary: &Binary) -> CheckResult {
         Ok(group) => group,
         Err(reason) => return Ok(format!("the OOM scenario was skipped: {reason}")),
     };
-    let mut server = Server::start(&group.wrap(binary)?, &[])?;
+    // With the default cache, the server stays within the limit however much is written.
+    let cache = format!("--kontiki-history-cache-bytes={MEMORY_BYTES}");
+    let mut server = Server::start(&group.wrap(binary)?, &[&cache])?;
     let (mut client, mut written) = (Client::open(server.client())?, 0);
     group.limit_headroom(MEMORY_HEADROOM_BYTES)?;
     while written < MEMORY_BYTES >> 20 && matches!(client.put(&key(written), &value(written)), Ok(Ok(_))) {
