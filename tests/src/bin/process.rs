@@ -164,7 +164,7 @@ enum Check {
     Race,
     /// Disk space is reclaimed after deletes and a compaction
     Reclaim,
-    /// A member copes with a blocked log, few descriptors and an OOM kill
+    /// A member copes with a blocked log, few descriptors and an OOM kill (Kontiki only)
     ResourceLimits,
     /// Snapshots move data to etcd and back
     Snapshot,
@@ -237,7 +237,12 @@ fn main() -> ExitCode {
     let name = value_name(args.check);
     if matches!(
         args.check,
-        Check::Damage | Check::Floods | Check::Metrics | Check::Switch | Check::SwitchOutage
+        Check::Damage
+            | Check::Floods
+            | Check::Metrics
+            | Check::ResourceLimits
+            | Check::Switch
+            | Check::SwitchOutage
     ) && args.etcd
     {
         eprintln!("process: {name} tests only Kontiki and cannot be used with --etcd");
