@@ -4,7 +4,7 @@
 //! them, and the next access then reads them from the disk. [`is_in_memory`] detects such a loss.
 //!
 //! An access beyond the end of a file raises `SIGBUS`, and deleted files are truncated to free their space
-//! gradually. Every mapping therefore holds a [`TruncationGuard`], which postpones that truncation.
+//! gradually. Every mapping therefore holds a `TruncationGuard`, which postpones that truncation.
 
 use std::fs::File;
 use std::io;
