@@ -15,11 +15,15 @@ use super::table::{Damage, Part};
 use crate::process::Failure;
 
 const INDEX: &str = "index.db";
+const MANIFEST: &str = "wal.manifest";
+/// The offset of the list of segments in the manifest, and the size of each entry, which starts with a number.
+const MANIFEST_SEGMENTS_AT: usize = 68;
+const MANIFEST_SEGMENT_BYTES: usize = 12;
 const META_GENERATION_AT: usize = 16;
 const META_BITMAP_SLOT_AT: usize = 1072;
 const PAGE_HEADER_BYTES: usize = 16;
-/// The first bytes of every WAL block.
-const WAL_MAGIC: &[u8] = b"KontiLog";
+/// The first bytes of the second block of a segment that has not been written yet.
+const STAMP_MAGIC: &[u8] = b"KontiSeg";
 
 /// The kinds of files in `member`, by their directory and the end of their name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,13 +91,22 @@ impl Location {
     }
 }
 
+/// Returns whether the manifest lists the WAL segment at `path`. Until it does, the segment is not used.
+fn is_listed(image: &Image, path: &Path) -> bool {
+    let number = path.file_stem().and_then(|stem| u64::from_str_radix(stem.to_str()?, 16).ok());
+    let list = image.file(MANIFEST.as_ref()).and_then(|file| file.block(0)?.get(MANIFEST_SEGMENTS_AT..));
+    let (Some(number), Some(list)) = (number, list) else { return false };
+    list.chunks(MANIFEST_SEGMENT_BYTES).any(|entry| entry.starts_with(&number.to_le_bytes()))
+}
+
 /// Returns the place of `part` in `image`, or `None` if there is no such part.
 pub(super) fn locate(image: &Image, part: Part) -> Option<Location> {
     let files = |kind| image.files().filter(move |(path, _)| FileKind::of(path) == Some(kind));
     let with_values = |kind, phase: Phase| {
         files(kind).filter_map(move |(path, file)| Some(Location::file(path, file.find(phase.tag()).next()?)))
     };
-    let is_written = |file: &Contents| file.block(0).is_some_and(|block| block.starts_with(WAL_MAGIC));
+    // A recycled segment still has its old head block, so only the stamp shows that it has not been written.
+    let is_unused = |file: &Contents| file.block(1).is_some_and(|block| block.starts_with(STAMP_MAGIC));
     let index = || image.file(INDEX.as_ref());
     match part {
         Part::Identity | Part::Guard | Part::Stamp | Part::WalStamp | Part::Reserve | Part::WalManifest => {
@@ -106,7 +119,9 @@ pub(super) fn locate(image: &Image, part: Part) -> Option<Location> {
             segments.next().and_then(|_needed| segments.last())
         }
         Part::WalUnused => {
-            let (path, _) = files(FileKind::WalSegment).last().filter(|(_, file)| !is_written(file))?;
+            let (path, _) = files(FileKind::WalSegment)
+                .last()
+                .filter(|(path, file)| is_unused(file) && is_listed(image, path))?;
             Some(Location::file(path, 2 * BLOCK_BYTES))
         }
         Part::WalSpare => files(FileKind::WalSpare).next().map(|(path, _)| Location::file(path, BLOCK_BYTES)),
