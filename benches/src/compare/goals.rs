@@ -58,7 +58,7 @@ const fn stretch(scenario: &'static str, metric: Metric, reference: Reference, l
 }
 
 const VS_ETCD: Reference = Reference::Server(ETCD);
-/// These goals assume that the baseline is a build of commit `c86a634`.
+/// The goals below assume that the baseline is a build of commit `c86a634`.
 const VS_BASELINE: Reference = Reference::Server(BASELINE);
 
 /// The goals, in the order in which the report lists them.

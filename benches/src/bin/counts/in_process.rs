@@ -1,6 +1,6 @@
 //! A single member that runs on this thread, with an in-memory disk and a simulated clock.
 //!
-//! The same input always causes the same work. Instructions and allocations are counted for what the event
+//! The input is fixed, so the counts repeat. Instructions and allocations are counted for what the event
 //! loop does between the socket and the disk. The client, the disk and the writing of checkpoints are left
 //! out, except that their writes count as bytes written.
 

@@ -8,7 +8,7 @@
 //!   part of the kernel's page cache. It may have been read from the disk again at any time, so each access
 //!   verifies the record.
 //!
-//! These rules apply to mappings:
+//! Mappings follow three rules:
 //!
 //! - A chunk is mapped as soon as it is written. When the budget is exceeded, the oldest chunks are unmapped.
 //! - The replica calls [`History::sweep`] regularly, which runs the CLOCK algorithm (Corbató 1968). It unmaps

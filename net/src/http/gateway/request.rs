@@ -33,7 +33,7 @@ pub enum JsonError {
         line: usize,
         /// The position of that token in its line, in characters and starting at 1.
         column: usize,
-        /// What is wrong with the token.
+        /// The reason why the token is invalid.
         problem: String,
     },
 }

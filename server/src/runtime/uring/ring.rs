@@ -42,7 +42,7 @@ const CALLS_PER_WAIT_MAX: usize = 32;
 /// The longest sleep. It keeps the timeout within the range that the kernel accepts.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// What the ring has reported about a descriptor, and the tasks that wait for it.
+/// The readiness that the ring has reported for a descriptor, and the tasks that wait for it.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// Set by the owner when a read has emptied the descriptor, and cleared when more can be read.

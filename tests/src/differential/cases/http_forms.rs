@@ -335,7 +335,7 @@ fn get_foo() -> Request {
     post("kv/range", GET_FOO)
 }
 
-/// What a client can observe of one request.
+/// The outcome of one request, as a client observes it.
 #[derive(Debug, PartialEq)]
 struct Exchange {
     got_100_continue: bool,
