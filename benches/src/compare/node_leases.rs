@@ -84,16 +84,15 @@ fn run_scenario(
     results.add(&format!("{name}, short run without a latency limit"), peak);
     let mut rate = bisect(peak.rate, |rate| {
         let probe = updates.run(fixed(rate), interval)?;
-        let (verdict, p99) =
-            (if probe.kept_up { "passed" } else { "failed" }, probe.latencies.quantile(0.99));
-        results.log(name, &format!("probe at {rate:.0}/s {verdict} with a p99 of {p99:.1?}"));
+        let p99 = probe.latencies.quantile(0.99);
+        results.log(name, &format!("probe at {rate:.0}/s had a p99 of {p99:.1?}: {}", verdict(&updates)));
         Ok(probe.kept_up)
     })?;
 
     for _ in 0..FULL_RUNS_MAX {
         let Ok(sample) = measure_usage(&processes, name, || updates.run(fixed(rate), options.sustain))?
         else {
-            results.log(name, &format!("{rate:.0}/s was not sustained"));
+            results.log(name, &format!("{rate:.0}/s was not sustained: {}", verdict(&updates)));
             rate *= BACKOFF;
             continue;
         };
@@ -111,6 +110,11 @@ fn run_scenario(
     }
     results.add_outcome(name, Err(OVERLOADED));
     Ok(())
+}
+
+/// Describes the outcome of the latest run.
+fn verdict(updates: &Updates) -> String {
+    updates.overload().map_or("passed".into(), |overload| overload.to_string())
 }
 
 /// Returns the highest rate below `peak` that passed a probe, or the lowest rate tried if none did.

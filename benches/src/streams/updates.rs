@@ -68,6 +68,24 @@ pub enum Pace {
     },
 }
 
+/// The reason why a run at a fixed rate ended early, with the time since the start of the run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overload {
+    /// More than 1% of the planned updates have exceeded the latency limit.
+    Latency(Duration),
+    /// The watch is more than a second behind the responses.
+    WatchLag(Duration),
+}
+
+impl std::fmt::Display for Overload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Overload::Latency(time) => write!(f, "too many updates were slow after {time:.0?}"),
+            Overload::WatchLag(time) => write!(f, "the watch fell behind after {time:.0?}"),
+        }
+    }
+}
+
 /// An update workload whose objects have been created. It can be run any number of times.
 pub struct Updates {
     plan: UpdatePlan,
@@ -87,6 +105,7 @@ pub struct Updates {
     compacted: u64,
     compact_next: u64,
     last_input: Instant,
+    overload: Option<Overload>,
     /// The buffer in which requests are encoded.
     message: Vec<u8>,
 }
@@ -116,6 +135,7 @@ impl Updates {
             compacted: 0,
             compact_next: 0,
             last_input: Instant::now(),
+            overload: None,
             message: Vec::new(),
         };
         let mut sent = 0;
@@ -149,10 +169,11 @@ impl Updates {
         let end = start + duration;
         self.last_input = start;
         let mut latencies = Latencies::default();
-        let (mut sent, mut slow, mut kept_up) = (0u64, 0u64, true);
+        let (mut sent, mut slow) = (0u64, 0u64);
+        self.overload = None;
         let (mut next_send, mut next_compaction) = (start, start);
         loop {
-            let now = Instant::now();
+            let (now, kept_up) = (Instant::now(), self.overload.is_none());
             // Returns the time at which the update after the first `sent` is due, if there is one. Updates
             // that are overdue at the end are still sent, because they have the longest latencies.
             let due = |sent: u64| {
@@ -181,10 +202,15 @@ impl Updates {
                 latencies.add(latency);
                 slow += u64::from(matches!(pace, Pace::Fixed { p99_max, .. } if latency >= p99_max));
             })?;
-            if let Pace::Fixed { rate, .. } = pace {
+            if let Pace::Fixed { rate, .. } = pace
+                && kept_up
+            {
                 let watch_lag = self.watched.map_or(0, |watched| self.revision.saturating_sub(watched));
-                kept_up &= slow as f64 <= 0.01 * rate * duration.as_secs_f64()
-                    && watch_lag as f64 <= rate * WATCH_LAG_MAX.as_secs_f64();
+                if slow as f64 > 0.01 * rate * duration.as_secs_f64() {
+                    self.overload = Some(Overload::Latency(start.elapsed()));
+                } else if watch_lag as f64 > rate * WATCH_LAG_MAX.as_secs_f64() {
+                    self.overload = Some(Overload::WatchLag(start.elapsed()));
+                }
             }
         }
         Ok(Summary {
@@ -194,8 +220,13 @@ impl Updates {
             elapsed: start.elapsed(),
             operations: sent,
             latencies,
-            kept_up,
+            kept_up: self.overload.is_none(),
         })
+    }
+
+    /// Returns why the latest run ended early, if it did.
+    pub fn overload(&self) -> Option<Overload> {
+        self.overload
     }
 
     /// Returns whether all responses and all events have arrived.
