@@ -5,6 +5,7 @@
 //! order instead, with large requests. It only saves time: a page that it skips, or finds unreadable or
 //! corrupt, is left to the `Loader`, which also reports the error.
 
+use std::cell::OnceCell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
@@ -22,6 +23,9 @@ impl Writer {
     /// Runs `work` on this thread, and meanwhile loads the pages of the tree on others. Nothing is loaded if
     /// the file is not mapped, or if no thread can be started.
     ///
+    /// Loading begins when `work` first calls its argument, which it should do as soon as it knows that keys
+    /// will be accessed.
+    ///
     /// `work` returns its result and the number of keys that the caller is about to access. If that is enough
     /// to touch most of the remaining file, this function returns when all pages are loaded. Otherwise it
     /// stops loading.
@@ -29,14 +33,14 @@ impl Writer {
     /// # Panics
     ///
     /// Panics if a load of the [`Loader`](super::Loader) is in flight.
-    pub fn preload_during<T>(&mut self, work: impl FnOnce() -> (T, usize)) -> T {
+    pub fn preload_during<T>(&mut self, work: impl FnOnce(&dyn Fn()) -> (T, usize)) -> T {
         assert_eq!(self.loads.len(), 0, "loads are in flight");
         let slot_count = if self.space.is_mapped() { self.slots.page_count() } else { 0 };
         let bases = (0..slot_count).step_by(WINDOW_PAGES as usize);
         let windows: Vec<_> =
             bases.filter_map(|base| Window::select(base, |no| self.needs_load(no))).collect();
         if windows.is_empty() {
-            return work().0;
+            return work(&|| ()).0;
         }
         // The writer is borrowed exclusively until the threads have ended, so no slot can be reused.
         let preload = Preload {
@@ -48,12 +52,13 @@ impl Writer {
         thread::scope(|scope| {
             let spawn =
                 |_| thread::Builder::new().name("preload".into()).spawn_scoped(scope, || preload.run());
-            let threads: Vec<_> = (0..THREADS).flat_map(spawn).collect();
-            let (result, accesses) = work();
+            let threads = OnceCell::<Vec<_>>::new();
+            let begin = || _ = threads.get_or_init(|| (0..THREADS).flat_map(spawn).collect());
+            let (result, accesses) = work(&begin);
             if accesses < preload.windows.len().saturating_sub(preload.next.load(Ordering::Relaxed)) {
                 preload.next.store(preload.windows.len(), Ordering::Relaxed);
             }
-            for thread in threads {
+            for thread in threads.into_inner().unwrap_or_default() {
                 let loaded = thread.join().expect("a preloading thread does not panic");
                 for no in loaded.into_iter().flat_map(Window::pages) {
                     self.space.set_location(no, PageLocation::Mapped);

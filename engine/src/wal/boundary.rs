@@ -19,7 +19,7 @@ use crate::disk::Disk;
 /// Returns an error if a read fails, or if the WAL belongs to another member or has an unsupported format.
 pub fn oldest_boundary(disk: &mut dyn Disk, identity: Identity) -> Result<EntryId, RecoverError> {
     // With the highest possible applied index, the chain restarts after every gap.
-    let accepted = follow(&fast_scan(disk, identity, 0)?, u64::MAX).accepted;
+    let accepted = follow(&fast_scan(disk, identity, 0, &|| ())?, u64::MAX).accepted;
     // The consecutive entries that the frames have named so far, and that are still part of the log.
     let mut log: Vec<EntryId> = Vec::new();
     let (mut commit, mut ignored_incarnation) = (0, None);

@@ -37,14 +37,17 @@ const SKIPPED_BYTES_MIN: u64 = 4 << 20;
 const NO_READAHEAD_BYTES_MIN: u32 = 128 << 10;
 
 /// Scans the WAL of `identity` for a member whose checkpoint contains all entries up to index `applied`.
+///
+/// `on_unapplied` is called for each block of the walk that has a later entry.
 pub(super) fn fast_scan(
     disk: &mut dyn Disk,
     identity: Identity,
     applied: u64,
+    on_unapplied: &dyn Fn(),
 ) -> Result<FullScan, RecoverError> {
     let (mut scan, heads) = scan_heads(disk, Some(identity))?;
     let matcher = BlockMatcher::from_heads(&scan, &heads).expect("the scan was given an identity");
-    let context = ScanContext { segments: scan.segments.clone(), heads, matcher, applied };
+    let context = ScanContext { segments: scan.segments.clone(), heads, matcher, applied, on_unapplied };
     if let Some(blocks) = context.walk(disk, SKIPPED_BYTES_MIN)? {
         context.add_walked_blocks(disk, blocks, &mut scan)?;
     }
@@ -56,7 +59,7 @@ pub(super) fn fast_scan(
 }
 
 /// The inputs of the fast scan, gathered from the directory listing and the head blocks.
-struct ScanContext {
+struct ScanContext<'a> {
     /// The number and length in bytes of each segment, in ascending order.
     segments: Vec<(u64, u64)>,
     /// The head block of each segment, or `None` if neither it nor its copy is valid.
@@ -64,9 +67,10 @@ struct ScanContext {
     matcher: BlockMatcher,
     /// The index of the applied entry.
     applied: u64,
+    on_unapplied: &'a dyn Fn(),
 }
 
-impl ScanContext {
+impl ScanContext<'_> {
     /// Walks the chain from the newest usable anchor, or else from the first segment. Returns `None` if there
     /// is no head block to start at.
     ///
@@ -177,6 +181,9 @@ impl ScanContext {
             && at + u64::from(header.length) <= reader.end;
         if !continues {
             return Ok(None);
+        }
+        if header.last_index > self.applied {
+            (self.on_unapplied)();
         }
         let body = match self.is_checkpointed(&header) {
             true => Body::Skipped,

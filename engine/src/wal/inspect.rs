@@ -334,7 +334,7 @@ fn restart_after_loss(
     config: Config,
     nonce: u64,
 ) -> Result<Recovered, RecoverError> {
-    let mut recovered = recover_with_policy(disk, identity, applied, policy)?;
+    let mut recovered = recover_with_policy(disk, identity, applied, policy, &|| ())?;
     // Only a member that has been started before is cut, so a WAL without any block has been lost.
     recovered.loss_accepted = recovered.found_loss || recovered.fresh;
     if recovered.fresh && policy == LossPolicy::Recover {

@@ -176,11 +176,27 @@ pub fn recover(
     applied: EntryId,
     voters: Voters,
 ) -> Result<Recovered, RecoverError> {
+    recover_and_notify(disk, identity, applied, voters, &|| ())
+}
+
+/// Works like [`recover`], and calls `on_unapplied` whenever it is about to read entries after `applied`, so
+/// that the caller can prepare for their replay. The calls are only a hint, and a damaged WAL may cause none.
+///
+/// # Errors
+///
+/// Returns the errors of [`recover`].
+pub fn recover_and_notify(
+    disk: &mut dyn Disk,
+    identity: Identity,
+    applied: EntryId,
+    voters: Voters,
+    on_unapplied: &dyn Fn(),
+) -> Result<Recovered, RecoverError> {
     let policy = match voters {
         Voters::Single => LossPolicy::Fail,
         Voters::Multiple => LossPolicy::Recover,
     };
-    let recovered = recover_with_policy(disk, identity, applied, policy)?;
+    let recovered = recover_with_policy(disk, identity, applied, policy, on_unapplied)?;
     if seeded::is(Bug::RecoverWithoutSync) {
         return Ok(recovered);
     }
@@ -207,8 +223,9 @@ pub(super) fn recover_with_policy(
     identity: Identity,
     applied: EntryId,
     policy: LossPolicy,
+    on_unapplied: &dyn Fn(),
 ) -> Result<Recovered, RecoverError> {
-    let scan = fast_scan(disk, identity, applied.index)?;
+    let scan = fast_scan(disk, identity, applied.index, on_unapplied)?;
     let Chain { accepted, corruption, lost_segment, is_end_lost, is_index_behind, mut warnings } =
         follow(&scan, applied.index);
     let mut replay = Replay::new(applied);

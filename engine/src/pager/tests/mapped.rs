@@ -150,14 +150,20 @@ fn preloading_during_startup_loads_the_tree_and_leaves_a_corrupt_page_to_the_loa
     let leaves = children(writer.page(root).unwrap());
 
     let mut writer = disk.open().writer;
-    assert_eq!(writer.preload_during(|| ("result", 200)), "result");
+    writer.preload_during(|_| ((), 200));
+    assert!(writer.page(leaves[0]).is_err(), "nothing is loaded unless the work requests it");
+    let work = |begin: &dyn Fn()| {
+        begin();
+        ("result", 200)
+    };
+    assert_eq!(writer.preload_during(work), "result");
     assert_eq!(values(&writer, root).unwrap(), (0..200).collect::<Vec<_>>());
     assert_eq!(frames_in_use(&writer), 0);
 
     let mut writer = disk.open().writer;
     let corrupt = leaves[3];
     disk.file().write_all_at(&[0xff], corrupt.0 as u64 * PAGE_SIZE as u64 + 99).unwrap();
-    writer.preload_during(|| ((), 200));
+    writer.preload_during(work);
     assert!(writer.page(corrupt).is_err() && writer.page(leaves[199]).is_ok());
     let error = Loader::new().load(&mut writer, &mut disk, corrupt).unwrap_err();
     assert!(matches!(error, PagerError::Corrupt { page, .. } if page == corrupt), "{error}");

@@ -229,7 +229,7 @@ pub(super) fn open_with_policy(
     );
     if config.has_served && pager::is_blank(disk).map_err(Error::Index)? {
         // Opening would initialize the index, so first make sure that its contents can be recovered.
-        recover(&config, disk, EntryId::default(), None)?;
+        recover(&config, disk, EntryId::default(), None, &|| ())?;
         warnings.push("index.db is missing, empty or zeroed, and is rebuilt from the Raft log".into());
     }
     let mut opened = pager::open(disk, mapping, config.index_limits).map_err(Error::Index)?;
@@ -246,8 +246,8 @@ pub(super) fn open_with_policy(
     let OpenedStore { mut store, loader, leases, members } =
         open_store(&config, disk, opened.writer, checkpoint)?;
     let applied = checkpoint.map_or(EntryId::default(), |meta| meta.applied);
-    let mut recovered = store.pages_mut().preload_during(|| {
-        let recovered = recover(&config, disk, applied, members.as_ref());
+    let mut recovered = store.pages_mut().preload_during(|begin_preload| {
+        let recovered = recover(&config, disk, applied, members.as_ref(), begin_preload);
         let replayed = recovered.as_ref().map_or(0, |recovered| recovered.entries.len());
         (recovered, replayed)
     })?;
@@ -364,7 +364,8 @@ fn remove_short_reserve(disk: &mut dyn Disk, expected: u64) -> Result<(), Error>
     Ok(())
 }
 
-/// Reads the WAL of a member whose checkpoint has the configuration `members`.
+/// Reads the WAL of a member whose checkpoint has the configuration `members`. `on_unapplied` is called when
+/// there are entries to replay.
 ///
 /// A loss of acknowledged data is an error if the member is the only voter. The WAL may show that voters have
 /// joined or left since the checkpoint, so that question is decided after reading it.
@@ -373,10 +374,12 @@ fn recover(
     disk: &mut dyn Disk,
     applied: EntryId,
     members: Option<&IndexedConfState>,
+    on_unapplied: &dyn Fn(),
 ) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
-    let read =
-        |disk: &mut dyn Disk, voters| wal::recover(disk, identity, applied, voters).map_err(Error::Wal);
+    let read = |disk: &mut dyn Disk, voters| {
+        wal::recover::recover_and_notify(disk, identity, applied, voters, on_unapplied).map_err(Error::Wal)
+    };
     let mut recovered = read(disk, Voters::Multiple)?;
     let is_missing = recovered.fresh && !config.has_lost_data && (applied.index > 0 || config.has_served);
     if newest_voters(config, &recovered, members.cloned())? == Voters::Single {
