@@ -7,8 +7,9 @@
 //!    in parallel with this member.
 //! 2. [`Dispatcher::serve_replica`]. The driver then starts the replica's work and other jobs, and sends the
 //!    [`Dispatcher::output`] of every connection that [`Dispatcher::poll_dirty`] returns.
-//! 3. [`Dispatcher::run_streams`], after which the driver sends output again. Large responses come last, so
-//!    that they delay neither the WAL nor small responses.
+//! 3. [`Dispatcher::run_streams`], after which the driver sends output again. It repeats this step for as
+//!    long as [`Dispatcher::can_run_streams`], because a grant can be larger than a connection's buffer. Large
+//!    responses come last, so that they delay neither the WAL nor small responses.
 //! 4. [`Dispatcher::finish_replica_iteration`], which returns when to run the next iteration.
 //!
 //! On a frontend thread, [`Dispatcher::serve_view`] replaces the first two steps and

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
-use engine::replica::view::StoreHandle;
+use engine::replica::view::{ReadStore, StoreHandle};
 use net::h2::abuse::MEMORY_FULL_ALL;
 use net::service::{ConnId, ConnKind};
 
@@ -112,8 +112,15 @@ impl<S: StoreHandle> Connections<S> {
     /// Returns a storage error that occurred while a streamed response was being produced.
     pub fn flush_streams(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
         self.flusher.flush_unblocked(state)?;
-        state.dispatcher.run_streams(&mut state.store.pin())?;
-        self.flusher.flush(state, &mut self.table.borrow_mut())
+        // A connection buffers far less than the scheduler grants, so a call can only use its grant if its
+        // output is sent between its turns. Every turn is charged, which ends the loop.
+        loop {
+            state.dispatcher.run_streams(&mut state.store.pin())?;
+            self.flusher.flush(state, &mut self.table.borrow_mut())?;
+            if !state.dispatcher.can_run_streams(state.store.pin().scheduler()) {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns whether sockets that were full wait for the next [`Connections::flush_streams`].

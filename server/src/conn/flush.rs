@@ -1,7 +1,7 @@
 //! Sends the output of HTTP/2 connections.
 //!
-//! In each event-loop iteration, every connection with new output is flushed once, so all of its responses
-//! leave in one send. The dispatcher decides how much output streamed responses produce.
+//! In each event-loop iteration, every connection with new output is flushed, so all of its small responses
+//! leave in one send. Streamed responses follow in further sends, for as long as the scheduler allows.
 //!
 //! A socket that was full still has output when it becomes writable. Many sockets can become writable at
 //! once, and sending to all of them would delay every other request, so they take turns as bulk work.

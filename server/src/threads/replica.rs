@@ -3,7 +3,7 @@
 //! Other tasks pass their input (socket data, disk completions, timer ticks) to the replica or the dispatcher
 //! immediately and wake the loop. The loop lets all ready tasks run before it starts an iteration, so that
 //! requests that arrived together are proposed, written to the WAL and acknowledged together. An iteration
-//! ends with one send per connection.
+//! ends with one send per connection, followed by those of streamed responses.
 //!
 //! The dispatcher defines the order of the steps (see `net::service`). This file adds the I/O between them.
 //!

@@ -130,8 +130,13 @@ impl ServiceThread {
     /// Returns [`Fatal`] if a response encounters corrupt data.
     pub fn write_sockets(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.flush(now, store)?;
-        self.dispatcher.run_streams(store)?;
-        self.flush(now, store)
+        loop {
+            self.dispatcher.run_streams(store)?;
+            self.flush(now, store)?;
+            if !self.dispatcher.can_run_streams(store.scheduler()) {
+                return Ok(());
+            }
+        }
     }
 
     /// Sends the output of the connections that the dispatcher reports, and closes those that it has evicted.

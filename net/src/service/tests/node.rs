@@ -499,8 +499,13 @@ impl Node {
             progressed |= self.perform_work(work);
         }
         progressed |= self.flush_dirty();
-        with_dispatcher!(self, |dispatcher, store| dispatcher.run_streams(store)).unwrap();
-        progressed |= self.flush_dirty();
+        loop {
+            with_dispatcher!(self, |dispatcher, store| dispatcher.run_streams(store)).unwrap();
+            progressed |= self.flush_dirty();
+            if !with_dispatcher!(self, |dispatcher, store| dispatcher.can_run_streams(store.scheduler())) {
+                break;
+            }
+        }
         let Node { replica, dispatcher, frontend, now, .. } = self;
         let wakeup = match frontend {
             None => dispatcher.finish_replica_iteration(replica),
