@@ -22,6 +22,10 @@ use crate::types::Revision;
 /// Number of compaction hashes that are kept.
 pub const COMPACTIONS_MAX: usize = 10;
 
+/// The work after which a queue of compaction hashes that has never been empty counts as overloaded. It takes
+/// about two seconds under write load.
+const BUSY_UNITS_MAX: u64 = 1 << 22;
+
 /// The name of etcd's bbolt bucket, which is hashed before the rows.
 const BUCKET: &[u8] = b"key";
 
@@ -116,11 +120,19 @@ pub struct CompactionHashes {
     pending: VecDeque<HashTask>,
     /// Finished hashes in ascending order of revision.
     done: VecDeque<KvHash>,
+    /// The units of work since `pending` was last empty.
+    busy_units: u64,
 }
 
 impl CompactionHashes {
     /// Queues the hash of a compaction at `revision`. `before` is the previous compaction revision.
+    ///
+    /// Reclaim waits for the queued hashes, so they must not pile up. If compactions come faster than they
+    /// are hashed, the hashes that have not begun are skipped in favour of this one.
     pub fn push(&mut self, before: Revision, revision: Revision) {
+        if self.busy_units > BUSY_UNITS_MAX {
+            self.pending.truncate(1);
+        }
         self.pending.push_back(HashTask::of_compaction(before, revision));
     }
 
@@ -135,13 +147,17 @@ impl CompactionHashes {
         budget: &mut Budget,
     ) -> Result<Progress<()>, CacheMiss> {
         while let Some(task) = self.pending.front_mut() {
-            let Progress::Done(hash) = task.advance(view, budget)? else { return Ok(Progress::More) };
+            let granted = budget.0;
+            let progress = task.advance(view, budget);
+            self.busy_units += u64::from(granted - budget.0);
+            let Progress::Done(hash) = progress? else { return Ok(Progress::More) };
             self.pending.pop_front();
             if self.done.len() == COMPACTIONS_MAX {
                 self.done.pop_front();
             }
             self.done.push_back(hash);
         }
+        self.busy_units = 0;
         Ok(Progress::Done(()))
     }
 
@@ -382,5 +398,40 @@ mod tests {
         let known: Vec<i64> = (0..20).filter(|revision| hashes.at(*revision).is_some()).collect();
         assert_eq!(known, (4..14).collect::<Vec<_>>());
         assert_eq!(hashes.at(13).map(|hash| hash.compacted), Some(Revision(12)));
+    }
+
+    #[test]
+    fn waiting_hashes_are_skipped_only_while_compactions_outrun_them() {
+        let mut world = World::in_memory();
+        for n in 0..20u8 {
+            world.run(&Write::Put(Put { key: &[n + 1], ..Put::default() })).unwrap();
+        }
+        let mut hashes = CompactionHashes::default();
+        let push = |hashes: &mut CompactionHashes, revisions: [i64; 3]| {
+            revisions.into_iter().for_each(|at| hashes.push(Revision(at - 1), Revision(at)));
+            (0..20).filter(|at| hashes.is_pending(*at)).collect::<Vec<_>>()
+        };
+        assert_eq!(push(&mut hashes, [2, 3, 4]), [2, 3, 4]);
+        hashes.busy_units = BUSY_UNITS_MAX;
+        assert_eq!(hashes.advance(&world.store.view(), &mut Budget(1)), Ok(Progress::More));
+        assert_eq!(push(&mut hashes, [5, 6, 7]), [2, 7]);
+        assert_eq!(hashes.advance(&world.store.view(), &mut Budget(10_000)), Ok(Progress::Done(())));
+        assert_eq!(push(&mut hashes, [8, 9, 10]), [8, 9, 10]);
+    }
+
+    /// Otherwise a hash would take longer the more reclaim is behind, and reclaim waits for the hash.
+    #[test]
+    fn cost_of_a_hash_does_not_depend_on_the_records_that_wait_for_reclaim() {
+        let costs = [100, 2_000].map(|writes| {
+            let mut world = World::in_memory();
+            for _ in 0..writes {
+                world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
+            }
+            let (view, mut budget) = (world.store.view(), Budget(100_000));
+            let mut task = HashTask::of_compaction(Revision(view.revision.0 - 10), view.revision);
+            assert!(matches!(task.advance(&view, &mut budget), Ok(Progress::Done(_))));
+            100_000 - budget.0
+        });
+        assert_eq!(costs[0], costs[1]);
     }
 }

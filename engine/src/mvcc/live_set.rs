@@ -46,6 +46,8 @@ impl LiveSet {
 
     /// Continues building the set until the budget is used up. Returns `true` when the set is complete.
     ///
+    /// Each key costs one step of the budget, and `old_version_steps` more if it has a newer version.
+    ///
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page or a record must be loaded first. The scan resumes at the
@@ -54,6 +56,7 @@ impl LiveSet {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
+        old_version_steps: u32,
     ) -> Result<bool, CacheMiss> {
         if self.complete {
             return Ok(true);
@@ -70,6 +73,9 @@ impl LiveSet {
             };
             if !budget.spend() {
                 return Ok(false);
+            }
+            if entry.seq > self.at.last {
+                budget.pay(old_version_steps);
             }
             if let Some(seq) = view.history.seq_at(key, entry.seq, self.at.last)? {
                 // Once one live key has been found, no further records need to be read for `any_live`.
@@ -98,6 +104,19 @@ impl LiveSet {
             self.bound
         );
         self.blocks.get(&(seq.0 / BLOCK_RECORDS)).is_some_and(|block| block[word_of(seq)] & bit_of(seq) != 0)
+    }
+
+    /// Returns the first record in the set that is not before `from`, if there is one.
+    pub fn first_from(&self, from: Seq) -> Option<Seq> {
+        let words = self
+            .blocks
+            .range(from.0 / BLOCK_RECORDS..)
+            .flat_map(|(block, words)| (block * BLOCK_RECORDS..).step_by(64).zip(words));
+        let mut remaining = words.filter(|(first, _)| first + 64 > from.0);
+        remaining.find_map(|(first, word)| {
+            let word = word & u64::MAX << from.0.saturating_sub(first);
+            (word != 0).then(|| Seq(first + u64::from(word.trailing_zeros())))
+        })
     }
 
     /// Returns an estimate of the heap memory that the set holds, in bytes. The nodes of the map are half full.
@@ -141,14 +160,19 @@ mod tests {
         (0..1000).for_each(|n| put(&mut world, n));
         let now = world.store.view().now().unwrap();
         let mut live_set = LiveSet::new(now, Seq(950));
-        assert!(!live_set.advance(&world.store.view(), &mut Budget(100)).unwrap());
+        assert!(!live_set.advance(&world.store.view(), &mut Budget(100), 16).unwrap());
         (0..500).for_each(|n| put(&mut world, n));
         let keys = KeyRange::new(b"\0", b"\0");
         world.run(&Write::DeleteRange(DeleteRange { keys, prev_kv: false })).unwrap();
-        assert!(live_set.advance(&world.store.view(), &mut Budget(1000)).unwrap());
+        // The 200 remaining keys have all changed.
+        let mut budget = Budget(4000);
+        assert!(live_set.advance(&world.store.view(), &mut budget, 16).unwrap());
+        assert_eq!(4000 - budget.0, 200 * 17);
         assert!(live_set.any_live());
         for seq in 1..=950 {
             assert_eq!(live_set.contains(Seq(seq)), seq > 700, "record {seq}");
+            assert_eq!(live_set.first_from(Seq(seq)), Some(Seq(seq.max(701))));
         }
+        assert_eq!(live_set.first_from(Seq(951)), None);
     }
 }

@@ -37,6 +37,18 @@ pub enum RowPurpose {
     Image,
 }
 
+impl RowPurpose {
+    /// Returns the steps of the budget that finding an older version of a key costs, and those that reading
+    /// and processing a record costs besides its first step and its bytes.
+    fn extra_steps(self) -> (u32, u32) {
+        match self {
+            RowPurpose::Hash | RowPurpose::Compaction => (Budget::OLD_VERSION_UNITS, 2),
+            // A step of a snapshot is ten times as long as that of a hash; see `Task::step_units`.
+            RowPurpose::Image => (1, 0),
+        }
+    }
+}
+
 /// One row of etcd's `key` bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct BucketRow<'a> {
@@ -186,7 +198,11 @@ impl BucketScan {
         if !bounds.build_live_set(self.purpose, view, budget)? {
             return Ok(Progress::More);
         }
-        while self.next <= bounds.last {
+        'runs: loop {
+            self.next = bounds.first_candidate(self.next);
+            if self.next > bounds.last {
+                break;
+            }
             let Some(run) = view.history.run(self.next)? else { break };
             let end_seq = run.end_seq;
             for record in run.through(bounds.last) {
@@ -194,6 +210,8 @@ impl BucketScan {
                 if !budget.spend() {
                     return Ok(Progress::More);
                 }
+                budget.pay(self.purpose.extra_steps().1);
+                budget.charge(record.wire().len());
                 if let Some(bumped) = bounds.bumped.filter(|at| !self.is_past_bump && *at < record.main()) {
                     self.is_past_bump = true;
                     if !each(BucketRow::bump(bumped)) {
@@ -201,13 +219,11 @@ impl BucketScan {
                     }
                 }
                 self.next = Seq(record.seq().0 + 1);
-                if bounds.skips(self.purpose, &record) {
-                    continue;
-                }
-                let row = BucketRow::of(&record);
-                budget.charge(row.value.len());
-                if !each(row) {
+                if !bounds.skips(self.purpose, &record) && !each(BucketRow::of(&record)) {
                     return Ok(Progress::More);
+                }
+                if bounds.first_candidate(self.next) > self.next {
+                    continue 'runs;
                 }
             }
             self.next = end_seq;
@@ -236,7 +252,8 @@ impl Bounds {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
-        if !self.live_set.advance(view, budget)? {
+        let (old_version_steps, _) = purpose.extra_steps();
+        if !self.live_set.advance(view, budget, old_version_steps)? {
             return Ok(false);
         }
         // If no key exists at R, etcd's set of rows to keep is empty, and it then hashes every row that is
@@ -244,9 +261,17 @@ impl Bounds {
         let no_live_keys = purpose == RowPurpose::Hash && !self.live_set.any_live() && self.bumped.is_none();
         if no_live_keys && self.compacted.last > Seq(0) && self.live_set.at() != self.compacted {
             self.live_set = LiveSet::new(self.compacted, self.compacted.last);
-            return self.live_set.advance(view, budget);
+            return self.live_set.advance(view, budget, old_version_steps);
         }
         Ok(true)
+    }
+
+    /// Returns the first record from `from` on that may be a row. The obsolete records before it are not read.
+    fn first_candidate(&self, from: Seq) -> Seq {
+        if from > self.compacted.last {
+            return from;
+        }
+        self.live_set.first_from(from).unwrap_or(Seq(self.compacted.last.0 + 1))
     }
 
     /// Returns whether `record` is left out of the rows.

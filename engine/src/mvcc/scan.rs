@@ -37,6 +37,10 @@ impl Budget {
     /// The budget of one request in one event-loop iteration.
     pub const SLICE: Budget = Budget(4096);
 
+    /// The units that it takes to find an older version of a key. The search reads and verifies records at
+    /// random places in the history, which takes 1 to 2 µs.
+    pub const OLD_VERSION_UNITS: u32 = 16;
+
     /// Spends one unit. Returns `false` if the budget was already used up.
     pub fn spend(&mut self) -> bool {
         let left = self.0 > 0;
@@ -120,6 +124,9 @@ impl KeyScan {
                 return Ok(false);
             }
             budget.charge(key.len());
+            if entry.seq > self.at.last {
+                budget.pay(Budget::OLD_VERSION_UNITS);
+            }
             let should_continue = match view.version_at(key, &entry, self.at)? {
                 None => true,
                 Some(found) => each(found, self.filter.matches(found.modified.0, found.created.0), budget)?,
@@ -222,6 +229,18 @@ mod tests {
             Ok(true)
         });
         assert_eq!((is_done, visited), (Ok(false), 3));
+    }
+
+    #[test]
+    fn keys_that_have_changed_since_the_revision_use_more_budget() {
+        let mut world = World::in_memory();
+        (0..10).for_each(|n| put(&mut world, &format!("k{n}")));
+        let before = world.store.view().now().unwrap();
+        (0..3).for_each(|n| put(&mut world, &format!("k{n}")));
+        let (view, mut budget) = (world.store.view(), Budget(1000));
+        let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), before, Filter::default());
+        assert_eq!(scan.advance(&view, &mut budget, |_, _, _| Ok(true)), Ok(true));
+        assert_eq!(1000 - budget.0, 10 + 3 * Budget::OLD_VERSION_UNITS);
     }
 
     #[test]
