@@ -30,6 +30,11 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const SEND_INTERVAL: Duration = Duration::from_millis(1);
 /// At a fixed rate, the watch may be behind the responses by the updates of this period.
 const WATCH_LAG_MAX: Duration = Duration::from_secs(1);
+/// The number of objects that are created at a time. Thousands would make requests to etcd time out.
+const CREATIONS_IN_FLIGHT: usize = 512;
+/// For the same reason, the updates in flight are limited to the objects that were created in this period, or
+/// to [`CREATIONS_IN_FLIGHT`] if that is more.
+const IN_FLIGHT_PERIOD: Duration = Duration::from_millis(100);
 /// A run fails if a response or an event is outstanding and nothing arrives for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -56,7 +61,7 @@ pub struct UpdatePlan {
 /// Determines when updates are sent.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// Every connection always has the maximum number of updates in flight.
+    /// The maximum number of updates is always in flight.
     Saturate,
     /// Updates are sent at a fixed rate, and latency counts from the time at which an update was due.
     Fixed {
@@ -93,6 +98,8 @@ pub struct Updates {
     connections: Vec<GrpcConnection>,
     /// For each connection for updates, the object and the due time of each stream in flight.
     in_flight: Vec<HashMap<u32, (u32, Instant)>>,
+    /// The limit for the updates in flight on all connections together.
+    in_flight_max: usize,
     /// The `mod_revision` of each object, or 0 if the object has not been created.
     revisions: Vec<u64>,
     /// The objects that have no update in flight, starting with the least recently updated.
@@ -128,6 +135,7 @@ impl Updates {
             plan: *plan,
             connections: paths.map(|path| GrpcConnection::open(target, path)).collect::<io::Result<_>>()?,
             in_flight: vec![HashMap::default(); plan.connections],
+            in_flight_max: CREATIONS_IN_FLIGHT,
             revisions: vec![0; plan.objects as usize],
             idle: (0..plan.objects).collect(),
             revision: 0,
@@ -138,7 +146,7 @@ impl Updates {
             overload: None,
             message: Vec::new(),
         };
-        let mut sent = 0;
+        let (start, mut sent) = (Instant::now(), 0);
         while sent < plan.objects || !updates.is_settled() {
             let now = Instant::now();
             while sent < plan.objects && updates.try_send(now)? {
@@ -146,6 +154,8 @@ impl Updates {
             }
             updates.poll_once(SILENCE_MAX, |_| {})?;
         }
+        let created_per_period = f64::from(plan.objects) * IN_FLIGHT_PERIOD.div_duration_f64(start.elapsed());
+        updates.in_flight_max = CREATIONS_IN_FLIGHT.max(created_per_period as usize);
         if plan.watch {
             let mut conn = GrpcConnection::open(target, WATCH)?;
             let stream = conn.start_stream();
@@ -239,7 +249,8 @@ impl Updates {
     /// Queues an update of the next object. Returns false if no connection can take one now.
     fn try_send(&mut self, due: Instant) -> io::Result<bool> {
         let UpdatePlan { prefix, value_len, connections, streams, .. } = self.plan;
-        let Some(&object) = self.idle.front() else { return Ok(false) };
+        let is_within_limit = self.revisions.len() - self.idle.len() < self.in_flight_max;
+        let Some(&object) = self.idle.front().filter(|_| is_within_limit) else { return Ok(false) };
         let mut candidates = (0..connections).map(|offset| (object as usize + offset) % connections);
         // The estimate leaves room for three copies of the key and for the framing.
         let len = value_len + 3 * prefix.len() + 128;
