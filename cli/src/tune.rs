@@ -59,7 +59,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, MeasureError> {
 
 /// Prints the problems of this host, and returns true if there are none.
 fn check_host(dir: &Path) -> bool {
-    let findings = check::findings(dir);
+    let findings = check::findings(nearest_existing(dir));
     findings.iter().for_each(|finding| print!("{finding}"));
     match findings.len() {
         0 => println!("Found no problems. To measure the disk, run `kontiki tune disk {}`.", dir.display()),
@@ -69,10 +69,28 @@ fn check_host(dir: &Path) -> bool {
     findings.is_empty()
 }
 
+/// Returns `dir` if it exists, and otherwise the directory in which the server would create it.
+fn nearest_existing(dir: &Path) -> &Path {
+    dir.ancestors().find(|path| path.try_exists().unwrap_or(true)).unwrap_or(Path::new("."))
+}
+
 /// Prints the write latency of the disk under `dir`, and returns true if the disk is fast enough.
 fn measure_disk(dir: PathBuf) -> Result<bool, MeasureError> {
     println!("Measuring write latency in {} for {} seconds...", dir.display(), DISK_TEST_DURATION.as_secs());
     let report = disk::measure(&dir, DISK_TEST_DURATION).map_err(|error| MeasureError { dir, error })?;
     print!("{report}");
     Ok(report.grade() != Grade::Poor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_that_does_not_exist_yet_is_checked_through_its_parent() {
+        let parent = tempfile::tempdir().unwrap();
+        assert_eq!(nearest_existing(parent.path()), parent.path());
+        assert_eq!(nearest_existing(&parent.path().join("kontiki/data")), parent.path());
+        assert_eq!(nearest_existing(Path::new("absent.etcd")), Path::new("."));
+    }
 }
