@@ -414,7 +414,8 @@ mod tests {
         assert_eq!(push(&mut hashes, [2, 3, 4]), [2, 3, 4]);
         hashes.busy_units = BUSY_UNITS_MAX;
         assert!(matches!(hashes.advance(&world.store.view(), &mut Budget(1)), Ok(Progress::More)));
-        assert_eq!(push(&mut hashes, [5, 6, 7]), [2, 7]);
+        // The first hash had one row, so the second is now in progress.
+        assert_eq!(push(&mut hashes, [5, 6, 7]), [3, 7]);
         assert!(matches!(hashes.advance(&world.store.view(), &mut Budget(10_000)), Ok(Progress::Done(()))));
         assert_eq!(push(&mut hashes, [8, 9, 10]), [8, 9, 10]);
     }

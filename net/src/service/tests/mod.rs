@@ -477,7 +477,7 @@ fn resumed_reads_do_not_block_reclaim() {
 fn reclaim_is_rate_limited_but_finishes_while_a_write_is_stuck() {
     let (mut node, client) = written_twice(|_| ());
     let compacted = Revision(4001);
-    while node.replica.store().published().1.compacted < compacted {
+    while node.replica.hashed_up_to() < compacted {
         assert!(node.run_once());
     }
     node.block_wal(true);
