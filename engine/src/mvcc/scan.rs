@@ -124,7 +124,7 @@ impl KeyScan {
                 return Ok(false);
             }
             budget.charge(key.len());
-            if entry.seq > self.at.last {
+            if entry.seq.0 > self.at.last.0 {
                 budget.pay(Budget::OLD_VERSION_UNITS);
             }
             let should_continue = match view.version_at(key, &entry, self.at)? {
