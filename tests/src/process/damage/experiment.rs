@@ -64,6 +64,11 @@ impl<'a> Experiment<'a> {
     pub fn run(mut self) -> Result<Verdict, Failure> {
         let (cell, dir) = (self.cell, self.members.member_dir(self.damaged));
         let older = self.write_recent()?;
+        if cell.part == Part::WalUnused {
+            // The member prepares its next segment in the background.
+            let is_prepared = |image: Image| files::locate(&image, cell.part).is_some();
+            wait_until(WAIT_TIMEOUT, || Image::capture(&dir).is_ok_and(is_prepared));
+        }
         // Computing a hash reads the history, so a member that is damaged while it runs must not do that.
         let hash = match cell.moment {
             Moment::Stopped => Some(self.data.hash(self.members.client(self.damaged))?),
