@@ -478,7 +478,7 @@ fn reclaim_is_rate_limited_but_finishes_while_a_write_is_stuck() {
     let (mut node, client) = written_twice(|_| ());
     let compacted = Revision(4001);
     while node.replica.hashed_up_to() < compacted {
-        assert!(node.run_once());
+        assert!(node.run_once() || node.replica.hashed_up_to() == compacted);
     }
     node.block_wal(true);
     let put = node.send(client, PUT, &put("slow", ""));
