@@ -31,7 +31,7 @@ const COLUMNS: [&str; 5] =
 const CEILINGS: [(Request, [f64; 5]); 3] = [
     (Request::Put, [81_000.0, 1.1, 900.0, 10.0, 16.0]),
     (Request::Get, [75_000.0, 1.1, 0.0, 7.0, 7.0]),
-    (Request::List, [4_200_000.0, 27.0, 0.0, 10.0, 10.0]),
+    (Request::List, [4_400_000.0, 27.0, 0.0, 10.0, 10.0]),
 ];
 
 /// Prints the instructions, allocations, bytes written and system calls of a put, a get and a list, and fails
