@@ -11,7 +11,7 @@ struct Layer {
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 10] = [
+const LAYERS: [Layer; 11] = [
     Layer { folder: "raft", may_use: &[] },
     Layer { folder: "tuning", may_use: &[] },
     Layer { folder: "engine", may_use: &["raft"] },
@@ -20,7 +20,8 @@ const LAYERS: [Layer; 10] = [
     Layer { folder: "benches/load", may_use: &["net"] },
     Layer { folder: "tests/sim", may_use: &["net", "engine", "raft"] },
     Layer { folder: "server", may_use: &["client", "net", "engine", "raft", "tuning"] },
-    Layer { folder: "cli", may_use: &["server", "client", "load", "net", "engine", "raft", "tuning"] },
+    Layer { folder: "backup", may_use: &["client", "net", "engine", "raft"] },
+    Layer { folder: "cli", may_use: &["server", "backup", "client", "load", "net", "engine", "raft", "tuning"] },
     Layer { folder: "bin", may_use: &["cli", "server"] },
 ];
 
