@@ -27,6 +27,10 @@
 //! ```
 
 mod bench;
+#[allow(dead_code)]
+mod connection;
+#[allow(dead_code)]
+mod output;
 mod tune;
 mod utl;
 

@@ -14,17 +14,20 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Parses `http://host:port`, `https://host:port` or `host:port`.
+    /// Parses `host:port`, with or without the scheme `http` or `https`, or a socket path with the scheme `unix`
+    /// or `unixs`.
     ///
     /// As in etcd's client, the scheme decides whether TLS is used. Without a scheme, `secure_by_default`
     /// decides. The address is not validated until a connection is opened.
     pub fn parse(text: &str, secure_by_default: bool) -> Endpoint {
-        let (address, is_secure) = match text.split_once("://") {
-            Some(("http", address)) => (address, false),
-            Some(("https", address)) => (address, true),
-            _ => (text, secure_by_default),
+        let (address, is_secure, is_unix) = match text.split_once("://") {
+            Some(("http", address)) => (address.trim_end_matches('/'), false, false),
+            Some(("https", address)) => (address.trim_end_matches('/'), true, false),
+            Some(("unix", address)) => (address, false, true),
+            Some(("unixs", address)) => (address, true, true),
+            _ => (text, secure_by_default, false),
         };
-        Endpoint { address: address.to_owned(), is_secure, is_unix: false }
+        Endpoint { address: address.to_owned(), is_secure, is_unix }
     }
 
     /// Returns the host name or IP address, without the port and without the brackets of an IPv6 address.
@@ -36,6 +39,15 @@ impl Endpoint {
     /// Returns the value of the HTTP `Host` header, which HTTP/2 calls `:authority`.
     pub(crate) fn authority(&self) -> &str {
         if self.host().is_empty() { "localhost" } else { &self.address }
+    }
+}
+
+impl std::fmt::Display for Endpoint {
+    /// Formats the endpoint as a URL that [`Endpoint::parse`] accepts.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (scheme, secure) =
+            (if self.is_unix { "unix" } else { "http" }, if self.is_secure { "s" } else { "" });
+        write!(f, "{scheme}{secure}://{}", self.address)
     }
 }
 

@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use crate::endpoint::Endpoint;
+
 /// The reason why a request failed.
 ///
 /// The message of each variant includes its causes, so it can be logged as it is.
@@ -43,9 +45,55 @@ pub enum Error {
     /// The gRPC call ended with a status other than `OK`.
     #[error("{}", describe_status(.0))]
     Rpc(Box<tonic::Status>),
+    /// A watch cannot continue, because the history that it needs has been compacted. The number is the
+    /// revision of the compaction.
+    #[error("the history before revision {0} has been compacted")]
+    Compacted(i64),
+    /// The server rejected or cancelled a watch for the given reason, such as a missing permission.
+    #[error("the server cancelled the watch: {0}")]
+    WatchCancelled(String),
+    /// The server ended a stream that should have stayed open.
+    #[error("the server closed the stream")]
+    StreamClosed,
     /// [`block_on`](crate::block_on) could not create a runtime.
     #[error("cannot start the client's event loop: {0}")]
     Runtime(io::Error),
+}
+
+impl Error {
+    /// Returns the error without the address that [`Error::AllEndpointsFailed`] adds to it.
+    pub fn cause(&self) -> &Error {
+        match self {
+            Error::AllEndpointsFailed { error, .. } => error.cause(),
+            error => error,
+        }
+    }
+
+    /// Returns the message of the gRPC status, such as `etcdserver: permission denied`, if there is one.
+    pub fn server_message(&self) -> Option<&str> {
+        match self.cause() {
+            Error::Rpc(status) => Some(status.message()),
+            _ => None,
+        }
+    }
+
+    /// Adds the address of the endpoint on which the error occurred.
+    pub fn at(self, endpoint: &Endpoint) -> Error {
+        Error::AllEndpointsFailed { address: endpoint.address.clone(), error: Box::new(self) }
+    }
+
+    /// Returns whether a call may succeed after authenticating again. These are the three errors after which
+    /// etcd's client does so. The last one occurs when authentication is enabled after the client connected.
+    pub(crate) fn needs_new_token(&self) -> bool {
+        matches!(
+            self.server_message(),
+            Some(
+                "etcdserver: invalid auth token"
+                    | "etcdserver: revision of auth store is old"
+                    | "etcdserver: user name is empty"
+            )
+        )
+    }
 }
 
 impl From<hyper::Error> for Error {

@@ -7,14 +7,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::Stream;
 use hyper::Uri;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::http::uri::PathAndQuery;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use net::pb::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 use prost::Message;
+use tonic::Streaming;
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
 use tonic::metadata::AsciiMetadataValue;
@@ -22,8 +25,12 @@ use tonic_prost::ProstCodec;
 
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::runtime::{TokioExecutor, with_timeout};
+use crate::runtime::with_timeout;
 use crate::transport::{self, TlsConfig};
+
+/// The time without a frame from the server after which a connection with an open call is checked with a ping.
+/// etcd closes connections that ping more often than `--grpc-keepalive-min-time`, which defaults to 5 seconds.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The user name and password of an etcd user.
 #[derive(Clone, PartialEq, Eq)]
@@ -54,6 +61,8 @@ pub struct Client {
     pub credentials: Option<Credentials>,
     /// The time allowed for a call on one endpoint, including connecting and authenticating.
     pub request_timeout: Duration,
+    /// The time allowed for connecting, and again for the TLS handshake. `None` uses `request_timeout`.
+    pub dial_timeout: Option<Duration>,
     /// The maximum size of one response message, in bytes.
     pub response_bytes_max: usize,
 }
@@ -67,6 +76,7 @@ impl Client {
             tls: None,
             credentials: None,
             request_timeout: Duration::from_secs(5),
+            dial_timeout: None,
             response_bytes_max: 1 << 20,
         }
     }
@@ -115,10 +125,24 @@ impl Client {
             let call = async { self.connect(endpoint).await?.unary(path, request.clone()).await };
             match with_timeout(self.request_timeout, call).await {
                 Ok(response) => return Ok(response),
-                Err(error) => {
-                    let address = endpoint.address.clone();
-                    last_error = Error::AllEndpointsFailed { address, error: Box::new(error) };
-                }
+                Err(error) => last_error = error.at(endpoint),
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Opens a connection to the first endpoint that accepts one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::AllEndpointsFailed`] if [`Client::connect`] fails on every endpoint, or
+    /// [`Error::NoEndpoints`].
+    pub async fn connect_any(&self) -> Result<Connection, Error> {
+        let mut last_error = Error::NoEndpoints;
+        for endpoint in &self.endpoints {
+            match self.connect(endpoint).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => last_error = error.at(endpoint),
             }
         }
         Err(last_error)
@@ -131,36 +155,57 @@ impl Client {
     /// Fails if the server cannot be reached in time, or if the TLS handshake or the authentication fails.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Connection, Error> {
         let timeout = self.request_timeout;
-        let stream = transport::connect(endpoint, self.tls.as_ref(), vec![b"h2".to_vec()], timeout).await?;
+        let dial_timeout = self.dial_timeout.unwrap_or(timeout);
+        let alpn = vec![b"h2".to_vec()];
+        let stream = transport::connect(endpoint, self.tls.as_ref(), alpn, dial_timeout).await?;
         let scheme = if endpoint.is_secure { "https" } else { "http" };
         let origin =
             Uri::builder().scheme(scheme).authority(endpoint.authority()).path_and_query("/").build();
         let origin = origin.map_err(|_| Error::InvalidAddress(endpoint.address.clone()))?;
-        let (sender, io_task) = http2::handshake(TokioExecutor, stream).await?;
+        let (sender, io_task) = http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(timeout)
+            .handshake(stream)
+            .await?;
         // This task ends when the `Connection` is dropped. Its errors are also reported through `sender`.
         tokio::spawn(io_task);
         let grpc =
             Grpc::with_origin(Channel(sender), origin).max_decoding_message_size(self.response_bytes_max);
-        let mut connection = Connection { grpc, token: None, timeout };
-        if let Some(Credentials { user, password }) = self.credentials.clone() {
-            let request = AuthenticateRequest { name: user, password };
-            let response: AuthenticateResponse =
-                connection.unary("/etcdserverpb.Auth/Authenticate", request).await?;
-            connection.token = Some(response.token.parse().map_err(|_| Error::InvalidToken)?);
-        }
+        let credentials = self.credentials.clone();
+        let mut connection =
+            Connection { grpc, endpoint: endpoint.clone(), credentials, token: None, timeout };
+        connection.authenticate().await?;
         Ok(connection)
     }
 }
 
-/// An open gRPC connection to one endpoint. It neither reconnects nor renews its authentication token.
+/// An open gRPC connection to one endpoint. It does not reconnect. Clones share the connection, and can make
+/// calls concurrently.
+#[derive(Clone)]
 pub struct Connection {
     grpc: Grpc<Channel>,
+    endpoint: Endpoint,
+    credentials: Option<Credentials>,
     token: Option<AsciiMetadataValue>,
     timeout: Duration,
 }
 
 impl Connection {
-    /// Calls the unary method at `path` once.
+    /// Returns the endpoint to which this connection leads.
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    /// Returns the current authentication token, if the client has credentials and the server needs them.
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_ref().and_then(|token| token.to_str().ok())
+    }
+
+    /// Calls the unary method at `path`.
+    ///
+    /// If the server rejects the token as expired or outdated, the call has had no effect, and it is repeated
+    /// once with a new token. It is never repeated for another reason.
     ///
     /// # Errors
     ///
@@ -176,13 +221,78 @@ impl Connection {
         request: Request,
     ) -> Result<Response, Error>
     where
+        Request: Message + Clone + 'static,
+        Response: Message + Default + 'static,
+    {
+        match self.call_once(path, request.clone()).await {
+            Err(error) if self.credentials.is_some() && error.needs_new_token() => {
+                self.authenticate().await?;
+                self.call_once(path, request).await
+            }
+            result => result,
+        }
+    }
+
+    /// Calls the streaming method at `path`, and sends it the messages of `requests`. For a method that takes
+    /// one request, such as `Snapshot`, `requests` has a single element.
+    ///
+    /// The server ends the call with `etcdserver: no leader` if it has no leader or loses it, so that the
+    /// caller does not wait on a member that is cut off from its cluster. The request timeout applies only to
+    /// the response headers. After that, HTTP/2 pings detect a dead connection.
+    ///
+    /// # Errors
+    ///
+    /// See [`Connection::unary`]. The token is not renewed, so use a new connection for each stream.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `path` is not a valid URI path.
+    pub async fn stream<Request, Response>(
+        &mut self,
+        path: &'static str,
+        requests: impl Stream<Item = Request> + Send + 'static,
+    ) -> Result<Streaming<Response>, Error>
+    where
         Request: Message + 'static,
         Response: Message + Default + 'static,
     {
-        let mut request = tonic::Request::new(request);
-        if let Some(token) = &self.token {
-            request.metadata_mut().insert("token", token.clone());
+        let mut request = self.with_token(requests);
+        request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+        let call = async {
+            self.grpc.ready().await?;
+            let path = PathAndQuery::from_static(path);
+            Ok(self.grpc.streaming(request, path, ProstCodec::default()).await?.into_inner())
+        };
+        with_timeout(self.timeout, call).await
+    }
+
+    /// Obtains a new token. As in etcd's client, it is not an error if the server has no authentication.
+    async fn authenticate(&mut self) -> Result<(), Error> {
+        let Some(Credentials { user, password }) = self.credentials.clone() else { return Ok(()) };
+        self.token = None;
+        let request = AuthenticateRequest { name: user, password };
+        match self.call_once("/etcdserverpb.Auth/Authenticate", request).await {
+            Ok(AuthenticateResponse { token, .. }) => {
+                self.token = Some(token.parse().map_err(|_| Error::InvalidToken)?);
+                Ok(())
+            }
+            Err(error) if error.server_message() == Some("etcdserver: authentication is not enabled") => {
+                Ok(())
+            }
+            Err(error) => Err(error),
         }
+    }
+
+    async fn call_once<Request, Response>(
+        &mut self,
+        path: &'static str,
+        request: Request,
+    ) -> Result<Response, Error>
+    where
+        Request: Message + 'static,
+        Response: Message + Default + 'static,
+    {
+        let request = self.with_token(request);
         let call = async {
             self.grpc.ready().await?;
             let response = self.grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::default());
@@ -190,9 +300,18 @@ impl Connection {
         };
         with_timeout(self.timeout, call).await
     }
+
+    fn with_token<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
 }
 
 /// Lets tonic send its requests over one HTTP/2 connection of hyper.
+#[derive(Clone)]
 struct Channel(http2::SendRequest<Body>);
 
 impl GrpcService<Body> for Channel {
@@ -222,7 +341,6 @@ mod tests {
 
     use super::*;
     use crate::runtime::block_on;
-    use crate::transport::Stream;
 
     /// Responds like a server with authentication enabled: a range request needs the token `secret`.
     async fn respond(request: hyper::Request<Incoming>) -> Result<hyper::Response<Body>, Infallible> {
@@ -248,8 +366,8 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
             let stub = Endpoint::parse(&listener.local_addr()?.to_string(), false);
             tokio::spawn(async move {
-                let stream = Stream(Box::new(listener.accept().await.unwrap().0));
-                let server = hyper::server::conn::http2::Builder::new(TokioExecutor);
+                let stream = hyper_util::rt::TokioIo::new(listener.accept().await.unwrap().0);
+                let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
                 let _ = server.serve_connection(stream, service_fn(respond)).await;
             });
             let endpoints = vec![Endpoint::parse("no-port", false), stub];

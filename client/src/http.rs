@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1;
-use hyper::header::HOST;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Request, Version};
 
 use crate::endpoint::Endpoint;
 use crate::error::Error;
+use crate::grpc::Client;
 use crate::runtime::with_timeout;
 use crate::transport::{self, Stream, TlsConfig};
 
@@ -50,12 +51,44 @@ pub async fn http_get(
 ) -> Result<HttpResponse, Error> {
     // With HTTP/1.0 the server closes the connection after the response.
     let request = Request::get(path).version(Version::HTTP_10).header(HOST, endpoint.authority());
-    let request = request.body(Empty::new()).map_err(|error| Error::Http(Box::new(error)))?;
+    let request = request.body(Full::default()).map_err(|error| Error::Http(Box::new(error)))?;
     let stream = transport::connect(endpoint, tls, Vec::new(), timeout).await?;
     with_timeout(timeout, send(stream, request)).await
 }
 
-async fn send(stream: Stream, request: Request<Empty<Bytes>>) -> Result<HttpResponse, Error> {
+impl Client {
+    /// Sends an HTTP request for `path` to `endpoint` and returns the response, whatever its status.
+    /// The request is a `POST` of `json` if that is given, and otherwise a `GET`.
+    ///
+    /// `token` is sent as the `Authorization` header, as etcd's HTTP gateway expects. It comes from
+    /// [`Connection::token`](crate::Connection::token).
+    ///
+    /// # Errors
+    ///
+    /// See [`http_get`].
+    pub async fn http(
+        &self,
+        endpoint: &Endpoint,
+        path: &str,
+        token: Option<&str>,
+        json: Option<Bytes>,
+    ) -> Result<HttpResponse, Error> {
+        let mut request = match json {
+            Some(_) => Request::post(path).header(CONTENT_TYPE, "application/json"),
+            None => Request::get(path),
+        };
+        if let Some(token) = token {
+            request = request.header(AUTHORIZATION, token);
+        }
+        let request = request.header(HOST, endpoint.authority()).body(Full::new(json.unwrap_or_default()));
+        let request = request.map_err(|error| Error::Http(Box::new(error)))?;
+        let dial_timeout = self.dial_timeout.unwrap_or(self.request_timeout);
+        let stream = transport::connect(endpoint, self.tls.as_ref(), Vec::new(), dial_timeout).await?;
+        with_timeout(self.request_timeout, send(stream, request)).await
+    }
+}
+
+async fn send(stream: Stream, request: Request<Full<Bytes>>) -> Result<HttpResponse, Error> {
     let (mut sender, connection) = http1::handshake(stream).await?;
     // This task does the I/O and ends with the request. Its errors are also reported through `sender`.
     tokio::spawn(connection);

@@ -1,12 +1,14 @@
 //! An ordinary client for etcd and Kontiki servers.
 //!
-//! The server uses this crate when a member starts for the first time, to register with a v3 discovery
-//! service and to query the other members over HTTP. It is built on `tonic` and `hyper` and is not meant
-//! for the request path; the load generator has its own, faster client.
+//! The commands of the `kontiki` program use this crate to talk to a running cluster. The server uses it when
+//! a member starts for the first time, to register with a v3 discovery service and to query the other members.
+//! It is built on `tonic` and `hyper` and is not meant for the request path; the load generator has its own,
+//! faster client.
 //!
 //! - [`Client`] makes gRPC calls. It tries its endpoints in order, and handles TLS, authentication and
 //!   timeouts. Requests and responses are the protobuf types of [`net::pb`].
 //! - [`Connection`] is an authenticated gRPC connection to one endpoint.
+//! - [`Watcher`] is a watch that continues on another member when its connection fails.
 //! - [`http_get`] fetches one of the non-gRPC HTTP resources, such as `/version` or `/members`.
 //!
 //! The functions that do I/O are asynchronous and need a Tokio runtime. Synchronous code can run them with
@@ -47,10 +49,13 @@ mod grpc;
 mod http;
 mod runtime;
 mod transport;
+mod watch;
 
 pub use endpoint::Endpoint;
 pub use error::Error;
 pub use grpc::{Client, Connection, Credentials};
 pub use http::{HttpResponse, http_get};
 pub use runtime::block_on;
+pub use tonic::{Code, Streaming};
 pub use transport::TlsConfig;
+pub use watch::Watcher;

@@ -1,4 +1,4 @@
-//! The use of Tokio: running futures from synchronous code, timeouts, and hyper's background tasks.
+//! The use of Tokio: running futures from synchronous code, and timeouts.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::error::Error;
 /// # Panics
 ///
 /// Panics if it is called from within a Tokio runtime.
-pub fn block_on<T>(future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+pub fn block_on<T, E: From<Error>>(future: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
     runtime.map_err(Error::Runtime)?.block_on(future)
 }
@@ -26,14 +26,4 @@ pub(crate) async fn with_timeout<T>(
     future: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     tokio::time::timeout(timeout, future).await.unwrap_or(Err(Error::Timeout(timeout)))
-}
-
-/// Spawns the background tasks of an HTTP/2 connection on the current Tokio runtime.
-#[derive(Clone, Copy)]
-pub(crate) struct TokioExecutor;
-
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for TokioExecutor {
-    fn execute(&self, future: F) {
-        tokio::spawn(future);
-    }
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 pub use acceptor::TlsAcceptor;
 pub use connector::TlsConnector;
 pub use error::TlsError;
-pub use reload::{TlsConfigs, TlsFiles};
+pub use reload::{TlsConfigs, TlsFiles, system_cas};
 pub use state::ConnectionKind;
 
 use crate::runtime::Runtime;

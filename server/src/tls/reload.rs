@@ -191,7 +191,11 @@ fn invalid<E: fmt::Display>(files: &str) -> impl FnOnce(E) -> TlsError {
 }
 
 /// Loads the system's CA certificates, which Go also uses when no CA file is configured.
-fn system_cas() -> Result<Arc<TrustStore>, TlsError> {
+///
+/// # Errors
+///
+/// Returns [`TlsError::NoTrustedCa`] if the system has none.
+pub fn system_cas() -> Result<Arc<TrustStore>, TlsError> {
     let found = rustls_native_certs::load_native_certs();
     let mut cas = TrustStore::default();
     for certificate in found.certs {

@@ -21,7 +21,10 @@ const LAYERS: [Layer; 11] = [
     Layer { folder: "tests/sim", may_use: &["net", "engine", "raft"] },
     Layer { folder: "server", may_use: &["client", "net", "engine", "raft", "tuning"] },
     Layer { folder: "backup", may_use: &["client", "net", "engine", "raft"] },
-    Layer { folder: "cli", may_use: &["server", "backup", "client", "load", "net", "engine", "raft", "tuning"] },
+    Layer {
+        folder: "cli",
+        may_use: &["server", "backup", "client", "load", "net", "engine", "raft", "tuning"],
+    },
     Layer { folder: "bin", may_use: &["cli", "server"] },
 ];
 

@@ -1,0 +1,142 @@
+//! The connection flags of all commands that talk to a running cluster.
+//!
+//! The flags and their `ETCDCTL_*` variables are those of etcdctl, so that one shell environment serves both
+//! programs. Unlike in etcdctl, it is not an error to set both a flag and its variable; the flag wins.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::Args;
+use clap::builder::BoolishValueParser;
+use client::{Client, Credentials, Endpoint, TlsConfig};
+use net::tls::client::Trust;
+use net::tls::identity;
+use net::tls::protocol::{Protocol, TlsOptions};
+use net::tls::verifier::AllowedNames;
+
+/// The largest response that the commands accept, in bytes. It is also the limit of etcd's client.
+const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Connection")]
+pub(crate) struct ConnectionArgs {
+    /// Client URLs of the members, separated by commas
+    #[arg(long, env = "ETCDCTL_ENDPOINTS", value_name = "URLS", value_delimiter = ',')]
+    #[arg(default_value = "127.0.0.1:2379", hide_env_values = true)]
+    pub(crate) endpoints: Vec<String>,
+
+    /// Verify the servers with the CA certificates in this file
+    #[arg(long, env = "ETCDCTL_CACERT", value_name = "FILE", hide_env_values = true)]
+    pub(crate) cacert: Option<PathBuf>,
+
+    /// Client certificate to present to the servers
+    #[arg(long, env = "ETCDCTL_CERT", value_name = "FILE", requires = "key", hide_env_values = true)]
+    pub(crate) cert: Option<PathBuf>,
+
+    /// Private key for the client certificate
+    #[arg(long, env = "ETCDCTL_KEY", value_name = "FILE", requires = "cert", hide_env_values = true)]
+    pub(crate) key: Option<PathBuf>,
+
+    /// Accept any server certificate; use this only for tests
+    #[arg(long, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", hide_env_values = true)]
+    #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    insecure_skip_tls_verify: Option<bool>,
+
+    /// Set this to false to use TLS for endpoints that have no scheme
+    #[arg(long, env = "ETCDCTL_INSECURE_TRANSPORT", hide_env_values = true)]
+    #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    insecure_transport: Option<bool>,
+
+    /// User to authenticate as; a missing password is asked for on the terminal
+    #[arg(long, env = "ETCDCTL_USER", value_name = "NAME[:PASSWORD]", hide_env_values = true)]
+    user: Option<String>,
+
+    /// Password of the user
+    #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
+
+    /// Time allowed for connecting to one member
+    #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", value_name = "DURATION", hide_env_values = true)]
+    #[arg(default_value = "2s", value_parser = humantime::parse_duration)]
+    dial_timeout: Duration,
+
+    /// Time allowed for one request
+    #[arg(long, env = "ETCDCTL_COMMAND_TIMEOUT", value_name = "DURATION", hide_env_values = true)]
+    #[arg(default_value = "5s", value_parser = humantime::parse_duration)]
+    command_timeout: Duration,
+}
+
+/// The reason why the connection flags cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectionError {
+    #[error("cannot read {0}: {1}")]
+    ReadFile(PathBuf, io::Error),
+    #[error("cannot use {0}: {1}")]
+    InvalidFile(PathBuf, String),
+    #[error("cannot set up TLS: {0}")]
+    Tls(String),
+    #[error("cannot ask for the password: {0}; give it with --password or ETCDCTL_PASSWORD")]
+    Password(io::Error),
+}
+
+impl ConnectionArgs {
+    /// Returns a client with these settings. It reads the TLS files and may ask for a password, but does not
+    /// connect.
+    pub(crate) fn client(&self) -> Result<Client, ConnectionError> {
+        // As in etcdctl, any TLS flag makes the endpoints that have no scheme secure.
+        let secure_by_default = self.cacert.is_some()
+            || self.cert.is_some()
+            || self.insecure_skip_tls_verify == Some(true)
+            || self.insecure_transport == Some(false);
+        let endpoints = self.endpoints.iter().map(|url| Endpoint::parse(url.trim(), secure_by_default));
+        Ok(Client {
+            endpoints: endpoints.collect(),
+            // Members may advertise secure URLs even if the given endpoints are not secure.
+            tls: Some(self.tls()?),
+            credentials: self.credentials()?,
+            request_timeout: self.command_timeout,
+            dial_timeout: Some(self.dial_timeout),
+            response_bytes_max: RESPONSE_BYTES_MAX,
+        })
+    }
+
+    fn tls(&self) -> Result<TlsConfig, ConnectionError> {
+        let (protocol, _) = Protocol::new(&TlsOptions::default()).map_err(ConnectionError::Tls)?;
+        let identity = match (&self.cert, &self.key) {
+            (Some(cert), Some(key)) => Some(
+                identity::parse_key_pair(&read(cert)?, &read(key)?, &protocol)
+                    .map_err(|reason| ConnectionError::InvalidFile(cert.clone(), reason))?,
+            ),
+            _ => None,
+        };
+        let trust = match &self.cacert {
+            _ if self.insecure_skip_tls_verify == Some(true) => Trust::Any,
+            Some(file) => Trust::Roots(
+                identity::read_ca_bundle(&read(file)?)
+                    .map_err(|error| ConnectionError::InvalidFile(file.clone(), error.to_string()))?,
+            ),
+            None => server::tls::system_cas().map_or(Trust::NoRoots, Trust::Roots),
+        };
+        TlsConfig::new(&protocol, identity, trust, AllowedNames::default()).map_err(ConnectionError::Tls)
+    }
+
+    fn credentials(&self) -> Result<Option<Credentials>, ConnectionError> {
+        let Some(user) = self.user.as_deref().filter(|user| !user.is_empty()) else { return Ok(None) };
+        let (user, password) = match (&self.password, user.split_once(':')) {
+            // With `--password`, a colon is part of the user name.
+            (Some(password), _) => (user, password.clone()),
+            (None, Some((user, password))) => (user, password.to_owned()),
+            (None, None) => {
+                (user, rpassword::prompt_password("Password: ").map_err(ConnectionError::Password)?)
+            }
+        };
+        Ok(Some(Credentials { user: user.to_owned(), password }))
+    }
+}
+
+fn read(file: &Path) -> Result<Vec<u8>, ConnectionError> {
+    fs::read(file).map_err(|error| ConnectionError::ReadFile(file.to_owned(), error))
+}

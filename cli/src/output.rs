@@ -1,0 +1,128 @@
+//! The output conventions that all commands share: formats, tables, sizes and progress.
+//!
+//! Results go to standard output. Progress and errors go to standard error.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum};
+use comfy_table::{CellAlignment, Table, presets};
+use indicatif::{ProgressBar, ProgressStyle};
+
+/// The time between two lines of progress when standard error is not a terminal.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct OutputArgs {
+    /// Output format
+    #[arg(short = 'w', long = "write-out", env = "ETCDCTL_WRITE_OUT", hide_env_values = true)]
+    #[arg(value_name = "FORMAT", default_value = "table", help_heading = None)]
+    pub(crate) format: Format,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    #[value(alias = "simple")]
+    Table,
+    Json,
+}
+
+/// Writes `text` and a newline to standard output. Unlike `println!`, it returns an error if the reader has gone.
+pub(crate) fn print_line(text: impl std::fmt::Display) -> io::Result<()> {
+    writeln!(io::stdout().lock(), "{text}")
+}
+
+/// Formats a table without borders. The columns whose indexes are in `numeric` are aligned to the right.
+pub(crate) fn table(
+    header: &[&str],
+    numeric: &[usize],
+    rows: impl IntoIterator<Item = Vec<String>>,
+) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header(header).add_rows(rows);
+    for (index, column) in table.column_iter_mut().enumerate() {
+        column.set_padding((0, 2));
+        if numeric.contains(&index) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.trim_fmt()
+}
+
+/// Formats a number of bytes with a binary unit, such as `1.5 MiB`.
+pub(crate) fn size(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().iec().to_string()
+}
+
+/// Returns `bytes` as one line that is safe to print on a terminal. Control characters and invalid UTF-8 are
+/// replaced with escapes such as `\n` and `\xff`.
+pub(crate) fn printable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character.is_control() {
+                true => text.extend(character.escape_default()),
+                false => text.push(character),
+            }
+        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}
+
+/// Shows the progress of a long operation: as a bar on a terminal, and otherwise as an occasional line.
+pub(crate) struct Progress {
+    label: String,
+    bar: ProgressBar,
+    reported_at: Instant,
+}
+
+impl Progress {
+    /// Starts a display with a label such as `Downloading the snapshot`.
+    pub(crate) fn new(label: impl Into<String>) -> Progress {
+        let label = label.into();
+        let style = ProgressStyle::with_template("{msg} {wide_bar} {percent}%, {eta} left");
+        let bar = ProgressBar::no_length().with_message(label.clone());
+        Progress {
+            label,
+            bar: bar.with_style(style.expect("the template is valid")),
+            reported_at: Instant::now(),
+        }
+    }
+
+    /// Reports that `done` of `total` units of work are complete.
+    pub(crate) fn update(&mut self, done: u64, total: u64) {
+        self.bar.set_length(total);
+        self.bar.set_position(done);
+        if !io::stderr().is_terminal() && self.reported_at.elapsed() >= PROGRESS_LINE_INTERVAL {
+            eprintln!("{}: {:.0}%", self.label, 100.0 * done as f64 / total.max(1) as f64);
+            self.reported_at = Instant::now();
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numeric_columns_are_aligned_to_the_right() {
+        let rows = [vec!["a/".into(), size(1536)], vec!["longer/".into(), size(7)]];
+        assert_eq!(
+            table(&["PREFIX", "SIZE"], &[1], rows),
+            "PREFIX      SIZE\na/       1.5 KiB\nlonger/      7 B"
+        );
+    }
+
+    #[test]
+    fn control_characters_and_invalid_text_are_escaped() {
+        assert_eq!(printable("café\n\x1b".as_bytes()), "café\\n\\u{1b}");
+        assert_eq!(printable(b"a\xffb"), "a\\xffb");
+    }
+}
