@@ -26,7 +26,7 @@ pub struct HttpRequest {
     pub origin: String,
     /// The `accept-encoding` header, or an empty string.
     pub accept_encoding: String,
-    /// The headers that the JSON gateway forwards to its gRPC call, with lowercase names.
+    /// The headers that the JSON gateway and the status endpoints read, with lowercase names.
     pub forwarded_headers: Vec<(&'static str, Vec<u8>)>,
     /// The request body. An oversized body is cut off just after it exceeds the size limit.
     pub body: Vec<u8>,
@@ -60,6 +60,7 @@ impl HttpRequest {
                 FieldName::Origin => request.origin = text(),
                 FieldName::AcceptEncoding => request.accept_encoding = text(),
                 FieldName::Authorization
+                | FieldName::ContentType
                 | FieldName::MetadataAuthorization
                 | FieldName::MetadataToken
                 | FieldName::MetadataHasLeader
@@ -70,6 +71,11 @@ impl HttpRequest {
             }
         }
         Some(request)
+    }
+
+    /// Returns the value of the first of the `forwarded_headers` that is called `name`.
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        self.forwarded_headers.iter().find(|(found, _)| *found == name).map(|(_, value)| &value[..])
     }
 
     /// Returns the heap memory that the request holds apart from its body, in bytes.

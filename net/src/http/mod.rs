@@ -5,8 +5,8 @@
 //! are collected by [`crate::grpc::http`] and use the same handlers.
 //!
 //! The handlers are [`endpoints`] for health, version and metrics, [`gateway`] for the JSON API under `/v3/`,
-//! and [`peer`] for the peer port. [`access`] checks the `Host` and `Origin` headers on the client port.
-//! `path.rs` normalizes request paths.
+//! [`status`] for the status page, and [`peer`] for the peer port. [`access`] checks the `Host` and `Origin`
+//! headers on the client port. `path.rs` normalizes request paths.
 
 pub mod access;
 mod checks;
@@ -17,4 +17,5 @@ mod path;
 pub mod peer;
 pub mod serve;
 pub mod sniff;
+pub mod status;
 pub mod timeouts;

@@ -27,6 +27,7 @@ use super::endpoints::{Port, Probe, Reply, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, JsonStream, websocket};
 use super::io::Rewind;
 use super::path;
+use super::status::{self, StatusBackend, StatusRequest};
 use crate::grpc::{Code, HttpRequest, LocalCall, Status, gzip};
 
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
@@ -59,6 +60,9 @@ pub trait HttpBackend {
 
     /// Returns a handle to the environment of the JSON gateway.
     fn host(&self) -> Self::Host;
+
+    /// Returns the member as the status endpoints see it.
+    fn status(&self) -> &impl StatusBackend;
 }
 
 /// The progress of a request, which [`serve`] reports so that the caller can apply the right timeout.
@@ -141,6 +145,16 @@ async fn respond<N: HttpBackend>(
         origin: header(ORIGIN).unwrap_or_default(),
         accept_encoding: header(ACCEPT_ENCODING).unwrap_or_default(),
     };
+    let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
+    if let Some(request) = StatusRequest::new(&request, port) {
+        let read_body = async || body.read_small(status::BODY_BYTES_MAX, &**on_phase).await;
+        // The box keeps the state of this rare request out of every connection.
+        let response = Box::pin(request.respond(header, read_body, backend.status(), &backend.host())).await;
+        return match body.skip_rest(&**on_phase).await {
+            true => to_hyper_response(response),
+            false => closing_response(response, head.version),
+        };
+    }
     let Some((access, len_max)) = gateway_access(&request, port, backend.gateway_len_max()) else {
         let is_reusable = body.skip_rest(&**on_phase).await;
         let response = call_endpoint(&request, port, backend).await;
@@ -159,7 +173,6 @@ async fn respond<N: HttpBackend>(
         });
         return to_hyper_response(response.unwrap_or_else(|rejection| rejection));
     }
-    let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
     let read_body = async |call: &LocalCall| {
         on_phase(RequestPhase::Body);
         let read = body.read(len_max, call).await;
@@ -220,6 +233,24 @@ impl RequestBody {
         self.has_ended = read.is_ok();
         self.is_skippable = !matches!(&read, Err(status) if status.code == Code::InvalidArgument);
         read
+    }
+
+    /// Reads a body that is too small to be charged to a call. Returns `None` if it exceeds `len_max` bytes or the
+    /// connection breaks.
+    async fn read_small(&mut self, len_max: usize, on_phase: &dyn Fn(RequestPhase)) -> Option<Vec<u8>> {
+        on_phase(RequestPhase::Body);
+        let mut text = Vec::new();
+        while let Some(frame) = poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context)).await {
+            self.is_skippable = frame.is_ok();
+            let data = frame.ok()?.into_data().unwrap_or_default();
+            if text.len() + data.len() > len_max {
+                return None;
+            }
+            text.extend_from_slice(&data);
+        }
+        self.has_ended = true;
+        on_phase(RequestPhase::Responding);
+        Some(text)
     }
 
     /// Receives and discards what is left of the body, and returns whether the connection can be reused.
@@ -298,16 +329,26 @@ pub async fn call_gateway_http2<H: Host>(
     let request = Request::from_http2(http_request);
     let (access, len_max) = gateway_access(&request, port, len_max)?;
     let request = Request { path: &path::decode(request.path), ..request };
-    let header = |header_name| {
-        let found = http_request.forwarded_headers.iter().find(|(name, _)| *name == header_name);
-        found.map(|(_, value)| &value[..])
-    };
+    let header = |name| http_request.header(name);
     let body = async |_: &LocalCall| gateway::check_body_len(body, len_max);
     Some(call_gateway(&request, access, header, body, host).await)
 }
 
-/// Handles a request that is not for the gateway, performing a linearizable read if the endpoint needs one.
-/// Used for both HTTP/1.1 and HTTP/2.
+/// Handles a request for a status endpoint that arrived over HTTP/2. Returns `None` for any other request.
+pub async fn call_status_http2(
+    http_request: &HttpRequest,
+    port: &Port,
+    backend: &impl HttpBackend,
+) -> Option<Response> {
+    let request = StatusRequest::new(&Request::from_http2(http_request), port)?;
+    let body =
+        async || (http_request.body.len() <= status::BODY_BYTES_MAX).then(|| http_request.body.clone());
+    let header = |name| http_request.header(name);
+    Some(Box::pin(request.respond(header, body, backend.status(), &backend.host())).await)
+}
+
+/// Handles a request that is not for the gateway or the status endpoints, performing a linearizable read if the
+/// endpoint needs one. Used for both HTTP/1.1 and HTTP/2.
 pub async fn call_endpoint(request: &Request<'_>, port: &Port, backend: &impl HttpBackend) -> Response {
     let path = path::decode(request.path);
     let mut response = match backend.probe(&path).await {
@@ -402,12 +443,13 @@ impl<H: Host> Body for HttpBody<H> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::http::access::AccessPolicy;
     use crate::http::endpoints::Traffic;
     use crate::http::endpoints::tests::FakeProbe;
     use crate::http::io::{Rewind, Stream};
+    use crate::http::status::tests::FakeStatus;
     use futures_io::{AsyncRead, AsyncWrite};
     use std::io;
     use std::pin::pin;
@@ -479,6 +521,10 @@ mod tests {
             NoGateway
         }
 
+        fn status(&self) -> &impl StatusBackend {
+            &FakeStatus
+        }
+
         async fn probe(&self, _: &str) -> Option<impl Probe> {
             Some(self.clone())
         }
@@ -497,12 +543,16 @@ mod tests {
     /// Sends `head` as already-read bytes and `rest` through the stream. Returns the server's output without
     /// `Date` headers.
     fn exchange(head: &str, rest: &str) -> String {
+        exchange_on(&Port::Client(AccessPolicy::default(), Traffic::Both), head, rest)
+    }
+
+    /// Works like [`exchange`] on the given `port`.
+    pub fn exchange_on(port: &Port, head: &str, rest: &str) -> String {
         let mut client = FakeClient { sends: rest.as_bytes(), received: Vec::new(), pending_reads: 50 };
-        let port = Port::Client(AccessPolicy::default(), Traffic::Both);
         let backend = FakeProbe::default();
         {
             let io = Rewind::new(Bytes::copy_from_slice(head.as_bytes()), Stream(&mut client));
-            let mut connection = pin!(serve(io, &port, &backend, |_| ()));
+            let mut connection = pin!(serve(io, port, &backend, |_| ()));
             let mut context = Context::from_waker(Waker::noop());
             let done = (0..100).any(|_| connection.as_mut().poll(&mut context).is_ready());
             assert!(done, "the connection did not end");

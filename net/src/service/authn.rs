@@ -63,6 +63,16 @@ pub enum AuthnResult {
     NeedsReadIndex,
 }
 
+/// The outcome of [`Dispatcher::check_root`] for credentials that were not rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RootCheck {
+    /// The caller has the root role, or authentication is disabled.
+    Allowed,
+    /// The token may have been issued by an entry that this member has not applied yet. The check must be
+    /// repeated after a linearizable read.
+    NeedsReadIndex,
+}
+
 impl Credentials {
     /// Extracts the credentials of a call. `is_member` and `common_name` describe the call's connection.
     pub fn from_call(is_member: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
@@ -91,10 +101,56 @@ impl Dispatcher {
     /// The certificate must already have been verified. If client certificate authentication is enabled, its
     /// common name identifies the user of calls that carry no token.
     pub fn set_client_cert(&mut self, conn: ConnId, certificate: &[u8]) {
-        if self.config.client_cert_auth
+        if let Some(name) = self.certificate_user(certificate)
             && let Some(connection) = self.conns.get_mut(conn.0)
         {
-            connection.common_name = Some(CertNames::of(certificate).common_name);
+            connection.common_name = Some(name);
+        }
+    }
+
+    /// Returns the user that a verified, DER-encoded client certificate identifies, or `None` if client
+    /// certificate authentication is disabled.
+    pub fn certificate_user(&self, certificate: &[u8]) -> Option<String> {
+        self.config.client_cert_auth.then(|| CertNames::of(certificate).common_name)
+    }
+
+    /// Returns the user that [`Dispatcher::set_client_cert`] has recorded for `conn`.
+    pub fn connection_user(&self, conn: ConnId) -> Option<&str> {
+        self.conns.get(conn.0)?.common_name.as_deref()
+    }
+
+    /// Checks that the sender of a request outside gRPC has the root role. `common_name` is the user of its client
+    /// certificate, which counts only if there is no `token`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which an administrative gRPC call would be rejected. It also fails while `store`
+    /// cannot be trusted to say whether authentication is enabled, for example because it is quarantined.
+    pub fn check_root(
+        &mut self,
+        now: Instant,
+        token: Option<&[u8]>,
+        common_name: Option<&str>,
+        store: &impl ReadStore,
+    ) -> Result<RootCheck, ApiError> {
+        if let Some(error) =
+            self.is_suspended.then_some(ApiError::Reopening).or_else(|| store.status().rejection())
+        {
+            return Err(error);
+        }
+        if !store.auth().enabled {
+            return Ok(RootCheck::Allowed);
+        }
+        let credentials = Credentials {
+            token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
+            common_name: common_name.map(str::to_owned),
+            is_member: false,
+        };
+        match self.resolve_principal(now, &credentials, store)? {
+            AuthnResult::Resolved(caller) => {
+                store.auth().check_admin(caller.principal()).map(|()| RootCheck::Allowed)
+            }
+            AuthnResult::NeedsReadIndex => Ok(RootCheck::NeedsReadIndex),
         }
     }
 

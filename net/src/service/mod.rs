@@ -92,6 +92,7 @@ use crate::grpc;
 use crate::h2::ConnectionError;
 use crate::jwt::{self, Jwt};
 use crate::slot_key::Key;
+pub use authn::RootCheck;
 use authn::{AuthnResult, Credentials};
 use calls::{CallContext, CallKey, PendingCall};
 use forward::Forwarder;

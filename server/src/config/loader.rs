@@ -282,6 +282,7 @@ fn build(
         stall_reads: duration("kontiki-stall-reads"),
         log: log.clone(),
         deferred_logs: Vec::new(),
+        redacted_flags: flags::redact_flags(values),
         name,
     })
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use client::{Credentials, Endpoint};
 use engine::replica::maintenance::corruption_check::CheckSchedule;
 use net::gocompat::url::Url;
+use net::http::status::FlagReport;
 use net::tls::protocol::Protocol;
 use tuning::profile::{IoBackendKind, LogMode};
 
@@ -160,6 +161,8 @@ pub struct Config {
     pub log: logging::Options,
     /// Messages produced while loading the configuration, to be logged in order once the logger is open.
     pub deferred_logs: Vec<DeferredLog>,
+    /// The values of all flags without secrets, for `/status/config`.
+    pub redacted_flags: Vec<FlagReport>,
 }
 
 /// The value of `--initial-cluster-state`.

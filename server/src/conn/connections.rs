@@ -79,6 +79,16 @@ impl<S: StoreHandle> Connections<S> {
         self.table.borrow().get(conn)?.remote
     }
 
+    /// Returns the user that the client certificate of the HTTP/2 connection `conn` identifies.
+    pub fn user(&self, conn: ConnId) -> Option<String> {
+        self.context.state.borrow().dispatcher.connection_user(conn).map(str::to_owned)
+    }
+
+    /// Returns the user that the client certificate of `stream` identifies.
+    pub fn certificate_user(&self, stream: &Stream) -> Option<String> {
+        self.context.state.borrow().dispatcher.certificate_user(stream.peer_certificate()?)
+    }
+
     /// Removes an HTTP/2 connection whose reading task has finished.
     pub(super) fn close(&self, socket: &Http2Socket) {
         if socket.is_blocked.get() {

@@ -36,6 +36,10 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
 ) {
     let host = &endpoints.host;
     let context = &*host.handler.connections().context;
+    if let Some(response) = serve::call_status_http2(&request, port, endpoints).await {
+        context.state.borrow_mut().dispatcher.send_http_response(conn, &request, &response, &http_date());
+        return context.wake();
+    }
     let body = std::mem::take(&mut request.body);
     let mut call =
         pin!(serve::call_gateway_http2(&request, body, port, host.gateway.request_bytes_max, host));

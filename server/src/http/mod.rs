@@ -1,13 +1,15 @@
-//! The server side of the HTTP endpoints: health checks, `/metrics`, `/version` and the JSON gateway.
+//! The server side of the HTTP endpoints: health checks, `/metrics`, `/version`, `/status` and the JSON gateway.
 //!
 //! `net::http` parses and routes the requests and formats the responses. It reaches the running server
-//! through traits, which `probes` and `gateway` implement. `http2` serves requests that arrive on HTTP/2
+//! through traits, which `probes`, `status` and `gateway` implement. `http2` serves requests that arrive on HTTP/2
 //! connections. HTTP/1 connections are driven by `conn::http1`.
 
 mod gateway;
 mod http2;
 mod probes;
+mod status;
 
 pub(crate) use gateway::{Gateway, GatewayHost};
 pub(crate) use http2::serve_http2_request;
 pub(crate) use probes::{HealthProbes, ReplicaQueries};
+pub(crate) use status::StatusSource;

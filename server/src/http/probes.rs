@@ -4,13 +4,21 @@
 //! one `ReplicaStatus` for each request (see [`ReplicaQueries`]), and through the local call with which some
 //! health checks make a linearizable read.
 
+use std::sync::Arc;
+use std::time::Instant;
+
 use engine::error::ApiError;
+use engine::replica::view::StoreHandle;
 use engine::request::AlarmKind;
 use net::http::endpoints::{Cluster, Probe, Versions};
 use net::http::serve;
+use net::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
+use net::service::RootCheck;
 
 use super::gateway::GatewayHost;
+use super::status::StatusSource;
 use crate::conn::ConnectionHandler;
+use crate::context::LoopState;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::ReplicaStatus;
 use crate::version;
@@ -26,6 +34,9 @@ pub(crate) trait ReplicaQueries {
 pub(crate) struct HealthProbes<H> {
     /// Serves the JSON gateway requests of an HTTP/1 connection.
     pub host: GatewayHost<H>,
+    pub status: Arc<StatusSource>,
+    /// The user that the client certificate of the connection identifies.
+    pub common_name: Option<String>,
 }
 
 impl<H: ConnectionHandler> HealthProbes<H> {
@@ -101,6 +112,10 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
         self.host.clone()
     }
 
+    fn status(&self) -> &impl StatusBackend {
+        self
+    }
+
     async fn probe(&self, path: &str) -> Option<impl Probe> {
         let status = self.host.handler.status(path == "/metrics").await?;
         Some(StatusProbe { server: self, status })
@@ -118,5 +133,36 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
             ("/metrics", status) => metrics.scrapes.with_label_values(&[status.to_string()]).inc(),
             _ => {}
         }
+    }
+}
+
+impl<H: ConnectionHandler + ReplicaQueries> StatusBackend for HealthProbes<H> {
+    async fn authorize_root(&self, token: Option<&[u8]>) -> Result<(), ApiError> {
+        let context = &self.host.handler.connections().context;
+        let check = || {
+            let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
+            dispatcher.check_root(Instant::now(), token, self.common_name.as_deref(), &store.pin())
+        };
+        if check()? == RootCheck::Allowed {
+            return Ok(());
+        }
+        context.linearizable_read().await?;
+        match check()? {
+            RootCheck::Allowed => Ok(()),
+            RootCheck::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
+        }
+    }
+
+    async fn report(&self) -> Option<StatusReport> {
+        let status = self.host.handler.status(true).await?;
+        Some(self.status.report(&status, self.registry()))
+    }
+
+    fn flags(&self) -> &[FlagReport] {
+        self.status.flags()
+    }
+
+    fn set_backup(&self, report: BackupReport) {
+        self.status.set_backup(report);
     }
 }

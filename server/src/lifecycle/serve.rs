@@ -28,6 +28,7 @@ use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::DamageHandler;
+use crate::http::StatusSource;
 use crate::runtime::Runtime;
 use crate::tasks::maintenance;
 use crate::tasks::rolling_switch::{RollbackGuard, wait_for_verification};
@@ -71,6 +72,7 @@ pub(super) async fn serve(
             Box::new(move || blocking_io.disk()),
             reexec,
         )),
+        status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
         clients_max: descriptors.clients / thread_count as u64,
     };
     template.damage.observe(&storage.opened.replica);
@@ -175,6 +177,7 @@ struct ThreadTemplate<'a> {
     jwt: Option<Arc<Jwt>>,
     metrics: Arc<Metrics>,
     damage: Arc<DamageHandler>,
+    status: Arc<StatusSource>,
     /// Maximum number of client connections per thread.
     clients_max: u64,
 }
@@ -195,6 +198,7 @@ impl ThreadTemplate<'_> {
             },
             clients_max: self.clients_max,
             gateway_request_bytes_max: gateway_request_bytes_max(config),
+            status: Arc::clone(&self.status),
         }
     }
 }

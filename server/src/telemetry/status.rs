@@ -19,6 +19,8 @@ pub(crate) struct ReplicaStatus {
     pub members: Vec<Member>,
     /// The active alarms, each with the ID of the member that it applies to, in ascending order of ID.
     pub alarms: Vec<(u64, AlarmKind)>,
+    /// The Raft state, which on the leader includes the progress of each follower.
+    pub raft: raft::Status,
     pub has_leader: bool,
     pub is_leader: bool,
     pub is_learner: bool,
@@ -95,6 +97,7 @@ impl ReplicaStatus {
             member_id: replica.member(),
             members: replica.members().members().cloned().collect(),
             alarms: store.alarms().collect(),
+            raft: raft.status(),
             has_leader: raft.leader().is_some(),
             is_leader: raft.is_leader(),
             is_learner: replica.is_learner(),

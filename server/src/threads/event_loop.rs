@@ -10,6 +10,7 @@ use net::service::{self, Dispatcher};
 
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
+use crate::http::StatusSource;
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{Metrics, ThreadMetrics};
@@ -37,6 +38,7 @@ pub(crate) struct ThreadSettings {
     pub clients_max: u64,
     /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
     pub gateway_request_bytes_max: Option<usize>,
+    pub status: Arc<StatusSource>,
 }
 
 /// The part of an event loop that does not depend on the kind of thread.

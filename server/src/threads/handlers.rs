@@ -6,6 +6,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use engine::replica::Replica;
@@ -18,7 +19,7 @@ use net::service::ConnId;
 use super::forward::ReplicaHandle;
 use super::peers::ReplicaTransport;
 use crate::conn::{AcceptBalancer, ConnectionHandler, Connections, SniffedConn, http1};
-use crate::http::{Gateway, GatewayHost, HealthProbes, ReplicaQueries, serve_http2_request};
+use crate::http::{Gateway, GatewayHost, HealthProbes, ReplicaQueries, StatusSource, serve_http2_request};
 use crate::tasks::ReplicaMonitor;
 use crate::telemetry::status::ReplicaStatus;
 
@@ -26,13 +27,19 @@ use crate::telemetry::status::ReplicaStatus;
 pub(crate) struct ReplicaHandler {
     pub(super) connections: Connections<Replica>,
     pub(super) gateway: Gateway,
+    pub(super) status: Arc<StatusSource>,
     pub(super) transport: Rc<ReplicaTransport>,
     pub(super) monitor: Rc<ReplicaMonitor>,
 }
 
 impl ReplicaHandler {
-    fn probes(self: &Rc<Self>, remote: Option<SocketAddr>) -> HealthProbes<ReplicaHandler> {
-        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote } }
+    fn probes(
+        self: &Rc<Self>,
+        remote: Option<SocketAddr>,
+        common_name: Option<String>,
+    ) -> HealthProbes<ReplicaHandler> {
+        let host = GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote };
+        HealthProbes { host, status: Arc::clone(&self.status), common_name }
     }
 }
 
@@ -61,11 +68,13 @@ impl ConnectionHandler for ReplicaHandler {
             drop(deadline);
             return self.transport.serve_peer(stream, remote, &head).await;
         }
-        http1::serve(stream, head, deadline, &port, &self.probes(remote)).await
+        let probes = self.probes(remote, self.connections.certificate_user(&stream));
+        http1::serve(stream, head, deadline, &port, &probes).await
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        serve_http2_request(&self.probes(self.connections.remote(conn)), conn, &port, request).await;
+        let probes = self.probes(self.connections.remote(conn), self.connections.user(conn));
+        serve_http2_request(&probes, conn, &port, request).await;
     }
 }
 
@@ -73,13 +82,19 @@ impl ConnectionHandler for ReplicaHandler {
 pub(super) struct FrontendHandler {
     pub connections: Connections<ReadView>,
     pub gateway: Gateway,
+    pub status: Arc<StatusSource>,
     pub balancer: AcceptBalancer,
     pub replica: ReplicaHandle,
 }
 
 impl FrontendHandler {
-    fn probes(self: &Rc<Self>, remote: Option<SocketAddr>) -> HealthProbes<FrontendHandler> {
-        HealthProbes { host: GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote } }
+    fn probes(
+        self: &Rc<Self>,
+        remote: Option<SocketAddr>,
+        common_name: Option<String>,
+    ) -> HealthProbes<FrontendHandler> {
+        let host = GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote };
+        HealthProbes { host, status: Arc::clone(&self.status), common_name }
     }
 }
 
@@ -103,10 +118,12 @@ impl ConnectionHandler for FrontendHandler {
 
     async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         // Frontend threads have only client ports, so the connection is not from a peer.
-        http1::serve(conn.stream, conn.head, conn.deadline, &conn.port, &self.probes(conn.remote)).await
+        let probes = self.probes(conn.remote, self.connections.certificate_user(&conn.stream));
+        http1::serve(conn.stream, conn.head, conn.deadline, &conn.port, &probes).await
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        serve_http2_request(&self.probes(self.connections.remote(conn)), conn, &port, request).await;
+        let probes = self.probes(self.connections.remote(conn), self.connections.user(conn));
+        serve_http2_request(&probes, conn, &port, request).await;
     }
 }

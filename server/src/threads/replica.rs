@@ -11,6 +11,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::replica::view::ReadView;
@@ -82,6 +83,7 @@ impl ReplicaThread {
 
     fn new(deps: ReplicaDeps) -> ReplicaThread {
         let (clients_max, gateway) = (deps.settings.clients_max, deps.settings.gateway_request_bytes_max);
+        let status = Arc::clone(&deps.settings.status);
         let event_loop = EventLoop::new(deps.settings, deps.replica);
         let context = || Rc::clone(&event_loop.context);
         let transport = Rc::new(Transport::new(
@@ -99,6 +101,7 @@ impl ReplicaThread {
         let handler = Rc::new(ReplicaHandler {
             connections: Connections::new(context(), clients_max),
             gateway: Gateway::new(gateway),
+            status,
             transport: Rc::clone(&transport),
             monitor: Rc::clone(&monitor),
         });

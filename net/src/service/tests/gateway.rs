@@ -23,6 +23,7 @@ use crate::http::endpoints::{Port, Probe, Traffic, tests::FakeProbe};
 use crate::http::gateway::{self, GatewayResponse, Host};
 use crate::http::io::Rewind;
 use crate::http::serve::{HttpBackend, serve};
+use crate::http::status::{StatusBackend, tests::FakeStatus};
 use crate::service::{ClientMemory, LocalCaller};
 
 /// The memory that each of the other clients holds.
@@ -42,6 +43,10 @@ impl HttpBackend for Member {
 
     fn gateway_len_max(&self) -> Option<usize> {
         Some(LIMIT_BYTES)
+    }
+
+    fn status(&self) -> &impl StatusBackend {
+        &FakeStatus
     }
 
     fn host(&self) -> Member {

@@ -1,5 +1,25 @@
 //! Removes secrets from arguments and environment variables before they are logged or served over HTTP.
 
+use net::http::status::FlagReport;
+
+use super::kind::ValueKind;
+use super::table::{Flag, Support, all_flags};
+use super::values::FlagValues;
+
+/// The flags whose value is free text that holds no secret. [`redact_flags`] hides the text of every other flag,
+/// so a new flag is hidden until it is added here. The `*-key-file` flags name files and hold no key.
+#[rustfmt::skip]
+const PUBLIC_TEXT_FLAGS: &[&str] = &[
+    "name", "data-dir", "wal-dir", "initial-cluster", "backend-bbolt-freelist-type",
+    "discovery-endpoints", "discovery-cert", "discovery-key", "discovery-cacert", "discovery-srv", "discovery-srv-name",
+    "auto-compaction-retention", "auto-compaction-mode",
+    "cert-file", "key-file", "client-cert-file", "client-key-file", "trusted-ca-file", "client-crl-file",
+    "peer-cert-file", "peer-key-file", "peer-client-cert-file", "peer-client-key-file", "peer-trusted-ca-file",
+    "peer-crl-file", "client-cert-allowed-hostname", "kontiki-client-cert-allowed-cn", "peer-cert-allowed-cn",
+    "peer-cert-allowed-hostname", "cipher-suites", "tls-min-version", "tls-max-version", "host-whitelist",
+    "metrics", "logger", "log-outputs", "log-level", "log-format", "log-rotation-config-json",
+];
+
 /// The text that is shown in place of a secret.
 pub(super) const REDACTED: &str = "[redacted]";
 
@@ -14,9 +34,35 @@ pub(super) fn redact_value(name: &str, value: &str) -> String {
 }
 
 /// Removes the user name and password from `text` if it is a URL that has them.
-fn redact_url(text: &str) -> String {
+pub fn redact_url(text: &str) -> String {
     let parts = text.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?.1)));
     parts.map_or_else(|| text.to_owned(), |(scheme, host)| format!("{scheme}://{REDACTED}@{host}"))
+}
+
+/// Returns the value of every current flag and of every other flag that is set, in the order of the help. A value
+/// that may hold a secret is replaced.
+pub fn redact_flags(values: &FlagValues) -> Vec<FlagReport> {
+    let report = |flag: &Flag| {
+        let text = values.text(flag.name);
+        let value = if text == flag.default || is_public(flag, text) { text } else { REDACTED };
+        FlagReport { name: flag.name.to_owned(), value: value.to_owned(), is_set: values.is_set(flag.name) }
+    };
+    all_flags()
+        .filter(|flag| flag.support == Support::Supported || values.is_set(flag.name))
+        .map(report)
+        .collect()
+}
+
+/// Returns whether `text`, which is a valid value of `flag`, is known to hold no secret.
+fn is_public(flag: &Flag, text: &str) -> bool {
+    use ValueKind::*;
+    // A URL can carry credentials before its host, in its query and in its fragment.
+    let has_credentials = text.contains(['@', '?', '#']);
+    match flag.kind {
+        Bool | Int | Uint | Uint32 | Duration | OneOf(_) | AnyOf(_) | Gates => true,
+        Urls | Origins => !has_credentials,
+        Text | Set | List | Ignored => PUBLIC_TEXT_FLAGS.contains(&flag.name) && !has_credentials,
+    }
 }
 
 /// Returns the command line `args` without the passwords in it.
@@ -56,6 +102,36 @@ mod tests {
             ("--discovery-endpoints=http://u:x@a:1,b:1", "--discovery-endpoints=http://[redacted]@a:1,b:1"),
         ] {
             assert_eq!(redact_args(line.split(' ').map(str::to_owned)).join(" "), expected);
+        }
+    }
+
+    /// Returns the reported value of `flag` after it has been set to `text`, or `None` if it rejects that text.
+    fn reported(flag: &'static Flag, text: &str) -> Option<String> {
+        let mut values = FlagValues::default();
+        values.set(flag, text).ok()?;
+        redact_flags(&values).into_iter().find(|report| report.name == flag.name).map(|report| report.value)
+    }
+
+    #[test]
+    fn no_flag_reports_the_credentials_in_a_url() {
+        for flag in all_flags() {
+            for url in ["http://u:hunter2@a:1", "a=http://u:hunter2,x@a:1", "http://a:1?key=hunter2"] {
+                assert!(reported(flag, url).is_none_or(|value| value == REDACTED), "{}={url}", flag.name);
+            }
+        }
+    }
+
+    #[test]
+    fn free_text_is_reported_only_for_flags_that_are_listed_as_public() {
+        let is_shown =
+            |flag: &&'static Flag| reported(flag, "hunter2").is_some_and(|value| value != REDACTED);
+        let mut shown: Vec<_> = all_flags().filter(is_shown).map(|flag| flag.name).collect();
+        let mut listed = PUBLIC_TEXT_FLAGS.to_vec();
+        shown.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(shown, listed);
+        for word in ["pass", "token", "secret", "user"] {
+            assert!(!shown.iter().any(|name| name.contains(word)), "{word} in {shown:?}");
         }
     }
 

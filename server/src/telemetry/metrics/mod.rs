@@ -21,6 +21,7 @@ mod reference;
 mod registry;
 mod requests;
 mod series;
+mod summary;
 #[cfg(test)]
 mod tests;
 

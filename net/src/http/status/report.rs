@@ -1,0 +1,203 @@
+//! The JSON documents of the status endpoints.
+//!
+//! Member IDs and the cluster ID are hexadecimal strings, because JavaScript cannot represent every 64-bit
+//! number. Times are milliseconds since the Unix epoch. Counters are totals since the process started, so a
+//! reader computes a rate from two reports. A reader ignores fields that it does not know.
+
+use serde::{Deserialize, Serialize};
+
+/// The state of one member at one moment, as served by `GET /status/data`. It contains no values of keys.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StatusReport {
+    /// The time of the report by the member's clock.
+    pub time_unix_ms: u64,
+    /// The time since the member started, by a clock that cannot be set. Use it to compute rates.
+    pub uptime_ms: u64,
+    /// The name of this member.
+    pub name: String,
+    /// The ID of this member.
+    pub member_id: String,
+    /// The ID of the cluster.
+    pub cluster_id: String,
+    /// The release of Kontiki.
+    pub kontiki_version: String,
+    /// The etcd release that the member presents to clients.
+    pub etcd_version: String,
+    /// The I/O backend: `io_uring` or `epoll`.
+    pub io_backend: String,
+    /// This member's part in the consensus.
+    pub raft: RaftReport,
+    /// All members, including this one, in ascending order of ID.
+    pub members: Vec<MemberReport>,
+    /// The active alarms of all members.
+    pub alarms: Vec<AlarmReport>,
+    /// The size of the store.
+    pub store: StoreReport,
+    /// The durations of the ranges and read-only transactions that this member has served.
+    pub reads: HistogramReport,
+    /// The durations of the other requests in `etcd_server_request_duration_seconds`, which are mostly writes.
+    pub writes: HistogramReport,
+    /// The number of `reads` and `writes` that failed.
+    pub failed_requests: u64,
+    /// The durations of the operations that made a WAL block durable.
+    pub wal_syncs: HistogramReport,
+    /// The watches that this member serves.
+    pub watches: WatchReport,
+    /// The background verification of the data on disk.
+    pub scrub: ScrubReport,
+    /// The latest report of a backup process, or `None` if there has been none since the member started.
+    pub backup: Option<ReceivedBackup>,
+}
+
+/// The Raft state of one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RaftReport {
+    /// The current term.
+    pub term: u64,
+    /// The ID of the leader, if this member knows one.
+    pub leader_id: Option<String>,
+    /// The index of the last entry in this member's log.
+    pub last_index: u64,
+    /// The index of the last entry that this member knows to be committed.
+    pub commit_index: u64,
+    /// The index of the last entry that this member has applied.
+    pub applied_index: u64,
+    /// The number of writes that this member has accepted and not yet responded to.
+    pub proposals_pending: u64,
+    /// The number of leader changes that this member has seen, including the first election.
+    pub leader_changes: u64,
+    /// Whether this member has lost acknowledged entries and is fetching them from the leader.
+    pub is_recovering: bool,
+}
+
+/// One member of the cluster, as the reporting member sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberReport {
+    /// The member's ID.
+    pub id: String,
+    /// The member's name. It is empty until the member has started for the first time.
+    pub name: String,
+    /// The advertised client URLs, without credentials.
+    pub client_urls: Vec<String>,
+    /// The advertised peer URLs, without credentials.
+    pub peer_urls: Vec<String>,
+    /// Whether the member is a learner.
+    pub is_learner: bool,
+    /// Whether the reporting member has a connection to this one. It is true for the reporting member itself.
+    pub is_connected: bool,
+    /// The number of committed entries that this follower has not acknowledged. Only the leader knows it, and
+    /// only after the follower has acknowledged an entry in the current term.
+    pub lag_entries: Option<u64>,
+    /// Whether the reporting member is sending a Raft snapshot to this one.
+    pub is_receiving_snapshot: bool,
+}
+
+/// An active alarm.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AlarmReport {
+    /// The ID of the member that the alarm applies to.
+    pub member_id: String,
+    /// `NOSPACE` or `CORRUPT`.
+    pub kind: String,
+}
+
+/// The revisions and the size of one member's store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreReport {
+    /// The current revision.
+    pub revision: i64,
+    /// The revision of the last compaction, or -1 if there has been none.
+    pub compact_revision: i64,
+    /// The number of keys at the current revision.
+    pub keys: u64,
+    /// The size of the database, including compacted data that has not been reclaimed yet.
+    pub size_bytes: u64,
+    /// The size of the database without compacted data.
+    pub in_use_bytes: u64,
+    /// The storage quota, or `None` if there is none.
+    pub quota_bytes: Option<i64>,
+    /// Whether the member is waiting for free disk space.
+    pub is_disk_full: bool,
+}
+
+/// A Prometheus histogram of durations.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HistogramReport {
+    /// The number of durations.
+    pub count: u64,
+    /// The sum of all durations.
+    pub sum_seconds: f64,
+    /// Pairs of a bound in seconds and the number of durations up to that bound, in ascending order. The list
+    /// may be empty while `count` is zero.
+    pub buckets: Vec<(f64, u64)>,
+}
+
+/// The watches of one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WatchReport {
+    /// The number of watch streams.
+    pub streams: u64,
+    /// The number of watchers on all streams.
+    pub watchers: u64,
+    /// The number of watchers that are catching up from the history.
+    pub unsynced: u64,
+    /// The number of events that have been sent.
+    pub events: u64,
+}
+
+/// The state of one member's scrub.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScrubReport {
+    /// The configured interval between passes, or `None` if the scrub is disabled.
+    pub interval_seconds: Option<u64>,
+    /// The estimated part of the current pass that is done, from 0 to 1000, or `None` between passes.
+    pub progress_permille: Option<u16>,
+    /// The time at which a pass last completed, or `None` if none has since the member started.
+    pub completed_unix_ms: Option<u64>,
+}
+
+/// The progress of a backup process, which it sends to `POST /status/backup` on every member every few seconds.
+///
+/// A member keeps only the latest report, and only in memory. The JSON text may be at most
+/// [`BODY_BYTES_MAX`](super::BODY_BYTES_MAX) bytes long.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupReport {
+    /// The newest revision that can be restored from the backup.
+    pub revision: i64,
+    /// The time up to which the backup is known to be complete. It also advances while nothing is written.
+    pub complete_until_unix_ms: u64,
+    /// The time of the newest full snapshot.
+    pub snapshot_unix_ms: u64,
+    /// The place to which the backup is written, such as `s3://bucket/prefix`. It must contain no credentials.
+    pub target: String,
+}
+
+/// A [`BackupReport`] that a member has received.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReceivedBackup {
+    /// The report, whose times are by the clock of the backup process.
+    #[serde(flatten)]
+    pub report: BackupReport,
+    /// The time at which the report arrived, by the member's clock.
+    pub received_unix_ms: u64,
+}
+
+/// The value of one server flag. `GET /status/config` serves a list of these.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlagReport {
+    /// The name without leading dashes.
+    pub name: String,
+    /// The value in the syntax of the command line, or `[redacted]` if it may hold a secret.
+    pub value: String,
+    /// Whether the command line, the environment or the configuration file set the flag.
+    pub is_set: bool,
+}

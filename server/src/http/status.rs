@@ -1,0 +1,135 @@
+//! Assembles the reports of the status endpoints (`net::http::status`).
+//!
+//! A report is assembled on demand from one `ReplicaStatus` and from the metrics registry, so it adds nothing
+//! to the cost of other requests.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use engine::replica::Direction;
+use engine::types::Member;
+use net::http::status::{
+    AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
+    StatusReport, StoreReport,
+};
+use tuning::profile::IoBackendKind;
+
+use crate::config::Config;
+use crate::config::flags::redact_url;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::ReplicaStatus;
+use crate::version::{self, EtcdVersion};
+
+/// What the status endpoints know about the member apart from its replica and its metrics. All threads share it.
+pub(crate) struct StatusSource {
+    name: String,
+    etcd_version: EtcdVersion,
+    io_backend: IoBackendKind,
+    scrub_interval: Option<Duration>,
+    started_at: Instant,
+    flags: Vec<FlagReport>,
+    backup: Mutex<Option<ReceivedBackup>>,
+}
+
+impl StatusSource {
+    /// Describes a member that is starting now.
+    pub fn new(config: &Config, io_backend: IoBackendKind) -> StatusSource {
+        StatusSource {
+            name: config.name.clone(),
+            etcd_version: config.etcd_version,
+            io_backend,
+            scrub_interval: config.scrub_interval,
+            started_at: Instant::now(),
+            flags: config.redacted_flags.clone(),
+            backup: Mutex::default(),
+        }
+    }
+
+    /// Returns the values of the member's flags, without secrets.
+    pub fn flags(&self) -> &[FlagReport] {
+        &self.flags
+    }
+
+    /// Replaces the stored report of the backup process with one that has just arrived.
+    pub fn set_backup(&self, report: BackupReport) {
+        let received = ReceivedBackup { report, received_unix_ms: unix_ms() };
+        *self.backup.lock().unwrap_or_else(PoisonError::into_inner) = Some(received);
+    }
+
+    /// Builds the report from a `status` that has just been captured.
+    pub fn report(&self, status: &ReplicaStatus, metrics: &Metrics) -> StatusReport {
+        let summary = metrics.summary();
+        let alarms = status.alarms.iter();
+        let member = |member: &Member| member_report(member, status, &summary.connected_peers);
+        StatusReport {
+            time_unix_ms: unix_ms(),
+            uptime_ms: self.started_at.elapsed().as_millis() as u64,
+            name: self.name.clone(),
+            member_id: hex(status.member_id),
+            cluster_id: hex(status.cluster_id),
+            kontiki_version: version::KONTIKI.to_owned(),
+            etcd_version: self.etcd_version.release().to_owned(),
+            io_backend: self.io_backend.to_string(),
+            raft: RaftReport {
+                term: status.raft.hard_state.term.0,
+                leader_id: status.raft.leader.map(|leader| hex(leader.0)),
+                last_index: status.raft.last_index.0,
+                commit_index: status.commit_index,
+                applied_index: status.applied_index,
+                proposals_pending: status.proposals_pending as u64,
+                leader_changes: metrics.leader_changes.get(),
+                is_recovering: status.raft.recovering,
+            },
+            members: status.members.iter().map(member).collect(),
+            alarms: alarms
+                .map(|(id, kind)| AlarmReport { member_id: hex(*id), kind: kind.name().into() })
+                .collect(),
+            store: StoreReport {
+                revision: status.revision.0,
+                compact_revision: status.compact_revision.0,
+                keys: status.keys,
+                size_bytes: status.db_size_bytes,
+                in_use_bytes: status.db_size_in_use_bytes,
+                quota_bytes: status.quota_bytes,
+                is_disk_full: status.is_disk_full,
+            },
+            reads: summary.reads,
+            writes: summary.writes,
+            failed_requests: summary.failed_requests,
+            wal_syncs: summary.wal_syncs,
+            watches: summary.watches,
+            scrub: ScrubReport {
+                interval_seconds: self.scrub_interval.map(|interval| interval.as_secs()),
+                progress_permille: status.scrub.progress_permille,
+                completed_unix_ms: summary.scrub_completed_unix_ms,
+            },
+            backup: self.backup.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+        }
+    }
+}
+
+/// Describes `member`. `connected_peers` are the hexadecimal IDs of the members to which this one is connected.
+fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[String]) -> MemberReport {
+    let follower = status.raft.followers.iter().find(|follower| follower.id.0 == member.id);
+    // A new leader starts with a match index of zero, whatever the follower has.
+    let match_index = follower.map(|follower| follower.match_index.0).filter(|index| *index > 0);
+    let redact = |urls: &[String]| urls.iter().map(|url| redact_url(url)).collect();
+    MemberReport {
+        id: hex(member.id),
+        name: member.name.clone(),
+        client_urls: redact(&member.client_urls),
+        peer_urls: redact(&member.peer_urls),
+        is_learner: member.is_learner,
+        is_connected: member.id == status.member_id || connected_peers.contains(&hex(member.id)),
+        lag_entries: match_index.map(|index| status.commit_index.saturating_sub(index)),
+        is_receiving_snapshot: status.snapshot_transfers.contains(&(Direction::Send, member.id)),
+    }
+}
+
+fn hex(id: u64) -> String {
+    format!("{id:x}")
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
