@@ -1,4 +1,4 @@
-//! The `kontiki` program. It runs a subcommand if the first argument is not a flag, and otherwise starts
+//! The `kontiki` program. It runs a subcommand if the arguments name one, and otherwise starts
 //! the server with etcd's flags.
 
 use std::ffi::OsString;
@@ -12,7 +12,7 @@ use server::{bootstrap, lifecycle};
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     match args.get(1) {
-        Some(first) if !first.as_encoded_bytes().starts_with(b"-") => cli::run(args),
+        _ if cli::is_command(&args) => cli::run(args),
         Some(first) if first == lifecycle::TRIAL_ARGUMENT => lifecycle::run_trial(),
         _ => run_server(args),
     }

@@ -9,13 +9,13 @@ use std::{fs, io};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use client::{Client, Credentials, Endpoint, TlsConfig};
+use client::{AuthToken, Client, Credentials, Endpoint, TlsConfig};
 use net::tls::client::Trust;
 use net::tls::identity;
 use net::tls::protocol::{Protocol, TlsOptions};
 use net::tls::verifier::AllowedNames;
 
-/// The largest response that the commands accept, in bytes. It is also the limit of etcd's client.
+/// The largest response that the commands accept by default, in bytes. It is also the limit of etcd's client.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
 #[derive(Clone, Debug, Args)]
@@ -23,7 +23,7 @@ const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 pub(crate) struct ConnectionArgs {
     /// Client URLs of the members, separated by commas
     #[arg(long, env = "ETCDCTL_ENDPOINTS", value_name = "URLS", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:2379", hide_env_values = true)]
+    #[arg(alias = "endpoint", default_value = "127.0.0.1:2379", hide_env_values = true)]
     pub(crate) endpoints: Vec<String>,
 
     /// Verify the servers with the CA certificates in this file
@@ -58,6 +58,10 @@ pub(crate) struct ConnectionArgs {
     #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     password: Option<String>,
 
+    /// JSON Web Token to authenticate with, instead of a user and a password
+    #[arg(long, env = "ETCDCTL_AUTH_JWT_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    auth_jwt_token: Option<String>,
+
     /// Time allowed for connecting to one member
     #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", value_name = "DURATION", hide_env_values = true)]
     #[arg(default_value = "2s", value_parser = humantime::parse_duration)]
@@ -67,6 +71,25 @@ pub(crate) struct ConnectionArgs {
     #[arg(long, env = "ETCDCTL_COMMAND_TIMEOUT", value_name = "DURATION", hide_env_values = true)]
     #[arg(default_value = "5s", value_parser = humantime::parse_duration)]
     command_timeout: Duration,
+
+    /// Time of silence after which a connection is checked with a ping; at least 10s
+    #[arg(long, env = "ETCDCTL_KEEPALIVE_TIME", value_name = "DURATION", hide_env_values = true)]
+    #[arg(default_value = "10s", value_parser = humantime::parse_duration)]
+    keepalive_time: Duration,
+
+    /// Time allowed for the response to a ping
+    #[arg(long, env = "ETCDCTL_KEEPALIVE_TIMEOUT", value_name = "DURATION", hide_env_values = true)]
+    #[arg(default_value = "6s", value_parser = humantime::parse_duration)]
+    keepalive_timeout: Duration,
+
+    /// Size of the largest response to accept; 0 means 2 GiB
+    #[arg(long, env = "ETCDCTL_MAX_RECV_BYTES", value_name = "BYTES", hide_env_values = true)]
+    #[arg(default_value_t = 0)]
+    max_recv_bytes: usize,
+
+    /// Not supported. Ignoring it would send the command to the default endpoint, which may be another cluster
+    #[arg(short = 'd', long, env = "ETCDCTL_DISCOVERY_SRV", hide = true)]
+    discovery_srv: Option<String>,
 }
 
 /// The reason why the connection flags cannot be used.
@@ -80,12 +103,20 @@ pub(crate) enum ConnectionError {
     Tls(String),
     #[error("cannot ask for the password: {0}; give it with --password or ETCDCTL_PASSWORD")]
     Password(io::Error),
+    #[error(
+        "--discovery-srv and ETCDCTL_DISCOVERY_SRV are not supported; unset them and list the members in \
+         --endpoints"
+    )]
+    DiscoverySrv,
 }
 
 impl ConnectionArgs {
     /// Returns a client with these settings. It reads the TLS files and may ask for a password, but does not
     /// connect.
     pub(crate) fn client(&self) -> Result<Client, ConnectionError> {
+        if self.discovery_srv.as_ref().is_some_and(|domain| !domain.is_empty()) {
+            return Err(ConnectionError::DiscoverySrv);
+        }
         // As in etcdctl, any TLS flag makes the endpoints that have no scheme secure.
         let secure_by_default = self.cacert.is_some()
             || self.cert.is_some()
@@ -97,9 +128,16 @@ impl ConnectionArgs {
             // Members may advertise secure URLs even if the given endpoints are not secure.
             tls: Some(self.tls()?),
             credentials: self.credentials()?,
+            token: self.auth_jwt_token.clone().filter(|token| !token.is_empty()).map(AuthToken),
             request_timeout: self.command_timeout,
             dial_timeout: Some(self.dial_timeout),
-            response_bytes_max: RESPONSE_BYTES_MAX,
+            keepalive_time: self.keepalive_time,
+            keepalive_timeout: Some(self.keepalive_timeout),
+            response_bytes_max: if self.max_recv_bytes == 0 {
+                RESPONSE_BYTES_MAX
+            } else {
+                self.max_recv_bytes
+            },
         })
     }
 

@@ -2,6 +2,9 @@
 //!
 //! | Command | Purpose |
 //! |---|---|
+//! | `kontiki put`, `get`, `del`, `watch` | Write, read, delete and watch the keys of a running cluster. |
+//! | `kontiki status` | Shows the state of each member, and whether the cluster is healthy. |
+//! | `kontiki du` | Shows the number and size of the keys under each prefix. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
 //! | `kontiki bench` | Measures the throughput and latency of a running server. |
@@ -27,18 +30,26 @@
 //! ```
 
 mod bench;
-#[allow(dead_code)]
+mod cluster;
 mod connection;
-#[allow(dead_code)]
+mod du;
+mod flag_order;
+mod json;
+mod kv;
 mod output;
+mod status;
 mod tune;
 mod utl;
 
 use std::ffi::OsString;
 use std::fmt::Display;
+use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap_complete::Shell;
+
+use crate::cluster::CommandError;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,6 +57,30 @@ Examples:
   kontiki --config-file kontiki.yaml        Start a server with the settings in a file.
   kontiki --version                         Print the version.
   kontiki help utl snapshot restore         Show the help of a command.";
+
+const COMPLETION_EXAMPLES: &str = "\
+Examples:
+  kontiki completion bash > ~/.local/share/bash-completion/completions/kontiki
+  kontiki completion zsh > ~/.zfunc/_kontiki
+  kontiki completion fish > ~/.config/fish/completions/kontiki.fish";
+
+/// The commands of etcdctl for which this program has no equivalent of the same name.
+const ETCDCTL_COMMANDS: [&str; 14] = [
+    "alarm",
+    "auth",
+    "compaction",
+    "defrag",
+    "elect",
+    "endpoint",
+    "lease",
+    "lock",
+    "member",
+    "move-leader",
+    "role",
+    "snapshot",
+    "txn",
+    "user",
+];
 
 /// The subcommands of etcd that start a proxy instead of a server.
 const ETCD_PROXIES: [&str; 2] = ["gateway", "grpc-proxy"];
@@ -68,6 +103,48 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Write a key.
+    ///
+    /// The write is sent once, to one member. If no response arrives, the error says that its
+    /// outcome is unknown.
+    #[command(verbatim_doc_comment, after_help = kv::PUT_EXAMPLES)]
+    Put(kv::PutArgs),
+
+    /// Read a key or a range of keys.
+    ///
+    /// A large range is read in pages, all at the same revision. Control characters are escaped
+    /// on a terminal; a file or a pipe receives the exact bytes.
+    #[command(verbatim_doc_comment, after_help = kv::GET_EXAMPLES)]
+    Get(kv::GetArgs),
+
+    /// Delete a key or a range of keys.
+    ///
+    /// The command prints the revision of the deletion. Until the history is compacted, the keys
+    /// can still be read at the revision before it.
+    #[command(verbatim_doc_comment, after_help = kv::DEL_EXAMPLES)]
+    Del(kv::DelArgs),
+
+    /// Print the changes to a key or a range of keys as they happen.
+    ///
+    /// If the member fails, the watch continues on the next endpoint without losing or repeating
+    /// a change. Press Ctrl-C to stop it.
+    #[command(verbatim_doc_comment, after_help = kv::WATCH_EXAMPLES)]
+    Watch(kv::WatchArgs),
+
+    /// Show the state of each member, and whether the cluster is healthy.
+    ///
+    /// One endpoint is enough to find all members. The exit status is 1 if a member does not
+    /// respond or has no leader, or if an alarm is active.
+    #[command(verbatim_doc_comment, after_help = status::EXAMPLES)]
+    Status(status::StatusArgs),
+
+    /// Show the number and size of the keys under each prefix.
+    ///
+    /// The command reads every key and value under PREFIX, in pages at one revision. It counts
+    /// only the current versions. The database is larger, because it also holds the history.
+    #[command(verbatim_doc_comment, after_help = du::EXAMPLES)]
+    Du(du::DuArgs),
+
     /// Inspect, repair or restore a data directory while its server is stopped.
     #[command(subcommand, verbatim_doc_comment, after_help = utl::EXAMPLES)]
     Utl(utl::Command),
@@ -83,6 +160,21 @@ enum Command {
     /// keys. The exit status is 1 if a request failed or the server could not sustain the rate.
     #[command(verbatim_doc_comment, after_help = bench::EXAMPLES)]
     Bench(bench::BenchArgs),
+
+    /// Print a script that completes the commands and their flags in a shell.
+    #[command(verbatim_doc_comment, after_help = COMPLETION_EXAMPLES)]
+    Completion {
+        /// Shell for which to print the script
+        shell: Shell,
+    },
+}
+
+/// Returns whether `args` names a subcommand, so that it is meant for [`run`] and not for the server.
+///
+/// The first element of `args` is the program name. As in etcdctl, the name of the subcommand may follow
+/// connection flags such as `--endpoints`. The server has none of those flags.
+pub fn is_command(args: &[OsString]) -> bool {
+    flag_order::command_position(args).is_some()
 }
 
 /// Runs the subcommand that `args` names, or prints the help that it requests, and returns the exit status.
@@ -90,7 +182,7 @@ enum Command {
 /// The first element of `args` is the program name. The status is 0 on success, 1 if the command fails, and
 /// 2 for a usage error. Results and help go to standard output, and errors go to standard error.
 pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
-    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    let args = flag_order::command_first(args.into_iter().map(Into::into).collect(), &Cli::command());
     if let Some(name) = args.get(1).and_then(|name| name.to_str()).filter(|name| ETCD_PROXIES.contains(name))
     {
         return report_error(format_args!(
@@ -98,7 +190,23 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
              Kontiki. Run `etcd {name}` with the same arguments."
         ));
     }
+    if let Some(name) =
+        args.get(1).and_then(|name| name.to_str()).filter(|name| ETCDCTL_COMMANDS.contains(name))
+    {
+        eprintln!(
+            "error: kontiki has no {name} command. etcdctl works with Kontiki: run `etcdctl {name}` with the \
+             same arguments."
+        );
+        return ExitCode::from(2);
+    }
     match parse(args) {
+        Ok(Command::Put(args)) => kv::put(args).unwrap_or_else(report_command_error),
+        Ok(Command::Get(args)) => kv::get(&args).unwrap_or_else(report_command_error),
+        Ok(Command::Del(args)) => kv::del(&args).unwrap_or_else(report_command_error),
+        Ok(Command::Watch(args)) => kv::watch(&args).unwrap_or_else(report_command_error),
+        Ok(Command::Status(args)) => status::run(&args).unwrap_or_else(report_command_error),
+        Ok(Command::Du(args)) => du::run(&args).unwrap_or_else(report_command_error),
+        Ok(Command::Completion { shell }) => print_completion(shell).unwrap_or_else(report_command_error),
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),
         Ok(Command::Bench(args)) => bench::run(&args).unwrap_or_else(report_error),
@@ -114,6 +222,22 @@ fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Comman
     let after_help = format!("{EXAMPLES}\n\n{}", server::config::flags::help_text());
     let matches = Cli::command().after_help(after_help).try_get_matches_from(args)?;
     Ok(Cli::from_arg_matches(&matches)?.command)
+}
+
+fn print_completion(shell: Shell) -> Result<ExitCode, CommandError> {
+    // The generator panics if a write fails, so it does not get standard output.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "kontiki", &mut script);
+    io::stdout().write_all(&script)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reports `error`, unless it only means that the reader of the output has seen enough, as `head` does.
+fn report_command_error(error: CommandError) -> ExitCode {
+    match error {
+        CommandError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        error => report_error(error),
+    }
 }
 
 fn report_error(error: impl Display) -> ExitCode {

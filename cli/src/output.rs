@@ -54,6 +54,11 @@ pub(crate) fn size(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
+/// Formats a count with a noun whose plural ends in `s`, such as `1 key` or `2 keys`.
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Returns `bytes` as one line that is safe to print on a terminal. Control characters and invalid UTF-8 are
 /// replaced with escapes such as `\n` and `\xff`.
 pub(crate) fn printable(bytes: &[u8]) -> String {

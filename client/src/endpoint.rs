@@ -32,7 +32,7 @@ impl Endpoint {
 
     /// Returns the host name or IP address, without the port and without the brackets of an IPv6 address.
     /// The result is empty for a socket path that does not have the form `host:port`.
-    pub(crate) fn host(&self) -> &str {
+    pub fn host(&self) -> &str {
         self.address.rsplit_once(':').map_or("", |(host, _port)| host.trim_matches(['[', ']']))
     }
 

@@ -39,8 +39,8 @@ pub enum Error {
     /// The body of an HTTP response exceeded the given number of bytes.
     #[error("the response is longer than {0} bytes")]
     ResponseTooLarge(usize),
-    /// The server issued an authentication token that cannot be sent in an HTTP header.
-    #[error("the server returned a malformed authentication token")]
+    /// The authentication token cannot be sent in an HTTP header.
+    #[error("the authentication token is malformed")]
     InvalidToken,
     /// The gRPC call ended with a status other than `OK`.
     #[error("{}", describe_status(.0))]
@@ -75,6 +75,14 @@ impl Error {
             Error::Rpc(status) => Some(status.message()),
             _ => None,
         }
+    }
+
+    /// Returns whether the client discarded a response because it exceeded a size limit, such as
+    /// [`Client::response_bytes_max`](crate::Client::response_bytes_max).
+    pub fn is_response_too_large(&self) -> bool {
+        // tonic reports this as a status whose code the server also uses for other errors.
+        matches!(self.cause(), Error::ResponseTooLarge(_))
+            || self.server_message().is_some_and(|text| text.contains("decoded message length too large"))
     }
 
     /// Adds the address of the endpoint on which the error occurred.

@@ -28,9 +28,9 @@ use crate::error::Error;
 use crate::runtime::with_timeout;
 use crate::transport::{self, TlsConfig};
 
-/// The time without a frame from the server after which a connection with an open call is checked with a ping.
-/// etcd closes connections that ping more often than `--grpc-keepalive-min-time`, which defaults to 5 seconds.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// The shortest time between two pings, which is also that of etcd's client. etcd closes connections that ping
+/// more often than `--grpc-keepalive-min-time`, which defaults to 5 seconds.
+const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
 /// The user name and password of an etcd user.
 #[derive(Clone, PartialEq, Eq)]
@@ -47,6 +47,16 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
+/// An authentication token that was obtained elsewhere, such as a JWT. It is omitted from the `Debug` output.
+#[derive(Clone, PartialEq, Eq)]
+pub struct AuthToken(pub String);
+
+impl std::fmt::Debug for AuthToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("AuthToken").finish_non_exhaustive()
+    }
+}
+
 /// A client for one cluster.
 ///
 /// The client holds only settings: each call opens its own connection and authenticates again. To make
@@ -59,10 +69,18 @@ pub struct Client {
     pub tls: Option<TlsConfig>,
     /// The user to authenticate as, if any.
     pub credentials: Option<Credentials>,
+    /// The token with which new connections start, instead of authenticating. If the server rejects it, the
+    /// connection falls back on `credentials`.
+    pub token: Option<AuthToken>,
     /// The time allowed for a call on one endpoint, including connecting and authenticating.
     pub request_timeout: Duration,
     /// The time allowed for connecting, and again for the TLS handshake. `None` uses `request_timeout`.
     pub dial_timeout: Option<Duration>,
+    /// The time without a frame from the server after which a connection with an open call is checked with a
+    /// ping. A value below 10 seconds counts as 10 seconds.
+    pub keepalive_time: Duration,
+    /// The time allowed for the response to a ping. `None` uses `request_timeout`.
+    pub keepalive_timeout: Option<Duration>,
     /// The maximum size of one response message, in bytes.
     pub response_bytes_max: usize,
 }
@@ -75,8 +93,11 @@ impl Client {
             endpoints,
             tls: None,
             credentials: None,
+            token: None,
             request_timeout: Duration::from_secs(5),
             dial_timeout: None,
+            keepalive_time: KEEPALIVE_TIME_MIN,
+            keepalive_timeout: None,
             response_bytes_max: 1 << 20,
         }
     }
@@ -148,7 +169,7 @@ impl Client {
         Err(last_error)
     }
 
-    /// Opens a connection to `endpoint`, and authenticates if the client has credentials.
+    /// Opens a connection to `endpoint`, and authenticates if the client has credentials and no token.
     ///
     /// # Errors
     ///
@@ -164,8 +185,8 @@ impl Client {
         let origin = origin.map_err(|_| Error::InvalidAddress(endpoint.address.clone()))?;
         let (sender, io_task) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(timeout)
+            .keep_alive_interval(self.keepalive_time.max(KEEPALIVE_TIME_MIN))
+            .keep_alive_timeout(self.keepalive_timeout.unwrap_or(timeout))
             .handshake(stream)
             .await?;
         // This task ends when the `Connection` is dropped. Its errors are also reported through `sender`.
@@ -175,7 +196,12 @@ impl Client {
         let credentials = self.credentials.clone();
         let mut connection =
             Connection { grpc, endpoint: endpoint.clone(), credentials, token: None, timeout };
-        connection.authenticate().await?;
+        match &self.token {
+            Some(AuthToken(token)) => {
+                connection.token = Some(token.parse().map_err(|_| Error::InvalidToken)?)
+            }
+            None => connection.authenticate().await?,
+        }
         Ok(connection)
     }
 }

@@ -53,7 +53,7 @@ mod watch;
 
 pub use endpoint::Endpoint;
 pub use error::Error;
-pub use grpc::{Client, Connection, Credentials};
+pub use grpc::{AuthToken, Client, Connection, Credentials};
 pub use http::{HttpResponse, http_get};
 pub use runtime::block_on;
 pub use tonic::{Code, Streaming};

@@ -1,0 +1,259 @@
+//! Chooses the member that a command talks to, and explains why a request failed.
+
+use std::fmt;
+use std::io;
+
+use client::{Client, Code, Connection, Endpoint};
+use net::pb::etcdserverpb::{StatusRequest, StatusResponse};
+
+use crate::connection::ConnectionError;
+use crate::output::printable;
+
+/// The reason why a command that talks to a cluster failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommandError {
+    #[error(transparent)]
+    Flags(#[from] ConnectionError),
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    /// A request failed on each of the members that were tried.
+    #[error("{}", describe_all(.0))]
+    Request(Vec<RequestError>),
+    #[error("{0}\nThe write may or may not have been applied. Read the key before you repeat it.")]
+    OutcomeUnknown(RequestError),
+    #[error("cannot read the value from standard input: {0}")]
+    Input(io::Error),
+    #[error("standard input is empty; to write an empty value, give \"\" as the value")]
+    EmptyInput,
+    #[error("an empty prefix matches every key; if you mean to delete them all, use --from-key instead")]
+    EmptyPrefix,
+    #[error(
+        "the watch cannot continue at revision {next}, because the history before revision {compacted} has \
+         been compacted.\nRead the current keys with `kontiki get`, or watch the remaining history with \
+         --rev {compacted}."
+    )]
+    WatchCompacted { next: i64, compacted: i64 },
+    /// The lines say what is known about each endpoint.
+    #[error(
+        "the cluster has probably lost its quorum, because no member could check the password:\n{}\n\
+         Start the missing members. To see the status without a quorum, authenticate with --cert and --key.",
+        .0.join("\n")
+    )]
+    LoginStalled(Vec<String>),
+    #[error("cannot write the output: {0}")]
+    Output(#[from] io::Error),
+}
+
+impl From<RequestError> for CommandError {
+    fn from(error: RequestError) -> CommandError {
+        CommandError::Request(vec![error])
+    }
+}
+
+/// The failure of a request to one member. Its message ends with a line of advice, if there is any to give.
+#[derive(Debug)]
+pub(crate) struct RequestError {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) error: client::Error,
+}
+
+/// Parts of error messages, and the advice for the first part that a message contains.
+const ADVICE: [(&str, &str); 17] = [
+    ("user name is empty", "The cluster requires authentication. Give a user with --user."),
+    ("authentication failed", "Check the name and the password in --user and --password."),
+    ("invalid auth token", "The token has expired, or was not issued for this cluster."),
+    (
+        "permission denied",
+        "Use another --user, or grant the permission with `etcdctl role grant-permission`.",
+    ),
+    ("database space exceeded", "The NOSPACE alarm is active. Run `kontiki status` to see what to do."),
+    ("has been compacted", "That revision is no longer in the history. Read a newer one."),
+    ("requested lease not found", "The lease has expired, or --lease is not its ID in hexadecimal."),
+    ("not supported for learner", "Give the client URL of a voting member in --endpoints."),
+    ("etcdserver: no leader", CHECK_QUORUM),
+    ("etcdserver: request timed out", CHECK_QUORUM),
+    (
+        "unknown authority",
+        "Give the certificate of the CA that signed the server's certificate with --cacert.",
+    ),
+    ("certificate is valid for", USE_CERTIFIED_NAME),
+    ("certificate is not valid for", USE_CERTIFIED_NAME),
+    ("cannot validate certificate for", USE_CERTIFIED_NAME),
+    ("does not look like a TLS handshake", NO_TLS),
+    ("tls handshake eof", NO_TLS),
+    ("lookup address", "Check the host name in --endpoints."),
+];
+const CHECK_QUORUM: &str = "The cluster may have lost its quorum. Run `kontiki status` to check its members.";
+const USE_CERTIFIED_NAME: &str =
+    "In --endpoints, use a name or an address that the server's certificate lists.";
+const NO_TLS: &str = "The server does not seem to use TLS on this port. Try an http:// endpoint.";
+
+impl RequestError {
+    pub(crate) fn new(endpoint: &Endpoint, error: client::Error) -> RequestError {
+        RequestError { endpoint: endpoint.clone(), error }
+    }
+
+    /// Returns the endpoint and the error on one line, without advice.
+    pub(crate) fn summary(&self) -> String {
+        printable(format!("{}: {}", self.endpoint, self.error.cause()).as_bytes())
+    }
+
+    /// Returns whether the member responded with one of etcd's errors, which shows that the connection works.
+    pub(crate) fn is_from_server(&self) -> bool {
+        self.error.server_message().is_some_and(|message| message.starts_with("etcdserver: "))
+    }
+
+    /// Returns whether the request is known to have had no effect. Timeouts and broken connections leave that open.
+    pub(crate) fn is_rejection(&self) -> bool {
+        use Code::{
+            FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, ResourceExhausted,
+            Unauthenticated,
+        };
+        let client::Error::Rpc(status) = self.error.cause() else { return false };
+        matches!(
+            status.code(),
+            InvalidArgument
+                | NotFound
+                | PermissionDenied
+                | ResourceExhausted
+                | FailedPrecondition
+                | Unauthenticated
+        )
+    }
+
+    /// Returns a sentence that says what to try.
+    pub(crate) fn advice(&self) -> Option<&'static str> {
+        let error = self.error.cause();
+        let message = error.to_string();
+        if let Some((_, advice)) = ADVICE.iter().find(|(part, _)| message.contains(part)) {
+            return Some(advice);
+        }
+        // A server that rejects a client's certificate, or its lack of TLS, closes the connection. The error
+        // then depends on what the client was doing at that moment, so all such errors get the same advice.
+        let closed = match self.endpoint.is_secure {
+            true => {
+                "If the server requires a client certificate, give one that its CA signed with --cert and --key."
+            }
+            false => "If the server uses TLS, use an https:// endpoint and give its CA with --cacert.",
+        };
+        match error {
+            client::Error::Connect(error) => match error.kind() {
+                io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
+                    Some("Check that the server is running, and that --endpoints has its client URL.")
+                }
+                io::ErrorKind::InvalidInput => {
+                    Some("Give each endpoint as HOST:PORT or as a URL with a port.")
+                }
+                io::ErrorKind::ConnectionReset if self.endpoint.is_secure => Some(NO_TLS),
+                _ => message.contains("remote error").then_some(closed),
+            },
+            client::Error::Timeout(_) => Some(
+                "Run `kontiki status` to check the members, or allow more time with --dial-timeout and \
+                 --command-timeout.",
+            ),
+            _ if error.is_response_too_large() => Some("Allow larger responses with --max-recv-bytes."),
+            client::Error::Http(_) => Some(closed),
+            // tonic turns the failure of a connection into a status that has the failure as its source.
+            client::Error::Rpc(status) => std::error::Error::source(status.as_ref()).map(|_| closed),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&describe_all(std::slice::from_ref(self)))
+    }
+}
+
+/// Lists the failures, followed by each distinct piece of advice.
+fn describe_all(errors: &[RequestError]) -> String {
+    let mut lines = match errors {
+        [error] => vec![error.summary()],
+        _ => std::iter::once("no endpoint can be used:".to_owned())
+            .chain(errors.iter().map(|error| format!("  {}", error.summary())))
+            .collect(),
+    };
+    for advice in errors.iter().filter_map(RequestError::advice) {
+        if !lines.iter().any(|line| line == advice) {
+            lines.push(advice.to_owned());
+        }
+    }
+    lines.join("\n")
+}
+
+/// Asks the member at the other end of `connection` for its status, which needs no quorum.
+pub(crate) async fn member_status(connection: &mut Connection) -> Result<StatusResponse, RequestError> {
+    call(connection, "/etcdserverpb.Maintenance/Status", StatusRequest {}).await
+}
+
+/// Makes one unary call on `connection`.
+pub(crate) async fn call<Request, Response>(
+    connection: &mut Connection,
+    path: &'static str,
+    request: Request,
+) -> Result<Response, RequestError>
+where
+    Request: prost::Message + Clone + 'static,
+    Response: prost::Message + Default + 'static,
+{
+    connection.unary(path, request).await.map_err(|error| RequestError::new(connection.endpoint(), error))
+}
+
+/// Connects to the first endpoint whose member is a voter and has a leader, or else to the first that responds.
+///
+/// An open socket does not show that a member works. Since a write is sent only once, each member is first
+/// asked for its status, which is safe to repeat.
+pub(crate) async fn connect(client: &Client) -> Result<Connection, CommandError> {
+    let (mut fallback, mut errors) = (None, Vec::new());
+    for endpoint in &client.endpoints {
+        let mut connection = match client.connect(endpoint).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                errors.push(RequestError::new(endpoint, error));
+                continue;
+            }
+        };
+        match member_status(&mut connection).await {
+            Ok(status) if status.leader != 0 && !status.is_learner => return Ok(connection),
+            Err(error) if !error.is_from_server() => errors.push(error),
+            _ => fallback = fallback.or(Some(connection)),
+        }
+    }
+    fallback.ok_or(CommandError::Request(errors))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn refused(url: &str) -> RequestError {
+        RequestError::new(
+            &Endpoint::parse(url, false),
+            io::Error::from(io::ErrorKind::ConnectionRefused).into(),
+        )
+    }
+
+    #[test]
+    fn every_endpoint_is_listed_and_advice_is_given_once() {
+        assert_eq!(
+            CommandError::Request(vec![refused("a:1"), refused("https://b:2")]).to_string(),
+            "no endpoint can be used:\n  http://a:1: connection refused\n  https://b:2: connection refused\n\
+             Check that the server is running, and that --endpoints has its client URL."
+        );
+    }
+
+    #[test]
+    fn a_timeout_leaves_the_outcome_of_a_write_open() {
+        let error = RequestError { error: client::Error::Timeout(Duration::from_secs(5)), ..refused("a:1") };
+        assert!(!error.is_rejection() && !error.is_from_server());
+    }
+
+    #[test]
+    fn text_from_the_server_is_escaped() {
+        let error = RequestError { error: client::Error::WatchCancelled("\x1b[2J".into()), ..refused("a:1") };
+        assert!(!error.to_string().contains('\x1b'));
+    }
+}

@@ -1,0 +1,145 @@
+//! `kontiki status`: shows the state of each member, and whether the cluster is healthy.
+//!
+//! `survey` asks the members, `health` interprets their responses, and this module prints the result.
+
+mod health;
+mod survey;
+
+use std::io;
+use std::process::ExitCode;
+
+use clap::Args;
+use client::Client;
+use serde_json::{Value, json};
+
+use crate::cluster::{CommandError, RequestError};
+use crate::connection::ConnectionArgs;
+use crate::json;
+use crate::output::{Format, OutputArgs, print_line, printable, size, table};
+
+use survey::MemberReport;
+pub(crate) use survey::{Survey, survey};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kontiki status
+  kontiki status --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root -w json";
+
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    output: OutputArgs,
+
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
+    let client = args.connection.client()?;
+    let (survey, mut problems) = client::block_on(survey_even_without_login(&client))?;
+    problems.extend(survey.problems());
+    let printed = match args.output.format {
+        Format::Json => print_line(to_json(&survey)),
+        Format::Table if problems.is_empty() => {
+            print_line(format_args!("{}\n\nThe cluster is healthy.", to_table(&survey)))
+        }
+        Format::Table => print_line(format_args!("{}\n", to_table(&survey))),
+    };
+    // The exit status reports the health even if the reader of the output has gone.
+    printed.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })?;
+    if problems.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    eprintln!("The cluster is unhealthy:");
+    for problem in problems {
+        eprintln!("- {}", problem.replace('\n', "\n  "));
+    }
+    Ok(ExitCode::FAILURE)
+}
+
+/// Surveys the cluster, and returns any problem with logging in.
+///
+/// A password can be checked only by a cluster that has a quorum. If that check stalls, a second attempt without
+/// the password succeeds where a client certificate names a user or authentication is disabled. Otherwise it
+/// at least shows which members are running.
+async fn survey_even_without_login(client: &Client) -> Result<(Survey, Vec<String>), CommandError> {
+    let has_stalled = |failure: &RequestError| {
+        matches!(failure.error, client::Error::Timeout(_))
+            || (failure.is_from_server() && !failure.is_rejection())
+    };
+    match survey(client).await {
+        Err(CommandError::Request(failures))
+            if client.credentials.is_some() && failures.iter().any(has_stalled) =>
+        {
+            match survey(&Client { credentials: None, ..client.clone() }).await {
+                Ok(survey) => {
+                    Ok((survey, vec!["No member could check the password, which needs a quorum.".into()]))
+                }
+                Err(CommandError::Request(second)) if second.iter().any(RequestError::is_from_server) => {
+                    let state = |failure: &RequestError| match failure.is_from_server() {
+                        true => format!("  {} is running", failure.endpoint),
+                        false => format!("  {}", failure.summary()),
+                    };
+                    Err(CommandError::LoginStalled(second.iter().map(state).collect()))
+                }
+                Err(_) => Err(CommandError::Request(failures)),
+            }
+        }
+        result => Ok((result?, Vec::new())),
+    }
+}
+
+fn alarms_of(survey: &Survey, report: &MemberReport) -> Vec<String> {
+    survey
+        .alarms()
+        .into_iter()
+        .filter(|alarm| alarm.member_id == report.member.id)
+        .map(|alarm| alarm.kind)
+        .collect()
+}
+
+fn to_table(survey: &Survey) -> String {
+    let row = |report: &MemberReport| {
+        let status = report.status.as_ref().ok();
+        let version = status.map(|status| match &report.kontiki_version {
+            Some(kontiki) => format!("{} (Kontiki {kontiki})", status.version),
+            None => status.version.clone(),
+        });
+        // The quota is negative if it is disabled, and etcd 3.5 does not report it.
+        let quota = status.filter(|status| status.db_size_quota > 0).map(|status| {
+            let percent = 100.0 * status.db_size as f64 / status.db_size_quota as f64;
+            format!("{percent:.0}% of {}", size(status.db_size_quota as u64))
+        });
+        let cells = [
+            Some(report.name()),
+            report.endpoint.as_ref().map(ToString::to_string),
+            Some(report.role().to_owned()),
+            version,
+            survey.lag(report).map(|lag| lag.to_string()),
+            status.map(|status| size(status.db_size as u64)),
+            quota,
+            Some(alarms_of(survey, report).join(",")).filter(|alarms| !alarms.is_empty()),
+        ];
+        cells.map(|cell| cell.map_or("-".to_owned(), |text| printable(text.as_bytes()))).to_vec()
+    };
+    let header = ["NAME", "ENDPOINT", "ROLE", "VERSION", "LAG", "SIZE", "QUOTA", "ALARMS"];
+    table(&header, &[4, 5, 6], survey.members.iter().map(row))
+}
+
+/// Returns the array of `etcdctl endpoint status -w json`, with more fields besides `Endpoint` and `Status`.
+fn to_json(survey: &Survey) -> Value {
+    let element = |report: &MemberReport| {
+        json!({
+            "Endpoint": report.endpoint.as_ref().map(ToString::to_string),
+            "Status": report.status.as_ref().ok().map(json::status),
+            "Error": report.status.as_ref().err().map(ToString::to_string),
+            "ID": report.member.id,
+            "Name": report.member.name,
+            "Role": report.role(),
+            "KontikiVersion": report.kontiki_version,
+            "Lag": survey.lag(report),
+            "Alarms": alarms_of(survey, report),
+        })
+    };
+    survey.members.iter().map(element).collect()
+}

@@ -1,0 +1,164 @@
+//! Finds the members of a cluster and asks each of them for its status.
+//!
+//! No request here needs a quorum, except the one that exchanges a password for a token.
+
+use std::sync::Arc;
+
+use client::{AuthToken, Client, Endpoint};
+use futures_util::future::{join, join_all};
+use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusResponse};
+use serde::Deserialize;
+
+use crate::cluster::{self, CommandError, RequestError};
+
+/// What the members of one cluster say about themselves.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// The members, sorted by name.
+    pub(crate) members: Vec<MemberReport>,
+    /// The given endpoints that lead to a different cluster than the first one that responded.
+    pub(crate) foreign_endpoints: Vec<Endpoint>,
+}
+
+#[derive(Debug)]
+pub(crate) struct MemberReport {
+    pub(crate) member: Member,
+    /// The endpoint at which the member was asked, if it has one.
+    pub(crate) endpoint: Option<Endpoint>,
+    pub(crate) status: Result<StatusResponse, NoStatus>,
+    /// The version of Kontiki, or `None` if the member is etcd or did not say.
+    pub(crate) kontiki_version: Option<String>,
+}
+
+/// The reason why the status of a member is unknown.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum NoStatus {
+    #[error("it has been added to the cluster, but has not started yet")]
+    NotStarted,
+    #[error("{0}")]
+    Failed(Arc<RequestError>),
+    #[error(
+        "its client URL {0} leads to another member from here; add a URL that leads to it to --endpoints"
+    )]
+    OtherMember(Endpoint),
+    #[error("its client URLs would expose the credentials without TLS; add a URL for it to --endpoints")]
+    NoSecureUrl,
+}
+
+/// What one of the given endpoints knows about its cluster.
+struct Contact {
+    endpoint: Endpoint,
+    cluster_id: u64,
+    member_id: u64,
+    members: Vec<Member>,
+    token: Option<AuthToken>,
+}
+
+/// Asks the endpoints of `client` for the list of members, and then all members at once for their status.
+///
+/// # Errors
+///
+/// Fails only if no endpoint returns the list of members.
+pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
+    let (mut contacts, mut failures) = (Vec::new(), Vec::new());
+    for result in join_all(client.endpoints.iter().map(|endpoint| contact(client, endpoint))).await {
+        match result {
+            Ok(contact) => contacts.push(contact),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    let Some(cluster_id) = contacts.first().map(|contact| contact.cluster_id) else {
+        return Err(CommandError::Request(failures));
+    };
+    let (contacts, foreign): (Vec<_>, Vec<_>) =
+        contacts.into_iter().partition(|c| c.cluster_id == cluster_id);
+    // A token is valid on all members, including learners and members without a leader, which issue none.
+    let client = Client { token: contacts[0].token.clone(), ..client.clone() };
+    let known = Known {
+        must_use_tls: client.token.is_some() && client.endpoints.iter().all(|endpoint| endpoint.is_secure),
+        unreachable: failures
+            .into_iter()
+            .filter(|failure| !failure.is_from_server())
+            .map(Into::into)
+            .collect(),
+        client,
+        contacts,
+    };
+    let mut members = join_all(known.contacts[0].members.iter().map(|member| known.ask(member))).await;
+    members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
+    Ok(Survey { members, foreign_endpoints: foreign.into_iter().map(|contact| contact.endpoint).collect() })
+}
+
+async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, RequestError> {
+    let mut connection =
+        client.connect(endpoint).await.map_err(|error| RequestError::new(endpoint, error))?;
+    let request = MemberListRequest { linearizable: false };
+    let list: MemberListResponse =
+        cluster::call(&mut connection, "/etcdserverpb.Cluster/MemberList", request).await?;
+    let header = list.header.unwrap_or_default();
+    Ok(Contact {
+        endpoint: endpoint.clone(),
+        cluster_id: header.cluster_id,
+        member_id: header.member_id,
+        members: list.members,
+        token: connection.token().map(|token| AuthToken(token.to_owned())),
+    })
+}
+
+/// What the given endpoints have revealed.
+struct Known {
+    client: Client,
+    /// The endpoints that responded. There is at least one.
+    contacts: Vec<Contact>,
+    /// The endpoints that did not respond. They are not waited for a second time.
+    unreachable: Vec<Arc<RequestError>>,
+    /// Whether the user has sent credentials only over TLS, which an advertised URL must not undo.
+    must_use_tls: bool,
+}
+
+impl Known {
+    /// Asks `member` at a given endpoint if one leads to it, because its advertised URLs may not work from this
+    /// host, and otherwise at each of those URLs in turn.
+    async fn ask(&self, member: &Member) -> MemberReport {
+        let given = self.contacts.iter().find(|contact| contact.member_id == member.id);
+        let endpoints: Vec<Endpoint> = match given {
+            Some(contact) => vec![contact.endpoint.clone()],
+            None => member.client_ur_ls.iter().map(|url| Endpoint::parse(url, false)).collect(),
+        };
+        let status = Err(if endpoints.is_empty() { NoStatus::NotStarted } else { NoStatus::NoSecureUrl });
+        let mut report =
+            MemberReport { member: member.clone(), endpoint: None, status, kontiki_version: None };
+        for endpoint in endpoints.into_iter().filter(|endpoint| endpoint.is_secure || !self.must_use_tls) {
+            (report.status, report.kontiki_version) =
+                match self.unreachable.iter().find(|failure| failure.endpoint == endpoint) {
+                    Some(failure) => (Err(NoStatus::Failed(failure.clone())), None),
+                    None => join(self.status(member.id, &endpoint), self.kontiki_version(&endpoint)).await,
+                };
+            report.endpoint = Some(endpoint);
+            if report.status.is_ok() {
+                break;
+            }
+        }
+        report
+    }
+
+    async fn status(&self, member_id: u64, endpoint: &Endpoint) -> Result<StatusResponse, NoStatus> {
+        let failed = |failure: RequestError| NoStatus::Failed(failure.into());
+        let connection = self.client.connect(endpoint).await;
+        let mut connection = connection.map_err(|error| failed(RequestError::new(endpoint, error)))?;
+        let status = cluster::member_status(&mut connection).await.map_err(failed)?;
+        match status.header.is_some_and(|header| header.member_id == member_id) {
+            true => Ok(status),
+            false => Err(NoStatus::OtherMember(endpoint.clone())),
+        }
+    }
+
+    async fn kontiki_version(&self, endpoint: &Endpoint) -> Option<String> {
+        #[derive(Deserialize)]
+        struct Versions {
+            kontiki: String,
+        }
+        let response = self.client.http(endpoint, "/version", None, None).await.ok()?;
+        serde_json::from_slice::<Versions>(&response.body).ok().map(|versions| versions.kontiki)
+    }
+}
