@@ -45,6 +45,7 @@
 //! - [`concurrency`] implements etcd's Lock and Election services as a client of the local server.
 //! - [`peer`] encodes the messages that cluster members exchange, and [`dial`] opens the connections that
 //!   carry them.
+//! - [`usage`] finds the busiest clients and key prefixes.
 //! - [`gocompat`] reproduces Go's syntax and error texts where they are visible to etcd's users.
 
 pub mod api;
@@ -62,3 +63,4 @@ pub mod peer;
 pub mod service;
 mod slot_key;
 pub mod tls;
+pub mod usage;

@@ -22,7 +22,8 @@ use crate::runtime::{LocalNotify, Runtime};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::ThreadMetrics;
 use crate::telemetry::rate_limit::RejectionLog;
-use crate::telemetry::slow_requests::{SlowRequestLog, SlowThresholds};
+use crate::telemetry::slow_requests::SlowRequestLog;
+use crate::telemetry::usage::ThreadUsage;
 
 /// Size of the shared read buffer, and therefore the most that one socket read returns.
 const READ_BUFFER_BYTES: usize = 256 << 10;
@@ -45,6 +46,7 @@ pub(crate) struct ThreadContext<S> {
     pub log: Logger,
     pub rejections: RejectionLog,
     pub slow_requests: SlowRequestLog,
+    pub usage: ThreadUsage,
     pub metrics: ThreadMetrics,
     pub damage: Arc<DamageHandler>,
     /// One read buffer for all connections of the thread. A task must process what it has read before it
@@ -68,7 +70,8 @@ impl<S> ThreadContext<S> {
         mut state: LoopState<S>,
         log: Logger,
         metrics: ThreadMetrics,
-        slow_thresholds: SlowThresholds,
+        slow_requests: SlowRequestLog,
+        usage: ThreadUsage,
         damage: Arc<DamageHandler>,
     ) -> Rc<ThreadContext<S>> {
         let work = Rc::new(LocalNotify::default());
@@ -79,7 +82,8 @@ impl<S> ThreadContext<S> {
             state: RefCell::new(state),
             rejections: RejectionLog::new(log.clone()),
             log,
-            slow_requests: SlowRequestLog::new(slow_thresholds),
+            slow_requests,
+            usage,
             metrics,
             damage,
             read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES])),

@@ -315,6 +315,13 @@ impl Watchers {
         self.push(id.0, QueueItem::Canceled { id: watch_id, revision: current });
     }
 
+    /// Returns the key of a watcher, or the start of its range. Returns `None` if there is no such watcher.
+    pub fn first_key(&self, id: StreamId, watch_id: i64) -> Option<&[u8]> {
+        let slot = *self.streams.get(id.0 as usize)?.as_ref()?.watchers.get(&watch_id)?;
+        let (Keys::One(key) | Keys::Range(key, _)) = self.index.keys(self.table.get(slot).membership);
+        Some(key)
+    }
+
     /// Matches newly published records against the synced watchers, and queues their events.
     ///
     /// Returns `true` if the budget ran out, in which case the caller must call this again.

@@ -27,6 +27,7 @@ pub mod lease;
 pub mod maintenance;
 mod plan;
 pub mod records;
+pub mod request_key;
 pub mod route;
 pub mod snapshot;
 pub mod version;

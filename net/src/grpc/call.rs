@@ -14,6 +14,8 @@ use super::stats::{CallStats, CallTimings, CompletedCall};
 use super::status::Code;
 use crate::h2::abuse::{FREE_SLOT_COST_BYTES, STREAM_COST_BYTES, WARM_SLOT_COUNT_MAX};
 use crate::h2::{Connection, StreamKey};
+use crate::usage::{CallOrigin, ClientInfo, Traffic};
+use std::rc::Rc;
 use std::time::Instant;
 
 /// Identifies a call on one connection. An ID is never reused for another call on that connection.
@@ -70,6 +72,12 @@ pub(super) struct Call {
     pub(super) timings: CallTimings,
     /// The length of the most recent request message.
     pub(super) request_bytes: usize,
+    /// The total length of the response messages so far.
+    pub(super) response_bytes: u64,
+    pub(super) origin: CallOrigin,
+    /// The requests that have not been reported to the usage meter. They are reported together with the next
+    /// response or at the end of the call, by which time the user is known.
+    pub(super) unmetered: Traffic,
     /// For a streaming call, the deadline for completing the partially received message.
     pub(super) message_deadline: Option<Instant>,
     /// Whether the server's heap of message deadlines has an entry for this streaming call, possibly for an
@@ -84,7 +92,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn vacant() -> Call {
+    pub(super) fn vacant(client: Rc<ClientInfo>) -> Call {
         Call {
             id: CallId::from_u64(0),
             phase: CallPhase::Done,
@@ -100,6 +108,9 @@ impl Call {
             received_at: None,
             timings: CallTimings::default(),
             request_bytes: 0,
+            response_bytes: 0,
+            origin: CallOrigin { client, ..CallOrigin::default() },
+            unmetered: Traffic::default(),
             message_deadline: None,
             has_timer: false,
             half_closed: false,
@@ -121,6 +132,8 @@ impl Call {
         self.received_at = None;
         self.timings = CallTimings::default();
         (self.message_deadline, self.has_timer) = (None, false);
+        (self.response_bytes, self.origin.user) = (0, None);
+        self.origin.key.set(&[]);
         self.half_closed = half_closed;
         self.headers_sent = false;
         self.message_left = 0;
@@ -146,18 +159,40 @@ impl Call {
             return;
         }
         stats.on_handled(self.method, code);
+        if self.unmetered.requests > 0 {
+            stats.usage.record(&self.origin, std::mem::take(&mut self.unmetered));
+        }
         if let Some(received_at) = self.received_at {
-            let Call { method, timings, request_bytes, .. } = *self;
-            stats.on_completed(CompletedCall { method, received_at, timings, request_bytes, code });
+            let Call { method, timings, request_bytes, response_bytes, .. } = *self;
+            let origin = self.origin.clone();
+            stats.on_completed(CompletedCall {
+                method,
+                received_at,
+                timings,
+                request_bytes,
+                response_bytes,
+                origin,
+                code,
+            });
         }
     }
 
-    /// Records that a complete request message of `len` bytes has arrived.
-    pub(super) fn on_message(&mut self, len: usize, stats: &CallStats) {
+    /// Records that a complete request message has arrived.
+    pub(super) fn on_message(&mut self, message: &[u8], stats: &CallStats) {
         self.mark_reported(stats);
         self.message_deadline = None;
-        self.request_bytes = len;
-        stats.on_received(self.method, len);
+        self.request_bytes = message.len();
+        stats.on_received(self.method, message.len());
+        self.origin.key.set(stats.usage.key_of(self.method, message));
+        self.unmetered.requests += 1;
+        self.unmetered.received_bytes += message.len() as u64;
+    }
+
+    /// Records that a response message of `len` bytes is being sent.
+    pub(super) fn on_response(&mut self, len: u64, stats: &CallStats) {
+        stats.on_sent(self.method, len);
+        self.response_bytes += len;
+        stats.usage.record(&self.origin, Traffic { sent_bytes: len, ..std::mem::take(&mut self.unmetered) });
     }
 
     /// Returns whether this streaming call has a partial message that has no deadline yet.

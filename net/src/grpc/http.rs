@@ -64,6 +64,7 @@ impl HttpRequest {
                 | FieldName::MetadataAuthorization
                 | FieldName::MetadataToken
                 | FieldName::MetadataHasLeader
+                | FieldName::UserAgent
                 | FieldName::GrpcTimeout => {
                     request.forwarded_headers.extend(name.text().map(|name| (name, value.to_vec())));
                 }

@@ -26,6 +26,7 @@ use super::metadata::{Metadata, MethodId, MethodKind};
 use super::server::{DEADLINE_TEXT, Event};
 use super::stats::{CallStats, CallTimings};
 use super::status::{Code, Status};
+use crate::usage::{CallOrigin, ClientInfo};
 
 /// A streamed response pauses while this many bytes of complete messages have not been read.
 pub const UNREAD_BYTES_MAX: usize = 64 << 10;
@@ -330,7 +331,8 @@ impl LocalServer {
     ) -> (LocalServer, LocalCall) {
         let shared = Rc::new(RefCell::new(Shared { key, ready_calls, ..Shared::default() }));
         let deadline = metadata.timeout.and_then(|timeout| now.checked_add(timeout));
-        let mut call = Call { method, kind, metadata, ..Call::vacant() };
+        let client = ClientInfo { user_agent: metadata.user_agent(), ..ClientInfo::default() };
+        let mut call = Call { method, kind, metadata, ..Call::vacant(Rc::new(client)) };
         call.restart(LOCAL_CALL_ID, false);
         let server = LocalServer {
             shared: Rc::clone(&shared),
@@ -388,7 +390,7 @@ impl LocalServer {
             self.call.half_closed = true;
             return Some(Event::HalfClosed { call });
         };
-        self.call.on_message(message.len(), &self.stats);
+        self.call.on_message(&message, &self.stats);
         self.call.inbox = message;
         if self.call.kind == MethodKind::Streaming {
             return Some(Event::Message { call, method, message: &self.call.inbox });
@@ -428,7 +430,7 @@ impl LocalServer {
         }
         assert!(self.call.message_left == 0, "the previous message is incomplete");
         encode(&mut self.partial);
-        self.stats.on_sent(self.call.method, self.partial.len() as u64);
+        self.call.on_response(self.partial.len() as u64, &self.stats);
         self.sent_bytes += self.partial.len();
         self.complete_message();
         true
@@ -449,7 +451,7 @@ impl LocalServer {
         }
         assert!(self.call.message_left == 0, "the previous message is incomplete");
         self.call.message_left = len;
-        self.stats.on_sent(self.call.method, len);
+        self.call.on_response(len, &self.stats);
         if len == 0 {
             self.complete_message();
         }
@@ -602,6 +604,11 @@ impl LocalServer {
     /// Returns the timings for the service layer to update, or `None` if the call has ended.
     pub fn timings(&mut self) -> Option<&mut CallTimings> {
         self.is_live().then_some(&mut self.call.timings)
+    }
+
+    /// Returns the client, user and key for the service layer to update, or `None` if the call has ended.
+    pub fn origin(&mut self) -> Option<&mut CallOrigin> {
+        self.is_live().then_some(&mut self.call.origin)
     }
 
     /// Counts a call that is still in flight as cancelled.

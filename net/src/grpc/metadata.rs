@@ -5,8 +5,10 @@
 
 use super::status::{Code, Status};
 use crate::hpack::{FieldList, FieldName};
+use crate::usage::ClientInfo;
 use std::borrow::Cow;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The number that the caller's route table assigns to a method.
@@ -49,6 +51,8 @@ pub struct Metadata {
     token: Option<Range<usize>>,
     authorization: Option<Range<usize>>,
     client_api_version: Option<Range<usize>>,
+    /// Set only for a local call. A connection takes its user agent from its first request.
+    user_agent: Option<Range<usize>>,
     /// The content type of the response, if it is not plain `application/grpc`.
     content_type: Option<Range<usize>>,
 }
@@ -72,6 +76,7 @@ impl Metadata {
         metadata.token = header("token").and_then(|value| metadata.store(value));
         metadata.authorization = header("authorization").and_then(|value| metadata.store(value));
         metadata.client_api_version = header("client-api-version").and_then(|value| metadata.store(value));
+        metadata.user_agent = header("user-agent").and_then(|value| metadata.store(value));
         Ok(metadata)
     }
 
@@ -113,6 +118,10 @@ impl Metadata {
     /// Returns the raw `client-api-version` header. The caller must check that it is valid UTF-8.
     pub fn client_api_version(&self) -> Option<&[u8]> {
         Some(&self.text[self.client_api_version.clone()?])
+    }
+
+    pub(super) fn user_agent(&self) -> Option<Rc<str>> {
+        ClientInfo::name(&self.text[self.user_agent.clone()?])
     }
 
     pub(super) fn content_type(&self) -> &[u8] {

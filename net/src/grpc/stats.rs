@@ -9,6 +9,7 @@
 
 use super::metadata::MethodId;
 use super::status::Code;
+use crate::usage::{CallOrigin, UsageMeter};
 use std::cell::{Cell, RefCell};
 use std::time::Instant;
 
@@ -59,7 +60,7 @@ pub struct CallTimings {
 }
 
 /// The record of one completed call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompletedCall {
     /// The method that was called.
     pub method: MethodId,
@@ -69,6 +70,10 @@ pub struct CompletedCall {
     pub timings: CallTimings,
     /// The length of the last request message.
     pub request_bytes: usize,
+    /// The total length of the response messages.
+    pub response_bytes: u64,
+    /// The call's client, user and key.
+    pub origin: CallOrigin,
     /// The final status code.
     pub code: Code,
 }
@@ -76,6 +81,8 @@ pub struct CompletedCall {
 /// The call statistics of one thread, shared by all of its connections.
 #[derive(Debug, Default)]
 pub struct CallStats {
+    /// The traffic by client and by key prefix.
+    pub usage: UsageMeter,
     methods: RefCell<Vec<MethodCounts>>,
     /// Total length of the received messages, without their prefixes.
     received_bytes: Cell<u64>,
@@ -171,6 +178,8 @@ mod tests {
             received_at,
             timings: CallTimings::default(),
             request_bytes: 7,
+            response_bytes: 0,
+            origin: CallOrigin::default(),
             code: Code::Ok,
         };
         let drain = |stats: &CallStats| {

@@ -8,6 +8,7 @@
 //! entry yet, the call waits for a read index, after which every token that existed when the call arrived is
 //! known.
 
+use std::rc::Rc;
 use std::time::Instant;
 
 use engine::auth::Principal;
@@ -18,8 +19,9 @@ use engine::replica::view::ReadStore;
 use super::transport::Transport;
 use super::{CallKey, ConnId, Dispatcher};
 use crate::api::route::Method;
-use crate::grpc::Metadata;
+use crate::grpc::{CallId, Metadata};
 use crate::tls::names::CertNames;
+use crate::usage::ClientInfo;
 
 /// The credentials that a call presents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,6 +51,41 @@ impl Caller {
             Caller::Anonymous => Principal::Anonymous,
             Caller::User(name, revision) => Principal::User(name, *revision),
             Caller::Member => Principal::Member,
+        }
+    }
+}
+
+/// Passes the user of a connection's newest call on to the usage report and the slow request log.
+///
+/// The user is determined while the request still borrows the connection's transport, so the call can be labelled
+/// only afterwards. Consecutive calls of one user share one copy of the name.
+#[derive(Debug, Default)]
+pub struct UserLabel {
+    /// The name of the connection's latest authenticated user.
+    name: Option<Rc<str>>,
+    /// Whether the name belongs to a call that has not been labelled yet.
+    is_pending: bool,
+}
+
+impl UserLabel {
+    /// Remembers the caller of the newest call, if it is a user.
+    #[inline]
+    pub fn prepare(&mut self, caller: &Caller) {
+        if let Caller::User(name, _) = caller {
+            if self.name.as_deref() != Some(name) {
+                self.name = ClientInfo::name(name.as_bytes());
+            }
+            self.is_pending = true;
+        }
+    }
+
+    /// Labels the newest call with the user that was passed to [`UserLabel::prepare`] for it, if any.
+    #[inline]
+    pub fn apply(&mut self, server: &mut Transport, call: CallId) {
+        if std::mem::take(&mut self.is_pending)
+            && let Some(origin) = server.origin(call)
+        {
+            origin.user.clone_from(&self.name);
         }
     }
 }
@@ -101,11 +138,12 @@ impl Dispatcher {
     /// The certificate must already have been verified. If client certificate authentication is enabled, its
     /// common name identifies the user of calls that carry no token.
     pub fn set_client_cert(&mut self, conn: ConnId, certificate: &[u8]) {
-        if let Some(name) = self.certificate_user(certificate)
-            && let Some(connection) = self.conns.get_mut(conn.0)
-        {
-            connection.common_name = Some(name);
+        let Some(connection) = self.conns.get_mut(conn.0) else { return };
+        let common_name = CertNames::of(certificate).common_name;
+        if let Some(server) = connection.server.http2() {
+            server.update_client(|client| client.certificate_name = ClientInfo::name(common_name.as_bytes()));
         }
+        connection.common_name = self.config.client_cert_auth.then_some(common_name);
     }
 
     /// Returns the user that a verified, DER-encoded client certificate identifies, or `None` if client

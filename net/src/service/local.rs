@@ -89,7 +89,7 @@ impl Dispatcher {
         remote: Option<SocketAddr>,
     ) -> Result<LocalCall, Status> {
         let (conn, call) = self.open_local(now, path, caller)?;
-        self.conns[conn.0].remote = remote;
+        self.set_remote(conn, remote);
         Ok(call)
     }
 

@@ -93,7 +93,7 @@ use crate::h2::ConnectionError;
 use crate::jwt::{self, Jwt};
 use crate::slot_key::Key;
 pub use authn::RootCheck;
-use authn::{AuthnResult, Credentials};
+use authn::{AuthnResult, Caller, Credentials, UserLabel};
 use calls::{CallContext, CallKey, PendingCall};
 use forward::Forwarder;
 pub use forward::{Batch, ForwardedRequest, ForwardedResponse, RequestBatch, ResponseBatch};
@@ -184,13 +184,14 @@ struct Connection {
     /// Common name of the client certificate, if client certificate authentication is enabled. For a
     /// delegated local call, the name of its user.
     common_name: Option<String>,
+    user_label: UserLabel,
     /// Whether the connection is in `Dispatcher::dirty`.
     dirty: bool,
     /// Bytes that the [`MemoryAccount`] currently attributes to this connection.
     accounted_bytes: usize,
     /// Whether the connection was evicted to free memory, and only waits to be closed.
     is_evicted: bool,
-    /// For a local call of the JSON gateway, the address of its client, if that is known.
+    /// The address of the client, if that is known.
     remote: Option<core::net::SocketAddr>,
 }
 
@@ -201,6 +202,7 @@ impl Connection {
             is_internal,
             is_member: false,
             common_name: None,
+            user_label: UserLabel::default(),
             dirty: false,
             accounted_bytes: 0,
             is_evicted: false,
@@ -306,6 +308,17 @@ impl Dispatcher {
         ConnId(self.conns.insert(Box::new(connection)))
     }
 
+    /// Records the address of a connection's client, which is `None` for a Unix socket.
+    pub fn set_remote(&mut self, conn: ConnId, remote: Option<core::net::SocketAddr>) {
+        let Some(connection) = self.conns.get_mut(conn.0) else { return };
+        connection.remote = remote;
+        if let Some(server) = connection.server.http2() {
+            server.update_client(|client| client.address = remote);
+        } else if let Some(origin) = connection.server.origin(grpc::local::LOCAL_CALL_ID) {
+            Rc::make_mut(&mut origin.client).address = remote;
+        }
+    }
+
     /// Consumes bytes from the front of `input` and serves the requests that they contain.
     ///
     /// Some bytes may remain in `input`; [`grpc::Server`] describes when. The caller must pass them again.
@@ -364,7 +377,11 @@ impl Dispatcher {
                     } else if let Some(is_validated) = self.should_forward(method, message) {
                         let head =
                             self.forwarded_head(now, method, metadata.requires_leader(), credentials, store);
+                        if let Some(caller) = head.caller() {
+                            connection.user_label.prepare(caller);
+                        }
                         let bytes = self.forward(call_key, head, Some((message, is_validated)));
+                        connection.user_label.apply(&mut connection.server, call);
                         connection.server.charge(call, bytes);
                         continue;
                     } else {
@@ -375,8 +392,10 @@ impl Dispatcher {
                             &credentials,
                             message,
                             store,
+                            |caller| connection.user_label.prepare(caller),
                         )?
                     };
+                    connection.user_label.apply(&mut connection.server, call);
                     self.respond(call_key, result, &mut connection.server, store)?;
                 }
                 grpc::Event::Call { call, method, metadata } => {
@@ -394,6 +413,13 @@ impl Dispatcher {
                         true => Ok(()),
                         false => self.admit(method, metadata, &[], store),
                     };
+                    // The handlers authenticate each message of a stream, so this only finds the name to report.
+                    if !self.is_suspended
+                        && let Ok(AuthnResult::Resolved(caller)) =
+                            self.authenticate_call(now, route::method_of(method), &credentials, store)
+                    {
+                        connection.user_label.prepare(&caller);
+                    }
                     match admitted {
                         Ok(()) if self.should_forward_stream(method) => {
                             let head = self.forwarded_head(
@@ -412,6 +438,7 @@ impl Dispatcher {
                         }
                         Err(error) => drop(connection.server.finish(call, &RpcError::from(error).into())),
                     }
+                    connection.user_label.apply(&mut connection.server, call);
                 }
                 grpc::Event::Message { call, method, message } => {
                     let call_key = CallKey { conn, call };
@@ -440,6 +467,8 @@ impl Dispatcher {
     }
 
     /// Authenticates and dispatches an admitted request, or holds it while the dispatcher is suspended.
+    /// `on_authenticated` receives the caller if it is known without waiting.
+    #[allow(clippy::too_many_arguments, reason = "the arguments borrow different parts of the connection")]
     fn serve_admitted(
         &mut self,
         now: Instant,
@@ -448,6 +477,7 @@ impl Dispatcher {
         credentials: &Credentials,
         message: &[u8],
         store: &mut impl ReadStore,
+        on_authenticated: impl FnOnce(&Caller),
     ) -> Result<dispatch::HandlerResult, Fatal> {
         if self.is_suspended {
             // A health check must report the interruption instead of waiting for its end.
@@ -458,6 +488,7 @@ impl Dispatcher {
         }
         match self.authenticate_call(now, method, credentials, store) {
             Ok(AuthnResult::Resolved(caller)) => {
+                on_authenticated(&caller);
                 self.dispatch(&CallContext { now, call_key, caller }, method, message, store)
             }
             Ok(AuthnResult::NeedsReadIndex) => Ok(self.wait_for_token(now, call_key, method, message, store)),

@@ -9,6 +9,7 @@ use super::forward::FrontendServer;
 use crate::grpc::local::{LocalServer, UNREAD_BYTES_MAX};
 use crate::grpc::{self, CallId, Event, Metadata, MethodId, Status, stats::CallTimings};
 use crate::h2::{ConnectionError, Reason, abuse};
+use crate::usage::CallOrigin;
 use Transport::{Frontend, Http2, Local};
 
 /// The server side of an HTTP/2 connection, of a local call or of forwarded calls.
@@ -196,6 +197,15 @@ impl Transport {
             Http2(server) => server.timings(id),
             Local(local) => local.timings(),
             Frontend(frontend) => frontend.timings(id),
+        }
+    }
+
+    /// Returns `None` for a forwarded call, which is attributed to its client on the frontend thread.
+    pub fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
+        match self {
+            Http2(server) => server.origin(id),
+            Local(local) => local.origin(),
+            Frontend(_) => None,
         }
     }
 

@@ -242,6 +242,7 @@ fn build(
         warning_apply_duration: duration("warning-apply-duration"),
         warning_unary_request_duration: optional(duration("warning-unary-request-duration"))
             .unwrap_or(WARNING_UNARY_DEFAULT),
+        key_prefix_depth: values.uint("kontiki-key-prefix-depth") as usize,
         corruption_checks: CheckSchedule {
             revision_interval: optional(duration("corrupt-check-time")),
             compaction_interval: flags::gate_enabled(&gates, "CompactHashCheck")

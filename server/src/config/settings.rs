@@ -118,6 +118,8 @@ pub struct Config {
     pub warning_apply_duration: Duration,
     /// A warning is logged for unary requests that take longer than this.
     pub warning_unary_request_duration: Duration,
+    /// The number of parts of a key that the slow request log and the usage report show. 0 hides keys entirely.
+    pub key_prefix_depth: usize,
     /// How often the leader compares the members' data hashes to detect corruption.
     pub corruption_checks: CheckSchedule,
     /// The time between two passes of the scrub, or `None` if it is disabled.

@@ -63,6 +63,7 @@ impl<S: StoreHandle> Connections<S> {
     pub(super) fn open(&self, stream: Stream, remote: Option<SocketAddr>, kind: ConnKind) -> Rc<Http2Socket> {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
         let id = dispatcher.accept(Instant::now(), kind);
+        dispatcher.set_remote(id, remote);
         if let Some(certificate) = stream.peer_certificate() {
             dispatcher.set_client_cert(id, certificate);
         }

@@ -155,7 +155,8 @@ impl<H: ConnectionHandler + ReplicaQueries> StatusBackend for HealthProbes<H> {
 
     async fn report(&self) -> Option<StatusReport> {
         let status = self.host.handler.status(true).await?;
-        Some(self.status.report(&status, self.registry()))
+        let usage = self.host.handler.connections().context.usage.member_report(Instant::now());
+        Some(self.status.report(&status, self.registry(), usage))
     }
 
     fn flags(&self) -> &[FlagReport] {

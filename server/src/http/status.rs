@@ -12,6 +12,7 @@ use net::http::status::{
     AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
     StatusReport, StoreReport,
 };
+use net::usage::UsageReport;
 use tuning::profile::IoBackendKind;
 
 use crate::config::Config;
@@ -57,7 +58,7 @@ impl StatusSource {
     }
 
     /// Builds the report from a `status` that has just been captured.
-    pub fn report(&self, status: &ReplicaStatus, metrics: &Metrics) -> StatusReport {
+    pub fn report(&self, status: &ReplicaStatus, metrics: &Metrics, usage: UsageReport) -> StatusReport {
         let summary = metrics.summary();
         let alarms = status.alarms.iter();
         let member = |member: &Member| member_report(member, status, &summary.connected_peers);
@@ -98,6 +99,7 @@ impl StatusSource {
             failed_requests: summary.failed_requests,
             wal_syncs: summary.wal_syncs,
             watches: summary.watches,
+            usage,
             scrub: ScrubReport {
                 interval_seconds: self.scrub_interval.map(|interval| interval.as_secs()),
                 progress_permille: status.scrub.progress_permille,

@@ -36,6 +36,7 @@ use crate::telemetry::logging::{Logger, Value};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::repairs::{self, RepairKind};
 use crate::telemetry::slow_requests::SlowThresholds;
+use crate::telemetry::usage::UsageHistory;
 use crate::threads::{FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready};
 use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
 
@@ -66,6 +67,7 @@ pub(super) async fn serve(
         log,
         runtime,
         jwt: credentials.jwt,
+        usage: Arc::default(),
         metrics: Arc::new(Metrics::new(identity.member_id, config.etcd_version, gates)),
         damage: Arc::new(DamageHandler::new(
             config.data_dir.clone(),
@@ -176,6 +178,7 @@ struct ThreadTemplate<'a> {
     runtime: Runtime,
     jwt: Option<Arc<Jwt>>,
     metrics: Arc<Metrics>,
+    usage: Arc<UsageHistory>,
     damage: Arc<DamageHandler>,
     status: Arc<StatusSource>,
     /// Maximum number of client connections per thread.
@@ -196,6 +199,8 @@ impl ThreadTemplate<'_> {
                 apply: config.warning_apply_duration,
                 unary: config.warning_unary_request_duration,
             },
+            usage: Arc::clone(&self.usage),
+            key_prefix_depth: config.key_prefix_depth,
             clients_max: self.clients_max,
             gateway_request_bytes_max: gateway_request_bytes_max(config),
             status: Arc::clone(&self.status),

@@ -5,7 +5,10 @@
 //! `--warning-unary-request-duration`. A request is logged at most once. Because a stalled disk delays all
 //! requests together, at most [`MESSAGES_PER_SECOND_MAX`] are logged per second.
 //!
-//! Each message gives the time spent in every stage that the request reached:
+//! Each message names the client's address and user, the prefix of the request's first key, and the size of the
+//! response. Unlike in etcd, it never contains a whole key.
+//!
+//! Each message also gives the time spent in every stage that the request reached:
 //!
 //! | stage | ends when |
 //! |---|---|
@@ -49,6 +52,7 @@ pub(crate) struct SlowThresholds {
 #[derive(Debug, Default)]
 pub(crate) struct SlowRequestLog {
     thresholds: SlowThresholds,
+    key_prefix_depth: usize,
     wal_writes: SlowOperations,
     iterations: SlowOperations,
     /// The start of the current one-second window of the rate limit.
@@ -58,9 +62,9 @@ pub(crate) struct SlowRequestLog {
 }
 
 impl SlowRequestLog {
-    /// Creates a log that reports requests above `thresholds`.
-    pub fn new(thresholds: SlowThresholds) -> SlowRequestLog {
-        SlowRequestLog { thresholds, ..SlowRequestLog::default() }
+    /// Creates a log that reports requests above `thresholds`, with at most `key_prefix_depth` parts of their keys.
+    pub fn new(thresholds: SlowThresholds, key_prefix_depth: usize) -> SlowRequestLog {
+        SlowRequestLog { thresholds, key_prefix_depth, ..SlowRequestLog::default() }
     }
 
     /// Records the duration of a WAL write or sync.
@@ -98,6 +102,9 @@ impl SlowRequestLog {
         let (apply_max, request_bytes) = (self.thresholds.apply, call.request_bytes as u64);
         let prefix = if is_range { "read-only range " } else { "" };
         let request = format!("{} size:{}", route.path, call.request_bytes);
+        let remote = call.origin.client.address.map(|address| address.to_string());
+        let user = call.origin.user_name().map(|name| name.to_string());
+        let key_prefix = call.origin.key.prefix(self.key_prefix_depth).map(|prefix| prefix.to_text());
         let (text, mut fields): (_, Vec<(&str, &dyn Value)>) = match is_apply {
             true => (
                 "apply request took too long",
@@ -119,6 +126,11 @@ impl SlowRequestLog {
                 ],
             ),
         };
+        // `remote` and `response size` are etcd's keys in `request stats`.
+        for (name, value) in [("remote", &remote), ("user", &user), ("key-prefix", &key_prefix)] {
+            fields.extend(value.as_ref().map(|value| (name, value as &dyn Value)));
+        }
+        fields.push(("response size", &call.response_bytes));
         fields.extend(stages.iter().map(|(name, time)| (*name, time as &dyn Value)));
         fields.extend([
             ("longest-wal-write", &wal_write as &dyn Value),
@@ -237,6 +249,8 @@ mod tests {
                 received_at: begun,
                 timings: stages,
                 request_bytes: 0,
+                response_bytes: 0,
+                origin: Default::default(),
                 code,
             };
             let found = super::stages(&ended, is_range, begun + Duration::from_millis(100));

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use engine::sched::Wakeup;
 use futures_lite::future::yield_now;
+use net::api::request_key;
 use net::service::{self, Dispatcher};
 
 use crate::context::{LoopState, ThreadContext};
@@ -14,7 +15,8 @@ use crate::http::StatusSource;
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{Metrics, ThreadMetrics};
-use crate::telemetry::slow_requests::SlowThresholds;
+use crate::telemetry::slow_requests::{SlowRequestLog, SlowThresholds};
+use crate::telemetry::usage::{ThreadUsage, UsageHistory};
 
 /// Maximum time between two timer ticks of a busy thread. A deadline that is set between two ticks is handled
 /// at most this late.
@@ -34,6 +36,10 @@ pub(crate) struct ThreadSettings {
     /// Whether to record a latency histogram for each gRPC method.
     pub has_extensive_metrics: bool,
     pub slow_thresholds: SlowThresholds,
+    /// The recent traffic of all threads, by client and by key prefix.
+    pub usage: Arc<UsageHistory>,
+    /// The value of `--kontiki-key-prefix-depth`.
+    pub key_prefix_depth: usize,
     /// Maximum number of client connections on this thread.
     pub clients_max: u64,
     /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
@@ -52,6 +58,7 @@ impl<S> EventLoop<S> {
         let dispatcher = Dispatcher::new(settings.dispatcher);
         // Have the dispatcher keep completed calls for `record_completed_calls`.
         dispatcher.call_stats().enable_recording();
+        dispatcher.call_stats().usage.enable(request_key::find, settings.key_prefix_depth);
         let metrics = ThreadMetrics::new(settings.metrics, settings.has_extensive_metrics);
         let state = LoopState { store, dispatcher };
         let context = ThreadContext::new(
@@ -59,7 +66,8 @@ impl<S> EventLoop<S> {
             state,
             settings.log,
             metrics,
-            settings.slow_thresholds,
+            SlowRequestLog::new(settings.slow_thresholds, settings.key_prefix_depth),
+            ThreadUsage::new(settings.usage, Instant::now()),
             settings.damage,
         );
         EventLoop { context }
@@ -84,6 +92,12 @@ impl<S> EventLoop<S> {
         }
         // Let all other ready tasks deliver their input first, so that it is handled in the same batch.
         yield_now().await;
+    }
+
+    /// Shares this thread's busiest clients and prefixes with the other threads. The timer task calls this on every
+    /// tick.
+    pub fn publish_usage(&self, now: Instant) {
+        self.context.usage.publish(now, &self.context.state.borrow().dispatcher.call_stats().usage);
     }
 
     /// Records the durations of the calls that have completed, and logs the slow ones. `started_at` is the

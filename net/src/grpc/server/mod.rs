@@ -13,6 +13,7 @@ use super::stats::{CallStats, CallTimings};
 use super::status::{Code, Status, percent_encoded};
 use crate::h2::{self, Connection, ConnectionError, Reason};
 use crate::hpack::encode::Field;
+use crate::usage::{CallOrigin, ClientInfo};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
@@ -80,6 +81,8 @@ pub struct Server {
     /// The calls, indexed by the slot of their HTTP/2 stream.
     calls: Vec<Call>,
     stats: Rc<CallStats>,
+    /// The connection's client. Every entry of `calls` refers to it.
+    client: Rc<ClientInfo>,
     /// The deadlines that clients set with `grpc-timeout`.
     deadlines: Deadlines,
     /// The deadlines for completing partially received messages.
@@ -114,6 +117,7 @@ impl Server {
             http: Connection::new(config.http, now),
             calls: Vec::new(),
             stats,
+            client: Rc::default(),
             deadlines: Deadlines::default(),
             message_deadlines: Deadlines::default(),
             incomplete_calls: Vec::new(),
@@ -173,20 +177,19 @@ impl Server {
     pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(call) = self.start_response(id) else { return false };
         assert!(call.message_left == 0, "the previous message still needs {} bytes", call.message_left);
-        let (method, gzip) = (call.method, call.metadata.gzip);
-        if !gzip {
+        if !call.metadata.gzip {
             let mut len = 0;
             self.http.send_data(id.0, |out| {
                 let start = out.len() + PREFIX_LEN;
                 frame::put(out, false, encode);
                 len = out.len() - start;
             });
-            self.stats.on_sent(method, len as u64);
+            self.calls[id.0.slot()].on_response(len as u64, &self.stats);
             return true;
         }
         self.uncompressed.clear();
         encode(&mut self.uncompressed);
-        self.stats.on_sent(method, self.uncompressed.len() as u64);
+        self.calls[id.0.slot()].on_response(self.uncompressed.len() as u64, &self.stats);
         let uncompressed = &self.uncompressed;
         // Like grpc-go, do not compress an empty message.
         self.http.send_data(id.0, |out| match uncompressed.is_empty() {
@@ -218,8 +221,7 @@ impl Server {
         assert!(call.message_left == 0, "the previous message still needs {} bytes", call.message_left);
         call.message_left = len;
         call.prefix = Some(frame::prefix(false, len));
-        let method = call.method;
-        self.stats.on_sent(method, len);
+        self.calls[id.0.slot()].on_response(len, &self.stats);
         if len == 0 {
             return self.push_chunk(id, |_| {});
         }
@@ -508,6 +510,17 @@ impl Server {
     /// Returns the timings of a call for the caller to update, or `None` if the call has ended.
     pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
         live_call_mut(&mut self.calls, id).map(|call| &mut call.timings)
+    }
+
+    /// Returns the user and key of a call for the caller to update, or `None` if the call has ended.
+    pub fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
+        live_call_mut(&mut self.calls, id).map(|call| &mut call.origin)
+    }
+
+    /// Changes the description of the client to which the connection's calls are attributed.
+    pub fn update_client(&mut self, change: impl FnOnce(&mut ClientInfo)) {
+        change(Rc::make_mut(&mut self.client));
+        self.calls.iter_mut().for_each(|call| call.origin.client = Rc::clone(&self.client));
     }
 
     /// Returns the name of the last limit that caused a rejection since the previous call. The names are

@@ -13,7 +13,10 @@ use super::{DEADLINE_TEXT, Event, Server, finish_trailers_only, finish_with_expl
 use crate::grpc::http::HttpRequest;
 use crate::h2::abuse::{MEMORY_FULL, MESSAGE_TIME_MAX, MESSAGE_TIMEOUT};
 use crate::h2::{self, ConnectionError};
+use crate::hpack::FieldName;
+use crate::usage::ClientInfo;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// An [`Event`] that does not yet borrow from the server.
@@ -75,7 +78,12 @@ impl Server {
     fn on_headers<'i>(&mut self, now: Instant, id: CallId, end_stream: bool) -> Option<ReadyEvent<'i>> {
         let slot = id.0.slot();
         if slot == self.calls.len() {
-            self.calls.push(Call::vacant());
+            if slot == 0 {
+                let header = self.http.fields().iter().find(|(name, _)| *name == FieldName::UserAgent);
+                let user_agent = header.and_then(|(_, value)| ClientInfo::name(value));
+                self.update_client(|client| client.user_agent = user_agent);
+            }
+            self.calls.push(Call::vacant(Rc::clone(&self.client)));
         }
         let call = &mut self.calls[slot];
         call.restart(id, end_stream);
@@ -207,7 +215,7 @@ impl Server {
             && let Ok(Parsed::Message { compressed: false, message, rest }) =
                 frame::parse(payload, self.config.message_len_max)
         {
-            call.on_message(message.len(), &self.stats);
+            call.on_message(message, &self.stats);
             if call.kind == MethodKind::OneMessage {
                 return Some(ReadyEvent::Request(id, MessageLocation::Input(message)));
             }
@@ -265,9 +273,10 @@ impl Server {
             MessageLocation::Inbox(start..start + len)
         };
         self.borrowed = Some(id);
-        let len = if compressed { self.inflated.len() } else { len };
         let call = live_call_mut(&mut self.calls, id)?;
-        call.on_message(len, &self.stats);
+        let inbox = std::mem::take(&mut call.inbox);
+        call.on_message(if compressed { &self.inflated } else { &inbox[start..start + len] }, &self.stats);
+        call.inbox = inbox;
         Some(match call.kind {
             MethodKind::OneMessage => ReadyEvent::Request(id, location),
             MethodKind::Streaming => ReadyEvent::Message(id, location),

@@ -164,6 +164,7 @@ async fn start_call<'a, H: Host>(
         "authorization" => header(name).or_else(|| header("grpc-metadata-authorization")),
         "token" => header("grpc-metadata-token"),
         "hasleader" => header("grpc-metadata-hasleader"),
+        "user-agent" => header(name),
         _ => None,
     })?
     .with_gateway_timeout(header("grpc-timeout").unwrap_or_default())?;

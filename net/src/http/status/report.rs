@@ -6,6 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::usage::UsageReport;
+
 /// The state of one member at one moment, as served by `GET /status/data`. It contains no values of keys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -44,6 +46,8 @@ pub struct StatusReport {
     pub wal_syncs: HistogramReport,
     /// The watches that this member serves.
     pub watches: WatchReport,
+    /// The busiest clients and key prefixes of this member during the last few seconds.
+    pub usage: UsageReport,
     /// The background verification of the data on disk.
     pub scrub: ScrubReport,
     /// The latest report of a backup process, or `None` if there has been none since the member started.

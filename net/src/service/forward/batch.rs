@@ -63,6 +63,11 @@ pub(super) struct Identity {
 }
 
 impl CallHead {
+    /// Returns the caller if the frontend thread has authenticated the call.
+    pub(in crate::service) fn caller(&self) -> Option<&Caller> {
+        self.identity.as_ref()?.authenticated.as_ref().map(|(caller, _)| caller)
+    }
+
     /// Returns the bytes at which a call that starts with `message` is first charged to its client.
     pub(super) fn initial_charge(&self, message: &[u8]) -> usize {
         message.len() + self.identity.as_ref().map_or(0, |identity| identity.credentials.memory_bytes())

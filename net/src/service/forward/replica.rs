@@ -340,7 +340,7 @@ impl Dispatcher {
                     Some(context) => self.dispatch(&context, method, data, replica)?,
                     None => {
                         let credentials = frontend.credentials(id);
-                        self.serve_admitted(now, call_key, method, &credentials, data, replica)?
+                        self.serve_admitted(now, call_key, method, &credentials, data, replica, |_| {})?
                     }
                 };
                 self.respond(call_key, result, server, replica)?;

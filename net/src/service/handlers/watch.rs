@@ -55,6 +55,8 @@ pub struct WatchCall {
     stream: StreamId,
     credentials: Credentials,
     outgoing: Option<OutgoingBatch>,
+    /// The ID of the watcher to whose key the usage report currently attributes the call's responses.
+    metered_watcher: Option<i64>,
     pub(in crate::service) send: SendState,
 }
 
@@ -138,7 +140,13 @@ impl Dispatcher {
         let (conn, call) = call_key.map_key();
         // The second argument only spreads the progress notifications of different streams over time.
         let stream = self.watches.watchers.open(now, conn.wrapping_mul(31).wrapping_add(call));
-        let call = WatchCall { stream, credentials, outgoing: None, send: SendState::default() };
+        let call = WatchCall {
+            stream,
+            credentials,
+            outgoing: None,
+            metered_watcher: None,
+            send: SendState::default(),
+        };
         self.calls.insert(call_key, CallState::Watch(Box::new(call)));
         self.watches.call_keys.insert(stream, call_key);
     }
@@ -162,7 +170,9 @@ impl Dispatcher {
             Ok(Request::Create(create)) => self.authorize_watch(now, call_key, create.keys, store),
             _ => Ok(()),
         };
-        let Some(CallState::Watch(call)) = self.calls.get(call_key) else { return StreamAction::Nothing };
+        let Some(CallState::Watch(call)) = self.calls.get_mut(call_key) else { return StreamAction::Nothing };
+        // The gRPC layer has just replaced the call's key with that of this request.
+        call.metered_watcher = None;
         let (stream, watchers, view) = (call.stream, &mut self.watches.watchers, store.view());
         match request {
             Ok(Request::Create(create)) => match allowed {
@@ -333,7 +343,14 @@ impl WatchWriter<'_> {
         store: &impl ReadStore,
     ) -> Result<(), StopReason> {
         match watches.watchers.poll(call.stream, &store.view(), &mut watches.budget)? {
-            Poll::Message(Message::Events(batch)) => call.outgoing = Some(OutgoingBatch::New(batch)),
+            Poll::Message(Message::Events(batch)) => {
+                if call.metered_watcher.replace(batch.id) != Some(batch.id)
+                    && let Some(origin) = self.server.origin(self.call)
+                {
+                    origin.key.set(watches.watchers.first_key(call.stream, batch.id).unwrap_or_default());
+                }
+                call.outgoing = Some(OutgoingBatch::New(batch));
+            }
             Poll::Message(control) => {
                 self.scratch.clear();
                 wire::encode_control_response(self.header_ids, &control, self.scratch);

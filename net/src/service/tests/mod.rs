@@ -25,6 +25,7 @@ mod memory;
 mod node;
 mod suspend;
 mod urgent_reclaim;
+mod usage;
 mod version;
 mod watch;
 

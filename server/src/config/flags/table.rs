@@ -424,6 +424,9 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),
+        define("kontiki-key-prefix-depth", Uint, "2", Supported,
+            "Number of slash-separated parts of a key that the slow request log, kontiki top and the status \
+             page show as its prefix. The last part of a key is never shown. 0 hides all prefixes."),
         define("kontiki-checkpoint-entries", Uint, "300000", TestOnly,
             "Maximum number of applied entries between two checkpoints of the index."),
         define("kontiki-fail-io-uring", Bool, "false", TestOnly,

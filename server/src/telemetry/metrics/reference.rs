@@ -90,13 +90,21 @@ A KV request that takes longer than `--warning-apply-duration` (default 100 ms) 
 `apply request took too long`. Any other unary request that takes longer than
 `--warning-unary-request-duration` (default 300 ms) is logged as `request stats`. Each thread logs at most
 ten requests per second, and `suppressed` gives the number that were skipped since the previous
-message. Keys and values are never logged.
+message. Whole keys and values are never logged.
 
 ```
 {"level":"warn",...,"msg":"apply request took too long","took":"101.576671ms","expected-duration":"100ms","prefix":"",
- "request":"/etcdserverpb.KV/Put size:6","response":"Ok","queued":"12.4µs","logged":"101.541ms","applied":"0s",
+ "request":"/etcdserverpb.KV/Put size:16","response":"Ok","remote":"10.0.0.7:56870","user":"scheduler",
+ "key-prefix":"jobs/","response size":28,"queued":"12.4µs","logged":"101.541ms","applied":"0s",
  "sent":"21.1µs","longest-wal-write":"101.529161ms","longest-loop-iteration":"0s","suppressed":0}
 ```
+
+| Field | Meaning | Omitted if |
+|---|---|---|
+| `remote` | The client's address and port. | The client uses a Unix socket. |
+| `user` | The authenticated user, or else the common name of the client's certificate. | There is neither. |
+| `key-prefix` | The [prefix](../guides/monitoring.md#key-prefixes) of the request's first key. | The request has no key, or `--kontiki-key-prefix-depth` is 0. |
+| `response size` | The size of the response in bytes, before compression. | |
 
 `took` is the time from receiving the request until the response has been written to the socket. It is
 divided into the stages below, and the last stage listed is the one in which the request ended. Times are

@@ -108,8 +108,15 @@ fn successful_maintenance_calls_are_recorded_in_their_own_histograms() {
     ] {
         let route = ROUTES.iter().position(|route| route.path == path).unwrap();
         let (method, received_at) = (MethodId(route as u16), Instant::now());
-        let call =
-            CompletedCall { method, received_at, timings: CallTimings::default(), request_bytes: 0, code };
+        let call = CompletedCall {
+            method,
+            received_at,
+            timings: CallTimings::default(),
+            request_bytes: 0,
+            response_bytes: 0,
+            origin: Default::default(),
+            code,
+        };
         metrics.on_call_completed(received_at + Duration::from_secs(1), &call);
     }
     assert_has_lines(
