@@ -40,6 +40,9 @@ pub(crate) enum CommandError {
         .0.join("\n")
     )]
     LoginStalled(Vec<String>),
+    /// The lines give the reason for each member.
+    #[error("no member has reported its traffic:\n{}", .0.join("\n"))]
+    NoUsageReport(Vec<String>),
     #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `kontiki put`, `get`, `del`, `watch` | Write, read, delete and watch the keys of a running cluster. |
 //! | `kontiki status` | Shows the state of each member, and whether the cluster is healthy. |
+//! | `kontiki top` | Shows the busiest clients and key prefixes. |
 //! | `kontiki du` | Shows the number and size of the keys under each prefix. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
@@ -38,6 +39,7 @@ mod json;
 mod kv;
 mod output;
 mod status;
+mod top;
 mod tune;
 mod utl;
 
@@ -145,6 +147,14 @@ enum Command {
     #[command(verbatim_doc_comment, after_help = du::EXAMPLES)]
     Du(du::DuArgs),
 
+    /// Show the busiest clients and key prefixes, updated every second.
+    ///
+    /// One endpoint is enough to find all members. The rates are their sum, averaged over the last
+    /// five seconds, and are estimates under load. If authentication is enabled, the command needs
+    /// the root role. It does not work with etcd.
+    #[command(verbatim_doc_comment, after_help = top::EXAMPLES)]
+    Top(top::TopArgs),
+
     /// Inspect, repair or restore a data directory while its server is stopped.
     #[command(subcommand, verbatim_doc_comment, after_help = utl::EXAMPLES)]
     Utl(utl::Command),
@@ -205,6 +215,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Del(args)) => kv::del(&args).unwrap_or_else(report_command_error),
         Ok(Command::Watch(args)) => kv::watch(&args).unwrap_or_else(report_command_error),
         Ok(Command::Status(args)) => status::run(&args).unwrap_or_else(report_command_error),
+        Ok(Command::Top(args)) => top::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Du(args)) => du::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Completion { shell }) => print_completion(shell).unwrap_or_else(report_command_error),
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),

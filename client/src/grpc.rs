@@ -11,6 +11,7 @@ use futures_util::Stream;
 use hyper::Uri;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
+use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::http::uri::PathAndQuery;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use net::pb::etcdserverpb::{
@@ -349,7 +350,10 @@ impl GrpcService<Body> for Channel {
         self.0.poll_ready(context)
     }
 
-    fn call(&mut self, request: hyper::Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: hyper::Request<Body>) -> Self::Future {
+        // The name identifies these calls in `kontiki top`.
+        let name = HeaderValue::from_static(concat!("kontiki/", env!("CARGO_PKG_VERSION")));
+        request.headers_mut().insert(USER_AGENT, name);
         Box::pin(self.0.send_request(request))
     }
 }

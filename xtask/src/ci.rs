@@ -20,7 +20,7 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 12] = [
+const CI_DEFAULT_BACKEND: [&str; 13] = [
     "flags",
     "data-dir",
     "import",
@@ -31,6 +31,7 @@ const CI_DEFAULT_BACKEND: [&str; 12] = [
     "lost-member",
     "reopen",
     "metrics",
+    "top",
     "tls",
     "locks",
 ];

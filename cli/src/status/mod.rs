@@ -17,8 +17,7 @@ use crate::connection::ConnectionArgs;
 use crate::json;
 use crate::output::{Format, OutputArgs, print_line, printable, size, table};
 
-use survey::MemberReport;
-pub(crate) use survey::{Survey, survey};
+pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -18,6 +18,8 @@ pub(crate) struct Survey {
     pub(crate) members: Vec<MemberReport>,
     /// The given endpoints that lead to a different cluster than the first one that responded.
     pub(crate) foreign_endpoints: Vec<Endpoint>,
+    /// The token with which the members were asked, if the client has logged in.
+    pub(crate) token: Option<AuthToken>,
 }
 
 #[derive(Debug)]
@@ -86,7 +88,8 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     };
     let mut members = join_all(known.contacts[0].members.iter().map(|member| known.ask(member))).await;
     members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
-    Ok(Survey { members, foreign_endpoints: foreign.into_iter().map(|contact| contact.endpoint).collect() })
+    let foreign_endpoints = foreign.into_iter().map(|contact| contact.endpoint).collect();
+    Ok(Survey { members, foreign_endpoints, token: known.client.token })
 }
 
 async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, RequestError> {

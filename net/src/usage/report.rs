@@ -228,10 +228,11 @@ fn merge<S, R: Row>(sources: &[(&S, f64)], rows: fn(&S) -> &Vec<R>) -> Vec<R> {
     groups.into_values().map(|(parts, rates)| R::combine(&parts, rates)).collect()
 }
 
-/// Sorts `rows` in descending order. Ties are ordered by identity, so that they keep their places on a display.
+/// Sorts `rows` in descending order. Ties are ordered by bytes, and then by identity so that they keep their places.
 fn sort(rows: &mut [impl Row], measure: Measure) {
     rows.sort_unstable_by(|a, b| {
-        b.rates().of(measure).total_cmp(&a.rates().of(measure)).then_with(|| a.identity().cmp(&b.identity()))
+        let by = |measure| b.rates().of(measure).total_cmp(&a.rates().of(measure));
+        by(measure).then_with(|| by(Measure::Bytes)).then_with(|| a.identity().cmp(&b.identity()))
     });
 }
 

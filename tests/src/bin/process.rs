@@ -15,7 +15,7 @@ use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
     hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory, metrics,
     no_io_uring, peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall,
-    start, switch_outage, tls, watch,
+    start, switch_outage, tls, top, watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -152,6 +152,8 @@ enum Check {
     Metrics,
     /// A follower installs a Raft snapshot without dropping its clients
     Reopen,
+    /// `kontiki top` and the slow request log name the client and the prefix that cause load
+    Top,
     /// The server falls back to epoll when io_uring is denied
     NoIoUring,
     /// Measures puts and failover with a 1 ms round trip between members
@@ -341,6 +343,7 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Locks => locks::run(subject, args.count_or(600, 10_000)),
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
         Check::LostMember => lost_member::run(subject),
+        Check::Top => top::run(subject, &Binary::etcd()?),
         Check::Reopen => reopen::run(subject),
         Check::Lists => lists::run(subject, args.scale(lists::Size::DEFAULT, lists::Size::FULL), targets),
         Check::NoIoUring => no_io_uring::run(subject),

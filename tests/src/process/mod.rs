@@ -56,6 +56,7 @@ pub mod start;
 pub mod switch_outage;
 pub mod targets;
 pub mod tls;
+pub mod top;
 pub mod watch;
 
 use std::fmt;

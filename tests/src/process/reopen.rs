@@ -155,12 +155,16 @@ fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<(), Failur
     expect_denied(None, "user name is empty")
 }
 
-fn call_auth(client: &mut Client, method: &str, request: &impl prost::Message) -> Result<(), Failure> {
+pub(super) fn call_auth(
+    client: &mut Client,
+    method: &str,
+    request: &impl prost::Message,
+) -> Result<(), Failure> {
     expect_ok(client.call(&format!("/etcdserverpb.Auth/{method}"), request))
 }
 
 /// Adds a user that has the role `root`, and its own name as its password.
-fn add_admin(client: &mut Client, name: &str) -> Result<(), Failure> {
+pub(super) fn add_admin(client: &mut Client, name: &str) -> Result<(), Failure> {
     let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
     call_auth(client, "UserAdd", &user)?;
     call_auth(
@@ -170,7 +174,7 @@ fn add_admin(client: &mut Client, name: &str) -> Result<(), Failure> {
     )
 }
 
-fn log_in(address: SocketAddr, name: &str) -> Result<Client, Failure> {
+pub(super) fn log_in(address: SocketAddr, name: &str) -> Result<Client, Failure> {
     let mut client = Client::open(address)?;
     let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
     let response: pb::AuthenticateResponse =

@@ -107,7 +107,7 @@ fn calls_on_one_connection_are_attributed_to_their_own_users() {
             .iter()
             .map(|row| (row.user.as_deref().unwrap(), row.rates.requests_per_second))
             .collect();
-        assert_eq!(users, [("ann", 3.0), ("proxy", 1.0), ("root", 1.0)]);
+        assert_eq!(users, [("ann", 3.0), ("root", 1.0), ("proxy", 1.0)]);
         let mut completed = Vec::new();
         node.dispatcher.call_stats().drain_completed(|call| {
             completed.push((call.origin.user_name().unwrap().to_string(), call.response_bytes > 0));

@@ -131,6 +131,15 @@ impl Conn {
         self.writer.set_read_timeout(Some(timeout))
     }
 
+    /// Returns the address of this end of the connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot report it.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.writer.local_addr()
+    }
+
     /// Connects and sends the preface. The receive windows are set to their maximum, so that flow control
     /// does not slow the server down.
     ///

@@ -1,0 +1,199 @@
+//! Formats the report of `kontiki top`, and draws it on a terminal.
+
+use std::io::{self, Write};
+
+use console::{Term, truncate_str};
+use net::usage::{ClientUsage, Measure, Rates};
+
+use super::ClusterUsage;
+use crate::output::{counted, printable, size, table};
+
+/// Switches to the terminal's alternate screen, hides the cursor, and keeps wide characters from wrapping a line.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+/// Reverses [`ENTER`], which brings back the earlier contents of the terminal.
+const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
+const MOVE_TO_TOP: &str = "\x1b[H";
+const CLEAR_LINE: &str = "\x1b[2K";
+const CLEAR_BELOW: &str = "\x1b[J";
+
+/// A port is named if it has at least this share of its client's traffic.
+const PORT_SHARE_MIN: f64 = 0.3;
+/// A share that is at least this large is not printed, because the rest may be sampling error.
+const WHOLE_SHARE_MIN: f64 = 0.95;
+
+/// The terminal on standard output, which is restored when this value is dropped.
+pub(super) struct Screen(Term);
+
+impl Screen {
+    pub(super) fn open() -> io::Result<Screen> {
+        let mut screen = Screen(Term::stdout());
+        screen.0.write_all(ENTER.as_bytes())?;
+        Ok(screen)
+    }
+
+    /// Replaces the contents of the screen with as much of `usage` as fits.
+    pub(super) fn draw(&mut self, usage: &ClusterUsage, measure: Measure) -> io::Result<()> {
+        let (height, width) = self.0.size();
+        // The last line stays free for the cursor, so that the screen does not scroll.
+        let lines = render(usage, measure, usize::from(height).saturating_sub(1));
+        let mut frame = MOVE_TO_TOP.to_owned();
+        for line in lines {
+            frame.extend([CLEAR_LINE, &truncate_str(&line, width.into(), ""), "\n"]);
+        }
+        frame.extend([CLEAR_BELOW, &truncate_str("Press Ctrl-C to quit.", width.into(), "")]);
+        self.0.write_all(frame.as_bytes())
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        // If the terminal has gone, there is nothing to restore.
+        let _ = self.0.write_all(LEAVE.as_bytes());
+    }
+}
+
+/// Returns one line for each member whose traffic is not included.
+pub(super) fn member_errors(usage: &ClusterUsage) -> Vec<String> {
+    let failed = usage.members.iter().filter_map(|member| Some((&member.name, member.error.as_ref()?)));
+    failed.map(|(name, error)| format!("  {}: {error}", printable(name.as_bytes()))).collect()
+}
+
+/// Formats `cluster`, which is sorted by `measure`, as at most `lines_max` lines.
+pub(super) fn render(cluster: &ClusterUsage, measure: Measure, lines_max: usize) -> Vec<String> {
+    let (usage, errors) = (&cluster.usage, member_errors(cluster));
+    let [requests, received, sent] = rate_cells(&usage.total);
+    let mut lines = vec![format!(
+        "{}, last {:.0} s: {requests} requests/s, {received}/s in, {sent}/s out",
+        counted((cluster.members.len() - errors.len()) as u64, "member"),
+        usage.window_seconds,
+    )];
+    if !errors.is_empty() {
+        lines.push(format!("Not included: {}", counted(errors.len() as u64, "member")));
+        lines.extend(errors);
+    }
+    if usage.hides_prefixes {
+        lines.push("Key prefixes are hidden by --kontiki-key-prefix-depth=0.".to_owned());
+    }
+    // Each table needs a blank line and a header. A table that is short leaves its space to the other one.
+    let rows_max = lines_max.saturating_sub(lines.len() + 4);
+    let client_count = usage.clients.len().min(rows_max - usage.prefixes.len().min(rows_max / 2));
+    let clients = usage.clients[..client_count].iter().map(|client| client_row(client, measure));
+    let prefixes = usage.prefixes.iter().take(rows_max - client_count);
+    let prefixes = prefixes.map(|row| [&rate_cells(&row.rates)[..], &[prefix_cell(&row.prefix)]].concat());
+    let header = |names: &[&'static str]| [&["REQ/S", "IN/S", "OUT/S"], names].concat();
+    let clients =
+        table(&header(&["CLIENT", "PORT", "USER", "MAIN PREFIX", "USER AGENT"]), &[0, 1, 2], clients);
+    let prefixes = table(&header(&["PREFIX"]), &[0, 1, 2], prefixes);
+    for text in [Some(clients), (!usage.prefixes.is_empty()).then_some(prefixes)].into_iter().flatten() {
+        lines.push(String::new());
+        lines.extend(text.lines().map(str::to_owned));
+    }
+    lines.truncate(lines_max);
+    lines
+}
+
+fn client_row(client: &ClientUsage, measure: Measure) -> Vec<String> {
+    // A client that only receives watch events makes no requests.
+    let measure = if client.rates.of(measure) > 0.0 { measure } else { Measure::Bytes };
+    let share = |part: &Rates| part.of(measure) / client.rates.of(measure);
+    let with_share = |text: String, part: &Rates| match share(part) {
+        share if share < WHOLE_SHARE_MIN => format!("{text} ({:.0}%)", 100.0 * share),
+        _ => text,
+    };
+    let ports = client.ports.iter().filter(|port| share(&port.rates) >= PORT_SHARE_MIN).take(2);
+    let ports: Vec<_> = ports.map(|port| with_share(port.port.to_string(), &port.rates)).collect();
+    let name =
+        |name: &Option<String>| name.as_ref().map_or("-".to_owned(), |name| printable(name.as_bytes()));
+    let cells = [
+        client.address.map_or("Unix socket".to_owned(), |address| address.to_string()),
+        match client.address {
+            None => "-".to_owned(),
+            Some(_) if ports.is_empty() => "many".to_owned(),
+            Some(_) => ports.join(", "),
+        },
+        name(&client.user),
+        client
+            .prefixes
+            .first()
+            .map_or("-".to_owned(), |row| with_share(prefix_cell(&row.prefix), &row.rates)),
+        name(&client.user_agent),
+    ];
+    rate_cells(&client.rates).into_iter().chain(cells).collect()
+}
+
+fn prefix_cell(prefix: &str) -> String {
+    if prefix.is_empty() { "(no slash)".to_owned() } else { printable(prefix.as_bytes()) }
+}
+
+fn rate_cells(rates: &Rates) -> [String; 3] {
+    let decimals = usize::from(rates.requests_per_second < 10.0);
+    [
+        format!("{:.decimals$}", rates.requests_per_second),
+        size(rates.received_bytes_per_second.round() as u64),
+        size(rates.sent_bytes_per_second.round() as u64),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use net::usage::{PortUsage, PrefixUsage, UsageReport};
+
+    use super::*;
+    use crate::top::MemberState;
+
+    fn rates(requests_per_second: f64) -> Rates {
+        Rates { requests_per_second, received_bytes_per_second: 2048.0, sent_bytes_per_second: 30.0 }
+    }
+
+    fn cluster(clients: usize, prefixes: usize) -> ClusterUsage {
+        let prefix = PrefixUsage { prefix: "jobs\n/".into(), rates: rates(99.0) };
+        let client = ClientUsage {
+            address: Some([10, 0, 0, 7].into()),
+            user: None,
+            user_agent: Some("\x1b[2J".into()),
+            rates: rates(100.0),
+            ports: [(41, 60.0), (42, 30.0), (43, 10.0)]
+                .map(|(port, rate)| PortUsage { port, rates: rates(rate) })
+                .into(),
+            prefixes: vec![prefix.clone()],
+        };
+        let members = [("a", None), ("b", Some("connection refused".to_owned()))];
+        ClusterUsage {
+            members: members.map(|(name, error)| MemberState { name: name.into(), error }).into(),
+            usage: UsageReport {
+                window_seconds: 5.2,
+                total: rates(100.0),
+                clients: vec![client; clients],
+                prefixes: vec![prefix; prefixes],
+                hides_prefixes: false,
+            },
+            needs_login: false,
+        }
+    }
+
+    #[test]
+    fn report_names_missing_members_and_busy_ports_and_escapes_names() {
+        let expected = [
+            "1 member, last 5 s: 100 requests/s, 2.0 KiB/s in, 30 B/s out",
+            "Not included: 1 member",
+            "  b: connection refused",
+            "",
+            "REQ/S     IN/S  OUT/S  CLIENT    PORT                USER  MAIN PREFIX  USER AGENT",
+            r"  100  2.0 KiB   30 B  10.0.0.7  41 (60%), 42 (30%)  -     jobs\n/      \u{1b}[2J",
+            "",
+            "REQ/S     IN/S  OUT/S  PREFIX",
+            r"   99  2.0 KiB   30 B  jobs\n/",
+        ];
+        assert_eq!(render(&cluster(1, 1), Measure::Requests, usize::MAX), expected);
+    }
+
+    #[test]
+    fn tables_share_the_height_of_the_terminal() {
+        for (clients, prefixes, expected) in [(30, 30, (8, 8)), (2, 30, (2, 14)), (30, 3, (13, 3))] {
+            let lines = render(&cluster(clients, prefixes), Measure::Bytes, 23);
+            let rows = |start| lines.iter().filter(|line| line.trim_start().starts_with(start)).count();
+            assert_eq!((rows("100 "), rows("99 ")), expected);
+        }
+        (0..12).for_each(|height| assert_eq!(render(&cluster(30, 30), Measure::Bytes, height).len(), height));
+    }
+}
