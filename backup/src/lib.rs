@@ -1,1 +1,41 @@
 //! Continuous backups of an etcd cluster, and restores to a revision or a time.
+//!
+//! A backup is written to a [`Target`], which is a directory or an S3 bucket. It consists of *chains*. A chain
+//! records one unbroken history of one cluster, as ordinary etcd snapshot files and as *segments*, which hold
+//! the events of a watch on all keys. `docs/internals/formats/backup.md` describes the design.
+//!
+//! - [`run()`] follows a cluster and writes the backup.
+//! - [`list`] and [`verify`] inspect a backup.
+//! - [`rebuild`] combines a snapshot and the segments after it into a new snapshot file, which the usual
+//!   restore then turns into a data directory.
+//!
+//! The modules `catalog`, `segment`, `recorder`, `retention` and `select` make the decisions and do no I/O.
+//! The asynchronous functions need a Tokio runtime, and may block it while they work on temporary files.
+
+mod catalog;
+mod error;
+mod inspect;
+mod merge;
+mod rebuild;
+mod recorder;
+mod retention;
+mod run;
+mod segment;
+mod select;
+mod spool;
+mod target;
+#[cfg(test)]
+mod tests;
+mod time;
+
+pub use error::Error;
+pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
+pub use rebuild::{Rebuilt, rebuild};
+pub use run::{Level, RunOptions, run};
+pub use select::RestorePoint;
+pub use target::Target;
+pub use time::Time;
+
+/// Receives the progress of a long operation: the name of the current step, the units of work that are
+/// complete, and the total for that step.
+pub type ReportProgress<'a> = &'a mut dyn FnMut(&'static str, u64, u64);

@@ -6,6 +6,7 @@
 //! | `kontiki status` | Shows the state of each member, and whether the cluster is healthy. |
 //! | `kontiki top` | Shows the busiest clients and key prefixes. |
 //! | `kontiki du` | Shows the number and size of the keys under each prefix. |
+//! | `kontiki backup` | Backs up a running cluster, and restores it to a revision or a time. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
 //! | `kontiki bench` | Measures the throughput and latency of a running server. |
@@ -30,6 +31,7 @@
 //! assert_eq!(cli::run(["kontiki", "tune", "disk"]), ExitCode::from(2));
 //! ```
 
+mod backup;
 mod bench;
 mod cluster;
 mod connection;
@@ -155,6 +157,10 @@ enum Command {
     #[command(verbatim_doc_comment, after_help = top::EXAMPLES)]
     Top(top::TopArgs),
 
+    /// Back up a cluster continuously, and restore it to a revision or a time.
+    #[command(subcommand, verbatim_doc_comment, after_help = backup::EXAMPLES)]
+    Backup(backup::Command),
+
     /// Inspect, repair or restore a data directory while its server is stopped.
     #[command(subcommand, verbatim_doc_comment, after_help = utl::EXAMPLES)]
     Utl(utl::Command),
@@ -218,6 +224,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Top(args)) => top::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Du(args)) => du::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Completion { shell }) => print_completion(shell).unwrap_or_else(report_command_error),
+        Ok(Command::Backup(command)) => backup::run(command).unwrap_or_else(report_error),
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),
         Ok(Command::Bench(args)) => bench::run(&args).unwrap_or_else(report_error),

@@ -4,7 +4,7 @@
 mod export;
 mod import;
 mod member;
-mod restore;
+pub(crate) mod restore;
 mod status;
 mod verify;
 mod wal;

@@ -6,7 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, value_parser};
 use engine::disk::DiskError;
@@ -17,7 +17,7 @@ use engine::wal;
 use server::bootstrap;
 use server::config::flags::{Invocation, StartupError};
 use server::config::{self, Config, HostInfo, Loaded};
-use server::datadir::{DataDir, DataDirError};
+use server::datadir::{DataDir, DataDirError, Identity, member_dir};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -38,6 +38,18 @@ pub(crate) struct RestoreArgs {
     /// Snapshot file, as written by "etcdctl snapshot save"
     file: PathBuf,
 
+    #[command(flatten)]
+    member: NewMemberArgs,
+
+    /// Do not verify the snapshot's hash; a copy of etcd's member/snap/db needs this flag
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value_t = false, default_missing_value = "true", hide_possible_values = true)]
+    skip_hash_check: bool,
+}
+
+/// The flags that describe the member to create. `kontiki backup restore` has them too.
+#[derive(Debug, Args)]
+pub(crate) struct NewMemberArgs {
     /// Data directory to create, which must be empty or absent (default: NAME.etcd)
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
@@ -61,11 +73,6 @@ pub(crate) struct RestoreArgs {
     /// Comma-separated peer URLs of the restored member (default: localhost on port 2380)
     #[arg(long, value_name = "URLS")]
     initial_advertise_peer_urls: Option<String>,
-
-    /// Do not verify the snapshot's hash; a copy of etcd's member/snap/db needs this flag
-    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(default_value_t = false, default_missing_value = "true", hide_possible_values = true)]
-    skip_hash_check: bool,
 
     /// Increase the revision by this amount, so that clients do not see it go back; needs --mark-compacted
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(i64).range(0..))]
@@ -99,50 +106,103 @@ pub(crate) enum RestoreError {
     DataDir(#[from] DataDirError),
     #[error(transparent)]
     Disk(#[from] DiskError),
-    #[error("{error}\nThe restore is incomplete. Remove {data_dir} before you try again.")]
-    Incomplete { data_dir: PathBuf, error: restore::Error },
+    #[error(transparent)]
+    Restore(#[from] restore::Error),
 }
 
 /// Restores the snapshot and returns the report to print.
 pub(super) fn run(args: &RestoreArgs) -> Result<String, RestoreError> {
-    if (args.bump_revision > 0) != args.mark_compacted {
-        return Err(RestoreError::UnpairedBump);
-    }
-    let config = load_config(&args.server_flags())?;
-    let identity = bootstrap::identity_for_restore(&config).map_err(RestoreError::InvalidConfig)?;
-    check_destination_is_unused(&config)?;
-
-    let read_error = |error| RestoreError::ReadFile(args.file.clone(), error);
-    let file = File::open(&args.file).map_err(read_error)?;
-    let len = file.metadata().map_err(read_error)?.len();
-    let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
-    let database = Database::open(&read_at, len, args.skip_hash_check)?;
-    let plan = RestorePlan::new(&database, args.bump_revision)?;
-    for warning in plan.warnings() {
-        eprintln!("warning: {warning}");
-    }
-
-    let target = RestoreTarget {
-        identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
-        initial_members: identity.initial_members.clone(),
-    };
-    let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
-    let mut disk = FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?;
-    let nonce = u64::from_le_bytes(server::lifecycle::random());
-    let state = restore::restore(&plan, &target, &mut disk, nonce)
-        .map_err(|error| RestoreError::Incomplete { data_dir: config.data_dir.clone(), error })?;
-    dir.end_restoring()?;
-    Ok(format!(
-        "Restored {} into {} at revision {}, as member {:x} of cluster {:x}.\n",
-        args.file.display(),
-        config.data_dir.display(),
-        state.revision,
-        target.identity.member,
-        target.identity.cluster,
-    ))
+    let member = args.member.check()?;
+    let file = File::open(&args.file).map_err(|error| RestoreError::ReadFile(args.file.clone(), error))?;
+    member.restore(&file, &args.file, args.skip_hash_check)
 }
 
-impl RestoreArgs {
+/// A member whose flags are valid, and whose directories are unused.
+pub(crate) struct NewMember {
+    config: Config,
+    identity: Identity,
+    bump_revision: i64,
+}
+
+impl NewMember {
+    /// Creates the member's directories from the snapshot in `file`, and returns the report to print. `name`
+    /// describes the file. After a failure, the directories are removed again.
+    pub(crate) fn restore(
+        self,
+        file: &File,
+        name: &Path,
+        skip_hash_check: bool,
+    ) -> Result<String, RestoreError> {
+        let NewMember { config, identity, bump_revision } = self;
+        let len = file.metadata().map_err(|error| RestoreError::ReadFile(name.to_owned(), error))?.len();
+        let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
+        let database = Database::open(&read_at, len, skip_hash_check)?;
+        let plan = RestorePlan::new(&database, bump_revision)?;
+        for warning in plan.warnings() {
+            eprintln!("warning: {warning}");
+        }
+
+        let target = RestoreTarget {
+            identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
+            initial_members: identity.initial_members.clone(),
+        };
+        // Reading the snapshot may have taken long enough for a server to start there.
+        check_destination_is_unused(&config)?;
+        let state = remove_on_failure(&config, || {
+            let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
+            let mut disk = FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?;
+            let nonce = u64::from_le_bytes(server::lifecycle::random());
+            let state = restore::restore(&plan, &target, &mut disk, nonce)?;
+            dir.end_restoring()?;
+            Ok(state)
+        })?;
+        Ok(format!(
+            "Restored {} into {} at revision {}, as member {:x} of cluster {:x}.\n",
+            name.display(),
+            config.data_dir.display(),
+            state.revision,
+            target.identity.member,
+            target.identity.cluster,
+        ))
+    }
+}
+
+/// Runs `create`, which writes to the unused directories of `config`, and removes what it wrote if it fails.
+fn remove_on_failure<T>(
+    config: &Config,
+    create: impl FnOnce() -> Result<T, RestoreError>,
+) -> Result<T, RestoreError> {
+    let had_data_dir = config.data_dir.exists();
+    let result = create();
+    let is_ours = match &result {
+        Ok(_) => return result,
+        // The other errors of a data directory mean that another process has begun to use it.
+        Err(RestoreError::DataDir(error)) => matches!(error, DataDirError::Io(..)),
+        Err(_) => true,
+    };
+    if is_ours {
+        for dir in config.wal_dir.iter().chain([&member_dir(&config.data_dir)]) {
+            let _ = fs::remove_dir_all(dir);
+        }
+        if !had_data_dir {
+            let _ = fs::remove_dir(&config.data_dir);
+        }
+    }
+    result
+}
+
+impl NewMemberArgs {
+    /// Checks the flags, and that the restore would not overwrite anything.
+    pub(crate) fn check(&self) -> Result<NewMember, RestoreError> {
+        if (self.bump_revision > 0) != self.mark_compacted {
+            return Err(RestoreError::UnpairedBump);
+        }
+        let config = load_config(&self.server_flags())?;
+        let identity = bootstrap::identity_for_restore(&config).map_err(RestoreError::InvalidConfig)?;
+        check_destination_is_unused(&config)?;
+        Ok(NewMember { config, identity, bump_revision: self.bump_revision })
+    }
+
     /// Returns the flags that were given and that the server also has, as a server command line.
     fn server_flags(&self) -> Vec<String> {
         let flags = [
@@ -209,10 +269,16 @@ mod tests {
     fn arguments_have_the_syntax_of_etcdutl() {
         let args = parse("--data-dir d a.db --name=first --name=n").unwrap();
         assert_eq!(args.file.to_str(), Some("a.db"));
-        assert_eq!(args.server_flags(), ["--data-dir=d", "--name=n"]);
-        assert_eq!((args.bump_revision, args.mark_compacted, args.skip_hash_check), (0, false, false));
+        assert_eq!(args.member.server_flags(), ["--data-dir=d", "--name=n"]);
+        assert_eq!(
+            (args.member.bump_revision, args.member.mark_compacted, args.skip_hash_check),
+            (0, false, false)
+        );
         let args = parse("a --bump-revision 9 --mark-compacted --skip-hash-check=false").unwrap();
-        assert_eq!((args.bump_revision, args.mark_compacted, args.skip_hash_check), (9, true, false));
+        assert_eq!(
+            (args.member.bump_revision, args.member.mark_compacted, args.skip_hash_check),
+            (9, true, false)
+        );
         assert!(parse("--skip-hash-check a").unwrap().skip_hash_check);
     }
 
@@ -229,6 +295,27 @@ mod tests {
         }
         for args in ["a --bump-revision=9", "a --mark-compacted"] {
             assert_eq!(restore_error(args), "--mark-compacted required if --revision-bump > 0");
+        }
+    }
+
+    #[test]
+    fn failed_restore_leaves_the_directories_as_they_were() {
+        for had_data_dir in [false, true] {
+            let parent = tempfile::tempdir().unwrap();
+            let (data, wal) = (parent.path().join("data"), parent.path().join("wal"));
+            if had_data_dir {
+                fs::create_dir(&data).unwrap();
+            }
+            let args =
+                parse(&format!("a --data-dir={} --wal-dir={}", data.display(), wal.display())).unwrap();
+            let NewMember { config, identity, .. } = args.member.check().unwrap();
+            let result: Result<(), _> = remove_on_failure(&config, || {
+                DataDir::begin_restoring(&data, Some(&wal), identity).unwrap();
+                Err(RestoreError::UnpairedBump)
+            });
+            assert!(result.is_err());
+            assert_eq!((data.exists(), wal.exists()), (had_data_dir, false));
+            assert!(args.member.check().is_ok());
         }
     }
 

@@ -1,0 +1,197 @@
+//! The names of the objects in a target, and what a listing of them reveals.
+//!
+//! ```text
+//! chain-000001/changes-0000000012-after-345                     segment 12, which begins with revision 346
+//! chain-000001/snapshot-20261226T164500.123Z-rev-340-auth-7-on.db
+//! ```
+//!
+//! The name of a segment depends only on the segment before it. Two processes that continue the same chain
+//! therefore try to create the same object, and only one of them succeeds. Objects with other names are
+//! ignored, and never deleted.
+
+use std::collections::BTreeMap;
+
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
+
+use crate::time::Time;
+
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
+
+/// What `AuthStatus` reports. Every change of users or roles changes one of the fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AuthState {
+    pub revision: u64,
+    pub is_enabled: bool,
+}
+
+/// The name of a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SegmentName {
+    pub chain: u32,
+    /// The position in the chain, from 0.
+    pub sequence: u64,
+    /// The last revision of the previous segment. It is 0 in the first segment, which holds no changes.
+    pub after_revision: i64,
+}
+
+impl SegmentName {
+    pub fn path(&self) -> String {
+        let SegmentName { chain, sequence, after_revision } = self;
+        format!("chain-{chain:06}/changes-{sequence:010}-after-{after_revision}")
+    }
+
+    fn parse(chain: u32, file: &str) -> Option<SegmentName> {
+        let (sequence, revision) = file.strip_prefix("changes-")?.split_once("-after-")?;
+        Some(SegmentName { chain, sequence: number(sequence)?, after_revision: number(revision)? })
+    }
+
+    /// Returns whether this segment is the direct successor of `previous`.
+    pub fn follows(&self, previous: &SegmentName) -> bool {
+        self.sequence == previous.sequence + 1
+    }
+}
+
+/// The name and the size of a snapshot. Snapshots of a chain sort from the oldest to the newest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SnapshotName {
+    pub chain: u32,
+    pub revision: i64,
+    /// When the first bytes arrived. The snapshot holds nothing that was written later.
+    pub time: Time,
+    /// The state of users and roles just before the snapshot.
+    pub auth: AuthState,
+    pub size_bytes: u64,
+}
+
+impl SnapshotName {
+    pub fn path(&self) -> String {
+        let SnapshotName { chain, revision, time, auth, .. } = self;
+        let time = time.timestamp().strftime(TIME_FORMAT);
+        let enabled = if auth.is_enabled { "on" } else { "off" };
+        format!("chain-{chain:06}/snapshot-{time}-rev-{revision}-auth-{}-{enabled}.db", auth.revision)
+    }
+
+    fn parse(chain: u32, file: &str, size_bytes: u64) -> Option<SnapshotName> {
+        let parts: Vec<&str> = file.strip_suffix(".db")?.split('-').collect();
+        let ["snapshot", time, "rev", revision, "auth", auth, enabled] = parts[..] else { return None };
+        let time = Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
+        let auth = AuthState { revision: number(auth)?, is_enabled: enabled == "on" };
+        Some(SnapshotName {
+            chain,
+            revision: number(revision)?,
+            time: Time(time.as_millisecond()),
+            auth,
+            size_bytes,
+        })
+    }
+}
+
+/// Parses a number that is small enough for its successor not to overflow.
+fn number<T: TryFrom<u64>>(text: &str) -> Option<T> {
+    let number: u64 = text.parse().ok()?;
+    T::try_from(number.checked_add(1)?).ok().and(T::try_from(number).ok())
+}
+
+/// The objects of one chain, each kind from the oldest to the newest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Chain {
+    pub number: u32,
+    pub snapshots: Vec<SnapshotName>,
+    pub segments: Vec<SegmentName>,
+    /// The total size of the objects.
+    pub size_bytes: u64,
+}
+
+impl Chain {
+    /// Returns the segments that are needed to continue from `revision`.
+    pub fn segments_after(&self, revision: i64) -> &[SegmentName] {
+        let first = self.segments.iter().rposition(|segment| segment.after_revision <= revision);
+        &self.segments[first.unwrap_or(0)..]
+    }
+
+    /// Divides the segments at the places where one is missing.
+    pub fn unbroken_runs(&self) -> impl DoubleEndedIterator<Item = &[SegmentName]> {
+        self.segments.chunk_by(|previous, next| next.follows(previous))
+    }
+
+    /// Returns the newest snapshot, unless a segment between it and the end of the chain is missing.
+    pub fn current_snapshot(&self) -> Option<SnapshotName> {
+        let first = self.unbroken_runs().next_back()?.first()?;
+        self.snapshots.last().copied().filter(|snapshot| snapshot.revision >= first.after_revision)
+    }
+}
+
+/// Sorts a listing of paths and sizes into chains, from the oldest to the newest.
+pub(crate) fn chains(listing: impl IntoIterator<Item = (String, u64)>) -> Vec<Chain> {
+    let mut chains = BTreeMap::<u32, Chain>::new();
+    for (path, size_bytes) in listing {
+        let Some((chain, file)) = path.strip_prefix("chain-").and_then(|rest| rest.split_once('/')) else {
+            continue;
+        };
+        let Some(number) = number(chain) else { continue };
+        let segment = SegmentName::parse(number, file).filter(|name| name.path() == path);
+        let snapshot = SnapshotName::parse(number, file, size_bytes).filter(|name| name.path() == path);
+        if segment.is_some() || snapshot.is_some() {
+            let chain = chains.entry(number).or_insert_with(|| Chain { number, ..Chain::default() });
+            chain.segments.extend(segment);
+            chain.snapshots.extend(snapshot);
+            chain.size_bytes = chain.size_bytes.saturating_add(size_bytes);
+        }
+    }
+    for chain in chains.values_mut() {
+        chain.segments.sort();
+        chain.snapshots.sort();
+    }
+    chains.into_values().collect()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Returns a chain with `snapshots` as (revision, time), and a segment after each revision in `segments`.
+    pub(crate) fn chain(number: u32, snapshots: &[(i64, i64)], segments: &[i64]) -> Chain {
+        let snapshot = |&(revision, time)| SnapshotName {
+            chain: number,
+            revision,
+            time: Time(time),
+            auth: AuthState::default(),
+            size_bytes: 0,
+        };
+        let segment = |(sequence, &after_revision)| SegmentName { chain: number, sequence, after_revision };
+        Chain {
+            number,
+            snapshots: snapshots.iter().map(snapshot).collect(),
+            segments: (0..).zip(segments).map(segment).collect(),
+            size_bytes: 0,
+        }
+    }
+
+    #[test]
+    fn names_are_parsed_and_sorted_and_other_objects_are_ignored() {
+        let paths = [
+            "chain-000002/changes-0000000001-after-9",
+            "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-off.db",
+            "chain-000002/changes-0000000000-after-0",
+            "chain-000002/changes-0000000002-after-9#1",
+            "chain-000002/changes-3-after-9",
+            "chain-000002/changes-18446744073709551615-after-9",
+            "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-maybe.db",
+            "chain-4294967295/changes-0000000000-after-0",
+            "chain-000003/notes.txt",
+            "other/chain-000004/changes-0000000000-after-0",
+        ];
+        assert_eq!(chains(paths.map(|path| (path.to_owned(), 0))), [chain(2, &[(9, 1500)], &[0, 9])]);
+    }
+
+    #[test]
+    fn snapshot_is_not_current_if_a_later_segment_is_missing() {
+        let mut chain = chain(1, &[(12, 0)], &[0, 5, 10, 15, 20]);
+        assert_eq!(chain.segments_after(12), &chain.segments[2..]);
+        chain.segments.remove(1);
+        assert!(chain.current_snapshot().is_some());
+        chain.segments.remove(2);
+        assert_eq!(chain.current_snapshot(), None);
+    }
+}

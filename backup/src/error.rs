@@ -1,0 +1,121 @@
+//! The error type of this crate.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use engine::snapshot::bbolt::read;
+
+use crate::time::Time;
+
+/// The reason why a backup operation failed. Each message includes its causes.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The URL or the settings of a target cannot be used.
+    #[error("cannot use {url} for backups: {reason}")]
+    InvalidTarget {
+        /// The URL as it was given.
+        url: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// An operation on the target failed.
+    #[error("cannot {action} {object}: {}", with_causes(.error))]
+    Target {
+        /// A verb, such as `write`.
+        action: &'static str,
+        /// The URL of the object.
+        object: String,
+        /// The error of the storage.
+        error: Box<object_store::Error>,
+    },
+    /// An object has wrong contents, or does not fit its neighbours.
+    #[error("{object} is damaged: {reason}")]
+    Damaged {
+        /// The URL of the object.
+        object: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// A request to the cluster failed.
+    #[error(transparent)]
+    Cluster(#[from] client::Error),
+    /// A member sent a snapshot that is not valid.
+    #[error("the member sent an invalid snapshot: {0}")]
+    InvalidSnapshot(read::Error),
+    /// A temporary file could not be created, written or read.
+    #[error(
+        "cannot use a temporary file in {dir}: {0}. Set TMPDIR to a directory with more free space",
+        dir = std::env::temp_dir().display()
+    )]
+    TemporaryFile(io::Error),
+    /// Another process is writing to the target.
+    #[error(
+        "another backup process is writing to chain {0} of this target. This one waits until the other stops. \
+         Give each cluster a target of its own"
+    )]
+    OtherWriter(u32),
+    /// The address for metrics cannot be bound.
+    #[error("cannot serve metrics on {0}: {1}")]
+    Listen(SocketAddr, io::Error),
+    /// The last changes could not be written in the given time after a signal.
+    #[error("the last changes could not be written within {0:?}. The next run reads them from the cluster")]
+    NotFlushed(Duration),
+    /// The target has no snapshot.
+    #[error("the target holds no snapshot. Check the URL, or wait until `kontiki backup run` has saved one")]
+    NoSnapshot,
+    /// The target has no chain with the requested number.
+    #[error("the target has no chain {0}. `kontiki backup list` shows the chains")]
+    NoSuchChain(u32),
+    /// No chain contains the requested revision.
+    #[error("revision {0} is not in the backup. `kontiki backup list` shows what can be restored")]
+    RevisionNotCovered(i64),
+    /// The requested time is before the oldest snapshot.
+    #[error("{requested} is before the earliest time that can be restored, which is {earliest}")]
+    TimeNotCovered {
+        /// The time to restore to.
+        requested: Time,
+        /// The time of the oldest snapshot.
+        earliest: Time,
+    },
+    /// Several histories have the requested revision.
+    #[error(
+        "revision {revision} is in the chains {chains:?}, which record different histories. \
+         Choose one with --chain; `kontiki backup list` shows their clusters and times"
+    )]
+    AmbiguousRevision {
+        /// The revision to restore to.
+        revision: i64,
+        /// The numbers of the chains that contain it.
+        chains: Vec<u32>,
+    },
+    /// A segment on the way to the requested point is damaged or missing.
+    #[error(
+        "{cause}\nThe backup is intact up to revision {revision}. Use --to-revision {revision} to restore that"
+    )]
+    Interrupted {
+        /// The last revision before the damage.
+        revision: i64,
+        /// The damage.
+        cause: Box<Error>,
+    },
+}
+
+impl Error {
+    /// Returns whether an object that was listed no longer exists.
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self, Error::Target { error, .. } if matches!(**error, object_store::Error::NotFound { .. }))
+    }
+}
+
+/// Appends the causes that the message of `error` leaves out, such as `Connection refused`.
+fn with_causes(error: &object_store::Error) -> String {
+    let mut message = error.to_string();
+    for cause in std::iter::successors(std::error::Error::source(error), |&cause| cause.source()) {
+        let cause = cause.to_string();
+        if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+    }
+    message
+}

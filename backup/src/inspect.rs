@@ -1,0 +1,195 @@
+//! Lists and verifies the contents of a target. Both are safe while a backup is being written to it.
+
+use engine::snapshot::bbolt::restore::RestorePlan;
+use futures_util::StreamExt;
+use serde::Serialize;
+
+use crate::ReportProgress;
+use crate::catalog::{SegmentName, SnapshotName};
+use crate::error::Error;
+use crate::rebuild::{check_revision, snapshot_error};
+use crate::segment::Position;
+use crate::spool::snapshot_revision;
+use crate::target::Target;
+use crate::time::Time;
+
+/// The contents of one chain, which records one unbroken history of one cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ChainSummary {
+    /// The number of the chain. A higher number means that the chain began later.
+    pub chain: u32,
+    /// The ID of the cluster in hexadecimal, or `None` if no segment could be read.
+    pub cluster_id: Option<String>,
+    /// The total size of the snapshots and segments.
+    pub size_bytes: u64,
+    /// The snapshots, from the oldest to the newest.
+    pub snapshots: Vec<SnapshotSummary>,
+    /// What can be restored. There is no range before the first snapshot, and several if segments are missing.
+    pub restorable: Vec<RestorableRange>,
+}
+
+/// One snapshot, which is an ordinary etcd snapshot file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SnapshotSummary {
+    /// The path of the file within the target.
+    pub path: String,
+    /// The revision of the snapshot.
+    pub revision: i64,
+    /// When the snapshot was taken.
+    pub time: Time,
+    /// The size of the file.
+    pub size_bytes: u64,
+}
+
+/// Consecutive revisions that can all be restored. The bounds are inclusive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct RestorableRange {
+    /// The revision of the first snapshot in the range.
+    pub first_revision: i64,
+    /// The last revision in the range.
+    pub last_revision: i64,
+    /// The time of the first snapshot in the range.
+    pub first_time: Time,
+    /// The time up to which the range is known to hold all writes.
+    pub last_time: Time,
+}
+
+/// Summarizes the chains of `target`, from the oldest to the newest. It reads only the last segment of each range,
+/// so it does not notice damage elsewhere.
+///
+/// # Errors
+///
+/// Returns [`Error::Target`] if the target cannot be read.
+pub async fn list(target: &Target) -> Result<Vec<ChainSummary>, Error> {
+    let mut summaries = Vec::new();
+    for chain in target.chains().await? {
+        let mut runs = Vec::new();
+        for run in chain.unbroken_runs() {
+            runs.extend(last_intact(target, run).await?.map(|end| (run[0].after_revision, end)));
+        }
+        let snapshot = |name: &SnapshotName| SnapshotSummary {
+            path: name.path(),
+            revision: name.revision,
+            time: name.time,
+            size_bytes: name.size_bytes,
+        };
+        summaries.push(ChainSummary {
+            chain: chain.number,
+            cluster_id: runs.last().map(|(_, end)| format!("{:x}", end.cluster_id)),
+            size_bytes: chain.size_bytes,
+            snapshots: chain.snapshots.iter().map(snapshot).collect(),
+            restorable: restorable_ranges(&chain.snapshots, &runs),
+        });
+    }
+    Ok(summaries)
+}
+
+/// Returns the end of the last segment in `run` that can be read.
+async fn last_intact(target: &Target, run: &[SegmentName]) -> Result<Option<Position>, Error> {
+    for &name in run.iter().rev() {
+        match target.segment(name).await {
+            Ok(segment) => return Ok(Some(segment.end)),
+            Err(error) if error.is_not_found() || matches!(error, Error::Damaged { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// Combines snapshots with unbroken runs of segments. Each run is given by the revision before it and by its end.
+fn restorable_ranges(snapshots: &[SnapshotName], runs: &[(i64, Position)]) -> Vec<RestorableRange> {
+    let mut ranges: Vec<RestorableRange> = Vec::new();
+    for &SnapshotName { revision, time, .. } in snapshots {
+        let run = runs.iter().rfind(|(after, end)| (*after..=end.revision).contains(&revision));
+        let (last_revision, last_time) =
+            run.map_or((revision, time), |(_, end)| (end.revision, time.max(Time(end.complete_ms))));
+        match ranges.last_mut().filter(|range| revision <= range.last_revision) {
+            Some(range) => (range.last_revision, range.last_time) = (last_revision, last_time),
+            None => ranges.push(RestorableRange {
+                first_revision: revision,
+                last_revision,
+                first_time: time,
+                last_time,
+            }),
+        }
+    }
+    ranges
+}
+
+/// The result of [`verify`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Verification {
+    /// The number of intact snapshots.
+    pub snapshots: u64,
+    /// The number of intact segments.
+    pub segments: u64,
+    /// A description of each damaged or missing object. The backup is intact if there is none.
+    pub problems: Vec<String>,
+}
+
+impl Verification {
+    /// Notes damage, and returns `None` for it. An object that retention has just deleted is not damage.
+    fn check<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
+        match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(error @ Error::Damaged { .. }) => self.problems.push(error.to_string()),
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error),
+        }
+        Ok(None)
+    }
+}
+
+/// Reads every object of `target`. Each snapshot gets the checks of a restore, and each segment must have the right
+/// checksum and continue the one before it.
+///
+/// # Errors
+///
+/// Fails if the target has no snapshot or cannot be read, or if a temporary file fails. Damage is not an error.
+pub async fn verify(target: &Target, progress: ReportProgress<'_>) -> Result<Verification, Error> {
+    let chains = target.chains().await?;
+    let snapshots = || chains.iter().flat_map(|chain| &chain.snapshots);
+    if snapshots().next().is_none() {
+        return Err(Error::NoSnapshot);
+    }
+    let mut report = Verification::default();
+    let (mut done, total) = (0, chains.iter().map(|chain| chain.segments.len() as u64).sum());
+    for chain in &chains {
+        // Retention deletes the snapshots of a chain first, so only segments after a snapshot must exist.
+        if let Some(first) = chain.snapshots.first()
+            && chain.segments.first().is_none_or(|segment| segment.after_revision > first.revision)
+        {
+            report.problems.push(format!("the segments after {} are missing", target.url_of(&first.path())));
+        }
+        let mut segments = target.segments(&chain.segments).enumerate();
+        let mut previous: Option<Position> = None;
+        while let Some((index, segment)) = segments.next().await {
+            done += 1;
+            progress("Verifying the changes", done, total);
+            let (name, segment) = (chain.segments[index], report.check(segment)?);
+            let url = target.url_of(&name.path());
+            if index > 0 && name.sequence > chain.segments[index - 1].sequence + 1 {
+                report.problems.push(format!("the segment before {url} is missing"));
+            } else if segment.as_ref().zip(previous).is_some_and(|(segment, end)| !segment.continues(&end)) {
+                report.problems.push(format!("{url} does not continue the segment before it"));
+            }
+            report.segments += u64::from(segment.is_some());
+            previous = segment.map(|segment| segment.end);
+        }
+    }
+    let (mut done, total) = (0, snapshots().map(|name| name.size_bytes).sum());
+    for name in snapshots() {
+        let spool =
+            target.download(name, |bytes| progress("Verifying the snapshots", done + bytes, total)).await;
+        let result = spool.and_then(|spool| {
+            let checked = spool.open(|database| {
+                check_revision(name, snapshot_revision(database)?)?;
+                RestorePlan::new(database, 0).map(drop)
+            });
+            checked.map_err(|error| snapshot_error(target, name, error))
+        });
+        report.snapshots += u64::from(report.check(result)?.is_some());
+        done += name.size_bytes;
+    }
+    Ok(report)
+}

@@ -1,0 +1,350 @@
+//! Turns the revisions of a watch into the segments of a chain, and decides whether a cluster continues a chain.
+//!
+//! This module does no I/O and reads no clock. `run` feeds it from the cluster and writes its segments.
+
+use std::collections::VecDeque;
+
+use prost::Message;
+
+use crate::segment::{Change, Position, Segment};
+use crate::time::Time;
+
+/// The number of recent revisions that are compared with the cluster after each connection.
+const FINGERPRINTS_MAX: usize = 256;
+
+/// The number of observations that may wait for the watch to catch up. Further ones are dropped.
+const OBSERVATIONS_MAX: usize = 1024;
+
+/// The state of a cluster, from a linearizable read that began at `time`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Observation {
+    pub time: Time,
+    pub cluster_id: u64,
+    pub revision: i64,
+    pub applied_index: u64,
+    pub committed_index: u64,
+}
+
+/// The reason why a chain cannot be continued.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Break {
+    #[error("the cluster has the ID {found:x}, but the chain is a backup of cluster {recorded:x}")]
+    OtherCluster { recorded: u64, found: u64 },
+    #[error("the cluster has been restored or replaced, and its history is not the one in the chain")]
+    OtherHistory,
+    #[error(
+        "the cluster has compacted its history at revision {compacted}, but the chain ends at revision \
+         {recorded}. The revisions between that and the next snapshot cannot be restored"
+    )]
+    Compacted { recorded: i64, compacted: i64 },
+    #[error("the watch delivered revision {found} after revision {recorded}")]
+    Skipped { recorded: i64, found: i64 },
+}
+
+/// The end of a chain, including the revisions that are not in a segment yet.
+#[derive(Debug)]
+pub(crate) struct Recorder {
+    /// The end of the last segment.
+    sealed: Position,
+    /// The sequence number of the next segment.
+    next_sequence: u64,
+    queue: VecDeque<Change>,
+    queued_bytes: usize,
+    /// The latest time in a change. It keeps the times in order if the clock is set back.
+    latest: Time,
+    /// The recorder has every write that was acknowledged before this time.
+    complete: Time,
+    /// The observations of revisions that the watch has not delivered yet.
+    ahead: VecDeque<Observation>,
+}
+
+impl Recorder {
+    /// Begins chain number `chain` at the observed revision. The first segment holds no changes.
+    pub fn begin(chain: u32, cluster: &Observation) -> Recorder {
+        let position = Position {
+            chain,
+            cluster_id: cluster.cluster_id,
+            revision: cluster.revision,
+            complete_ms: cluster.time.0,
+            raft_index: cluster.applied_index,
+            history_checksum: crc32fast::hash(&cluster.time.0.to_le_bytes()),
+            ..Position::default()
+        };
+        Recorder { next_sequence: 0, ..Recorder::resume(position) }
+    }
+
+    /// Continues the chain whose last segment ends at `position`.
+    pub fn resume(position: Position) -> Recorder {
+        Recorder {
+            next_sequence: position.sequence + 1,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            latest: Time(position.written_ms),
+            complete: Time(position.complete_ms),
+            ahead: VecDeque::new(),
+            sealed: position,
+        }
+    }
+
+    pub fn chain(&self) -> u32 {
+        self.sealed.chain
+    }
+
+    /// Returns the sequence number of the next segment.
+    pub fn next_sequence(&self) -> u64 {
+        self.next_sequence
+    }
+
+    /// Returns the last revision that has been recorded.
+    pub fn revision(&self) -> i64 {
+        self.sealed.revision + self.queue.len() as i64
+    }
+
+    /// Returns the time before which every acknowledged write has been recorded.
+    pub fn complete(&self) -> Time {
+        self.complete
+    }
+
+    /// Returns the approximate memory of the revisions that are not in a segment yet.
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
+    /// Begins to check that a newly connected member has the history of this chain.
+    pub fn compare(&mut self, cluster: &Observation) -> Result<Comparison, Break> {
+        let (recorded, found) = (self.sealed.cluster_id, cluster.cluster_id);
+        if recorded != found {
+            return Err(Break::OtherCluster { recorded, found });
+        }
+        if cluster.revision < self.revision() || cluster.committed_index < self.sealed.raft_index {
+            return Err(Break::OtherHistory);
+        }
+        self.ahead.clear();
+        let queued = self.queue.iter().rev().map(Change::fingerprint);
+        let newest_first = queued.chain(self.sealed.fingerprints.iter().rev().copied());
+        let expected: Vec<u32> = newest_first.take(FINGERPRINTS_MAX).collect();
+        let last = self.revision();
+        // A new chain has no fingerprints, and learns them from the cluster's history.
+        let count = if expected.is_empty() { FINGERPRINTS_MAX } else { expected.len() };
+        Ok(Comparison { next: (last - count as i64 + 1).max(1), last, expected, found: Vec::new() })
+    }
+
+    /// Accepts a member for which `comparison` has passed.
+    pub fn accept(&mut self, comparison: Comparison) {
+        if comparison.expected.is_empty() {
+            self.sealed.fingerprints = comparison.found;
+        }
+    }
+
+    /// Notes the state of the member that was last accepted.
+    pub fn observe(&mut self, cluster: Observation) {
+        self.sealed.raft_index = self.sealed.raft_index.max(cluster.applied_index);
+        if self.ahead.len() < OBSERVATIONS_MAX {
+            self.ahead.push_back(cluster);
+        }
+        self.advance_complete();
+    }
+
+    /// Records the next revision.
+    pub fn push(&mut self, mut change: Change) -> Result<(), Break> {
+        if change.revision() != self.revision() + 1 {
+            return Err(Break::Skipped { recorded: self.revision(), found: change.revision() });
+        }
+        self.latest = self.latest.max(Time(change.received_ms));
+        (change.received_ms, change.absent_ms) = (self.latest.0, self.complete.0);
+        self.queued_bytes += memory_bytes(&change);
+        self.queue.push_back(change);
+        self.advance_complete();
+        Ok(())
+    }
+
+    fn advance_complete(&mut self) {
+        let revision = self.revision();
+        while let Some(reached) = self.ahead.pop_front_if(|cluster| cluster.revision <= revision) {
+            self.complete = reached.time;
+        }
+    }
+
+    /// Returns the next segment, with the oldest revisions up to and including the one that reaches `bytes_max`.
+    pub fn seal(&mut self, now: Time, bytes_max: usize) -> Segment {
+        let (end, mut changes, mut bytes) = (&mut self.sealed, Vec::new(), 0);
+        let previous_checksum = end.history_checksum;
+        while let Some(change) = self.queue.pop_front_if(|_| self.next_sequence > 0 && bytes < bytes_max) {
+            let fingerprint = change.fingerprint();
+            end.history_checksum =
+                crc32fast::hash([end.history_checksum, fingerprint].map(u32::to_le_bytes).as_flattened());
+            end.fingerprints.push(fingerprint);
+            end.revision += 1;
+            bytes += memory_bytes(&change);
+            changes.push(change);
+        }
+        end.fingerprints.drain(..end.fingerprints.len().saturating_sub(FINGERPRINTS_MAX));
+        end.sequence = self.next_sequence;
+        end.written_ms = now.0;
+        end.complete_ms = self.queue.front().map_or(self.complete.0, |next| next.absent_ms);
+        self.next_sequence += 1;
+        self.queued_bytes -= bytes;
+        Segment { end: end.clone(), previous_checksum, changes, is_last_of_run: false }
+    }
+}
+
+fn memory_bytes(change: &Change) -> usize {
+    size_of::<Change>() + size_of_val(&change.events[..]) + change.encoded_len()
+}
+
+/// Compares the most recent revisions of a chain with those that a member delivers.
+///
+/// A cluster that was restored to an earlier revision may have its old ID, and may have passed the end of the
+/// chain again. Its revisions then have other contents.
+#[derive(Debug)]
+pub(crate) struct Comparison {
+    /// The first revision that has not been compared.
+    next: i64,
+    /// The last revision of the chain.
+    last: i64,
+    /// The fingerprints of the chain, from `last` backwards.
+    expected: Vec<u32>,
+    found: Vec<u32>,
+}
+
+impl Comparison {
+    /// Returns the revision at which the watch must start.
+    pub fn start_revision(&self) -> i64 {
+        self.next
+    }
+
+    /// Leaves out the revisions before `compacted`. The last revision of the chain must remain: a compaction at
+    /// the revision after it may already have removed some events of that one.
+    pub fn skip_to(&mut self, compacted: i64) -> Result<(), Break> {
+        if compacted > self.last {
+            return Err(Break::Compacted { recorded: self.last, compacted });
+        }
+        self.next = compacted;
+        self.found.clear();
+        Ok(())
+    }
+
+    /// Compares a revision that the watch has delivered. Revisions after the end of the chain are ignored.
+    pub fn check(&mut self, change: &Change) -> Result<(), Break> {
+        let revision = change.revision();
+        if !(self.next..=self.last).contains(&revision) {
+            return Ok(());
+        }
+        let fingerprint = change.fingerprint();
+        let expected = self.expected.get((self.last - revision) as usize);
+        if expected.is_some_and(|&expected| (revision, fingerprint) != (self.next, expected)) {
+            return Err(Break::OtherHistory);
+        }
+        self.found.push(fingerprint);
+        self.next = revision + 1;
+        Ok(())
+    }
+
+    /// Returns whether the comparison has passed, given that the watch has delivered everything up to `revision`.
+    pub fn has_passed(&self, revision: i64) -> Result<bool, Break> {
+        match revision >= self.last {
+            true if self.next <= self.last && !self.expected.is_empty() => Err(Break::OtherHistory),
+            has_reached_end => Ok(has_reached_end),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::segment::tests::{change, put};
+
+    pub(crate) fn cluster(revision: i64, time: i64) -> Observation {
+        Observation { time: Time(time), cluster_id: 1, revision, applied_index: 50, committed_index: 50 }
+    }
+
+    fn write(revision: i64) -> Change {
+        change(vec![put(revision, "key", 0)], revision * 10)
+    }
+
+    /// Returns a recorder with the revisions 2 to 400, of which the last ten are not in a segment.
+    fn recorder() -> Recorder {
+        let mut recorder = Recorder::begin(1, &cluster(1, 0));
+        recorder.seal(Time(0), usize::MAX);
+        (2..=390).for_each(|revision| recorder.push(write(revision)).unwrap());
+        let mut recorder = Recorder::resume(recorder.seal(Time(3900), usize::MAX).end);
+        (391..=400).for_each(|revision| recorder.push(write(revision)).unwrap());
+        recorder
+    }
+
+    fn compare(
+        recorder: &mut Recorder,
+        compacted: i64,
+        history: impl Fn(i64) -> Option<Change>,
+    ) -> Result<bool, Break> {
+        let mut comparison = recorder.compare(&cluster(500, 0))?;
+        if compacted > comparison.start_revision() {
+            comparison.skip_to(compacted)?;
+        }
+        (comparison.start_revision()..=500)
+            .filter_map(history)
+            .try_for_each(|change| comparison.check(&change))?;
+        let result = comparison.has_passed(500);
+        recorder.accept(comparison);
+        result
+    }
+
+    #[test]
+    fn same_history_continues_the_chain_unless_its_end_is_compacted() {
+        for compacted in [0, 300, 400] {
+            assert_eq!(compare(&mut recorder(), compacted, |revision| Some(write(revision))), Ok(true));
+        }
+        let result = compare(&mut recorder(), 401, |revision| Some(write(revision)));
+        assert_eq!(result, Err(Break::Compacted { recorded: 400, compacted: 401 }));
+    }
+
+    #[test]
+    fn history_with_one_other_or_missing_revision_breaks_the_chain() {
+        for at in [145, 390, 391, 400] {
+            for other in [None, Some(change(vec![put(at, "other", 0)], 0))] {
+                let history = |revision| if revision == at { other.clone() } else { Some(write(revision)) };
+                assert_eq!(compare(&mut recorder(), 0, history), Err(Break::OtherHistory), "{at}");
+            }
+        }
+    }
+
+    #[test]
+    fn other_id_or_lower_revision_or_lower_raft_index_breaks_the_chain() {
+        let error = |cluster| recorder().compare(&cluster).unwrap_err();
+        let same = cluster(500, 0);
+        assert_eq!(
+            error(Observation { cluster_id: 2, ..same }),
+            Break::OtherCluster { recorded: 1, found: 2 }
+        );
+        assert_eq!(error(Observation { revision: 399, ..same }), Break::OtherHistory);
+        assert_eq!(error(Observation { committed_index: 49, ..same }), Break::OtherHistory);
+        assert_eq!(recorder().push(write(402)), Err(Break::Skipped { recorded: 400, found: 402 }));
+    }
+
+    #[test]
+    fn new_chain_learns_the_history_before_its_first_revision() {
+        let mut recorder = Recorder::begin(1, &cluster(400, 0));
+        assert_eq!(compare(&mut recorder, 0, |revision| Some(write(revision))), Ok(true));
+        let other = |revision| Some(change(vec![put(revision, "other", 0)], 0));
+        assert_eq!(compare(&mut recorder, 0, other), Err(Break::OtherHistory));
+    }
+
+    #[test]
+    fn segment_is_complete_only_up_to_observations_whose_revisions_it_holds() {
+        let mut recorder = Recorder::begin(1, &cluster(1, 5));
+        recorder.observe(cluster(2, 15));
+        recorder.observe(cluster(3, 25));
+        recorder.push(write(2)).unwrap();
+        assert_eq!(recorder.complete(), Time(15));
+        recorder.push(Change { received_ms: 7, ..write(3) }).unwrap();
+        let segments = [(); 4].map(|()| recorder.seal(Time(40), 1));
+        let summary = segments.each_ref().map(|segment| (segment.end.revision, segment.end.complete_ms));
+        assert_eq!(summary, [(1, 5), (2, 15), (3, 25), (3, 25)]);
+        assert!(segments.windows(2).all(|pair| pair[1].continues(&pair[0].end)));
+        assert_eq!(
+            segments[2].changes[0].received_ms, 20,
+            "a clock that was set back must not reorder times"
+        );
+        assert_eq!(recorder.queued_bytes(), 0);
+    }
+}

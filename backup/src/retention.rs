@@ -1,0 +1,77 @@
+//! Decides which objects of a target are no longer needed.
+
+use crate::catalog::{Chain, SnapshotName};
+use crate::time::Time;
+
+/// The number of snapshots that are kept whatever their age, so that one damaged snapshot loses nothing.
+const SNAPSHOTS_MIN: usize = 2;
+
+/// Returns the paths of the objects that no restore to `window_start` or a later time needs.
+///
+/// Snapshots come first. If the paths are deleted in order, every remaining snapshot has its segments at all times.
+pub(crate) fn expired(chains: &[Chain], window_start: Time) -> Vec<String> {
+    let snapshots: Vec<&SnapshotName> = chains.iter().flat_map(|chain| &chain.snapshots).collect();
+    let Some(needed) = snapshots.iter().rposition(|snapshot| snapshot.time <= window_start) else {
+        return Vec::new();
+    };
+    let (older, kept) = snapshots.split_at(needed.min(snapshots.len().saturating_sub(SNAPSHOTS_MIN)));
+    let oldest_kept = kept[0];
+    let mut paths: Vec<String> = older.iter().map(|snapshot| snapshot.path()).collect();
+    for chain in chains.iter().filter(|chain| chain.number <= oldest_kept.chain) {
+        let kept =
+            if chain.number == oldest_kept.chain { chain.segments_after(oldest_kept.revision) } else { &[] };
+        paths
+            .extend(chain.segments[..chain.segments.len() - kept.len()].iter().map(|segment| segment.path()));
+    }
+    paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::chain;
+    use crate::select::{RestorePoint, candidates};
+
+    fn example() -> Vec<Chain> {
+        vec![
+            chain(1, &[(5, 100), (25, 200)], &[0, 5, 10, 20, 30]),
+            chain(2, &[], &[0, 40]),
+            chain(3, &[(12, 300), (12, 400), (31, 500), (45, 600)], &[0, 10, 20, 30, 40, 50]),
+            chain(4, &[], &[0]),
+        ]
+    }
+
+    fn after_retention(window_start: i64) -> Vec<Chain> {
+        let mut chains = example();
+        let expired = expired(&chains, Time(window_start));
+        for chain in &mut chains {
+            chain.snapshots.retain(|snapshot| !expired.contains(&snapshot.path()));
+            chain.segments.retain(|segment| !expired.contains(&segment.path()));
+        }
+        chains
+    }
+
+    #[test]
+    fn every_time_in_the_window_is_restored_from_the_same_objects_as_before() {
+        let needed = |chains: &[Chain], time| {
+            let (chain, snapshots) = candidates(chains, RestorePoint::Time(Time(time)), None, &[]).ok()?;
+            Some((snapshots[0], chain.segments_after(snapshots[0].revision).to_vec()))
+        };
+        for start in (0..800).step_by(50) {
+            for time in (start..800).step_by(50) {
+                assert_eq!(needed(&after_retention(start), time), needed(&example(), time), "{start} {time}");
+            }
+        }
+    }
+
+    #[test]
+    fn two_snapshots_and_the_newest_chain_remain_at_any_age() {
+        let counts = |start| -> Vec<_> {
+            after_retention(start).iter().map(|chain| (chain.snapshots.len(), chain.segments.len())).collect()
+        };
+        assert_eq!(counts(99), [(2, 5), (0, 2), (4, 6), (0, 1)]);
+        assert_eq!(counts(250), [(1, 2), (0, 2), (4, 6), (0, 1)]);
+        assert_eq!(counts(i64::MAX), [(0, 0), (0, 0), (2, 3), (0, 1)]);
+        assert_eq!(expired(&[chain(1, &[], &[0, 5])], Time(i64::MAX)), [""; 0]);
+    }
+}

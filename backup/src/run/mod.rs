@@ -1,0 +1,199 @@
+//! The process that follows a cluster and writes its backup.
+//!
+//! This module decides which chain to write. `writer` then extends that chain until it cannot be continued.
+//! Everything runs on one thread, except for hashing, compression and file I/O.
+
+mod member;
+mod monitor;
+mod session;
+mod writer;
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use client::Client;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use self::member::Member;
+pub use self::monitor::Level;
+use self::monitor::Monitor;
+use self::session::{Session, SessionError};
+use self::writer::{ABANDONED_AFTER, Context, End, Start};
+use crate::error::Error;
+use crate::recorder::{Break, Recorder};
+use crate::segment::Segment;
+use crate::target::Target;
+use crate::time::Time;
+
+/// The time allowed for writing the last changes after a signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The pause after a failed attempt to start. Each attempt lists the target and authenticates to a member.
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+const STARTING: &str = "starting the backup";
+
+/// The settings of [`run`].
+#[derive(Clone, Copy, Debug)]
+pub struct RunOptions {
+    /// The time between two snapshots.
+    pub snapshot_interval: Duration,
+    /// How far back a restore must be possible. Objects that no such restore needs are deleted.
+    pub retain: Duration,
+    /// The address on which `/metrics` is served, if any.
+    pub listen_metrics: Option<SocketAddr>,
+}
+
+/// Backs up the cluster of `client` to `target` until the process receives SIGTERM or SIGINT. This function blocks,
+/// and has a runtime of its own. Failures of the cluster and the target are passed to `log` and retried.
+///
+/// # Errors
+///
+/// Fails if the client has no endpoints, if the metrics address cannot be bound, or if the last changes cannot be
+/// written after the signal.
+pub fn run(
+    client: &Client,
+    target: &Target,
+    options: RunOptions,
+    log: &dyn Fn(Level, &str),
+) -> Result<(), Error> {
+    if client.endpoints.is_empty() {
+        return Err(client::Error::NoEndpoints.into());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(client::Error::Runtime)?;
+    let (stopping, monitor, attempts) = (watch::Sender::new(false), Monitor::new(log), Cell::new(0));
+    let result =
+        runtime.block_on(supervise(&Context { client, target, options, monitor, stopping, attempts }));
+    // A thread may still be hashing a snapshot, or waiting for a file system that does not respond.
+    runtime.shutdown_background();
+    result
+}
+
+async fn supervise(context: &Context<'_>) -> Result<(), Error> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(client::Error::Runtime)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(client::Error::Runtime)?;
+    let listener = match context.options.listen_metrics {
+        Some(address) => {
+            Some(TcpListener::bind(address).await.map_err(|error| Error::Listen(address, error))?)
+        }
+        None => None,
+    };
+    let stop = async {
+        tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        context.stopping.send_replace(true);
+        sleep(STOP_TIMEOUT).await;
+    };
+    let serve_metrics = async {
+        context.monitor.serve(listener?).await;
+        Some(())
+    };
+    tokio::select! {
+        () = write_chains(context) => Ok(()),
+        () = stop => Err(Error::NotFlushed(STOP_TIMEOUT)),
+        Some(()) = serve_metrics => unreachable!("the metrics are served until the future is dropped"),
+    }
+}
+
+/// Writes one chain after another until the process is asked to stop.
+async fn write_chains(context: &Context<'_>) {
+    let mut previous = None;
+    loop {
+        let start = async {
+            loop {
+                match find_start(context, previous.as_ref()).await {
+                    Ok(start) => break start,
+                    Err(error) => context.monitor.failed(STARTING, error),
+                }
+                sleep(START_RETRY_INTERVAL).await;
+            }
+        };
+        let start = tokio::select! { start = start => start, () = context.stopped() => return };
+        context.monitor.succeeded(STARTING);
+        match writer::write(context, start).await {
+            End::Stopped => return,
+            End::Displaced(chain) => {
+                context.monitor.failed(STARTING, Error::OtherWriter(chain));
+                previous = Some(End::Displaced(chain));
+            }
+            end => previous = Some(end),
+        }
+    }
+}
+
+/// Continues the newest chain if the cluster has its history, and otherwise begins a new one. `previous` is the
+/// reason why this process stopped writing its last chain.
+async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Start, Error> {
+    let Context { client, target, monitor, .. } = context;
+    let member = Member::connect(client, context.next_endpoint()).await?;
+    let newest = target.chains().await?.pop().unwrap_or_default();
+    let last = match newest.segments.last() {
+        Some(&name) => Some(target.segment(name).await),
+        None => None,
+    };
+    // The cluster is observed last, so that it is not behind a segment that another process has just written.
+    let cluster = member.observe().await?;
+    let mut reason = None;
+    match (last, previous) {
+        (_, Some(End::Broken(chain, cause))) if *chain == newest.number => reason = Some(cause.to_string()),
+        (None, _) => {}
+        (Some(Err(error @ Error::Damaged { .. })), _) => reason = Some(error.to_string()),
+        (Some(Err(error)), _) => return Err(error),
+        (Some(Ok(last)), _) => {
+            let may_have_writer = may_have_writer(&last, Time::now());
+            if may_have_writer && matches!(previous, Some(End::Displaced(_))) {
+                return Err(Error::OtherWriter(newest.number));
+            }
+            let revision = last.end.revision;
+            let recorder = RefCell::new(Recorder::resume(last.end));
+            match Session::open(client, member.clone(), cluster, &recorder).await {
+                Ok(session) => {
+                    monitor.log(
+                        Level::Info,
+                        format_args!("continuing chain {} after revision {revision}", newest.number),
+                    );
+                    return Ok(Start { recorder, session, snapshot: newest.current_snapshot() });
+                }
+                Err(SessionError::Failed(error)) => return Err(error.into()),
+                // A chain that a compaction has overtaken is of no use to another process either.
+                Err(SessionError::Broken(cause @ Break::Compacted { .. })) => {
+                    reason = Some(cause.to_string())
+                }
+                Err(SessionError::Broken(_)) if may_have_writer => {
+                    return Err(Error::OtherWriter(newest.number));
+                }
+                Err(SessionError::Broken(cause)) => reason = Some(cause.to_string()),
+            }
+        }
+    }
+    let number = newest.number + 1;
+    let recorder = RefCell::new(Recorder::begin(number, &cluster));
+    let session = Session::open(client, member, cluster, &recorder).await.map_err(|error| match error {
+        SessionError::Failed(error) => error,
+        SessionError::Broken(cause) => client::Error::WatchCancelled(cause.to_string()),
+    })?;
+    if let Some(reason) = reason {
+        monitor.errors.inc();
+        monitor.log(Level::Warn, format_args!("chain {} cannot be continued: {reason}", newest.number));
+    }
+    monitor.log(
+        Level::Info,
+        format_args!(
+            "starting chain {number} in {} at revision {} of cluster {:x}",
+            target.url(),
+            cluster.revision,
+            cluster.cluster_id
+        ),
+    );
+    Ok(Start { recorder, session, snapshot: None })
+}
+
+/// Returns whether a process may still be writing the chain that ends with `last`. A wrong answer cannot mix two
+/// histories. It only delays a backup, or lets two processes alternate.
+fn may_have_writer(last: &Segment, now: Time) -> bool {
+    !last.is_last_of_run && now.distance(Time(last.end.written_ms)) < ABANDONED_AFTER
+}

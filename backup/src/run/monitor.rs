@@ -1,0 +1,127 @@
+//! The log and the metrics of a running backup.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use http_body_util::Full;
+use hyper::header::CONTENT_TYPE;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use prometheus::core::Collector;
+use prometheus::{Gauge, IntCounter, IntGauge, Registry, TEXT_FORMAT, TextEncoder};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+/// The time after which an activity that keeps failing is logged again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The number of connections to the metrics port that are served at once. Others wait in the listen queue.
+const METRICS_CONNECTIONS_MAX: usize = 16;
+
+/// The time after which a connection to the metrics port is closed.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The severity of a log message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    /// Normal progress.
+    Info,
+    /// Something that an operator should know, and that needs no retry.
+    Warn,
+    /// A failure, after which the backup tries again.
+    Error,
+}
+
+pub(super) struct Monitor<'a> {
+    log: &'a dyn Fn(Level, &str),
+    /// When each failing activity was last logged.
+    failing: RefCell<HashMap<&'static str, Instant>>,
+    registry: Registry,
+    pub last_success: Gauge,
+    pub last_snapshot: Gauge,
+    pub revision: IntGauge,
+    pub errors: IntCounter,
+    pub uploaded_bytes: IntCounter,
+}
+
+impl<'a> Monitor<'a> {
+    pub fn new(log: &'a dyn Fn(Level, &str)) -> Monitor<'a> {
+        fn add<M: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<M>) -> M {
+            let metric = metric.expect("the name of the metric is valid");
+            registry.register(Box::new(metric.clone())).expect("the name of the metric is unique");
+            metric
+        }
+        let registry = Registry::new();
+        let last_success = Gauge::new(
+            "kontiki_backup_last_success_timestamp_seconds",
+            "The time up to which the backup is known to hold all writes.",
+        );
+        let last_snapshot =
+            Gauge::new("kontiki_backup_last_snapshot_timestamp_seconds", "The time of the newest snapshot.");
+        let revision = IntGauge::new("kontiki_backup_revision", "The newest revision that can be restored.");
+        let errors =
+            IntCounter::new("kontiki_backup_errors_total", "The number of failed attempts and of gaps.");
+        let uploaded =
+            IntCounter::new("kontiki_backup_uploaded_bytes_total", "The bytes written to the target.");
+        Monitor {
+            log,
+            failing: RefCell::default(),
+            last_success: add(&registry, last_success),
+            last_snapshot: add(&registry, last_snapshot),
+            revision: add(&registry, revision),
+            errors: add(&registry, errors),
+            uploaded_bytes: add(&registry, uploaded),
+            registry,
+        }
+    }
+
+    pub fn log(&self, level: Level, message: impl Display) {
+        (self.log)(level, &message.to_string());
+    }
+
+    /// Counts a failure of `activity`, such as `writing changes`, and logs it unless it was logged recently.
+    pub fn failed(&self, activity: &'static str, error: impl Display) {
+        self.errors.inc();
+        let mut failing = self.failing.borrow_mut();
+        if failing.get(activity).is_none_or(|logged| logged.elapsed() >= REPEAT_INTERVAL) {
+            failing.insert(activity, Instant::now());
+            self.log(Level::Error, format_args!("{activity} failed and will be retried: {error}"));
+        }
+    }
+
+    /// Logs the recovery of `activity`, if it was failing.
+    pub fn succeeded(&self, activity: &'static str) {
+        if self.failing.borrow_mut().remove(activity).is_some() {
+            self.log(Level::Info, format_args!("{activity} works again"));
+        }
+    }
+
+    /// Serves `/metrics` until the future is dropped.
+    pub async fn serve(&self, listener: TcpListener) {
+        let respond = |request: hyper::Request<_>| {
+            let (status, text) = match request.uri().path() {
+                "/metrics" => (StatusCode::OK, TextEncoder::new().encode_to_string(&self.registry.gather())),
+                _ => (StatusCode::NOT_FOUND, Ok("The metrics are at /metrics.\n".to_owned())),
+            };
+            let response = Response::builder().status(status).header(CONTENT_TYPE, TEXT_FORMAT);
+            let response = response.body(Full::new(Bytes::from(text.unwrap_or_default())));
+            std::future::ready(Ok::<_, Infallible>(response.expect("the header is valid")))
+        };
+        let connections = futures_util::stream::poll_fn(|context| listener.poll_accept(context).map(Some));
+        let serve = connections.for_each_concurrent(METRICS_CONNECTIONS_MAX, |accepted| async move {
+            let Ok((stream, _)) = accepted else { return sleep(Duration::from_secs(1)).await };
+            let mut server = http1::Builder::new();
+            let connection =
+                server.keep_alive(false).serve_connection(TokioIo::new(stream), service_fn(respond));
+            let _ = timeout(METRICS_TIMEOUT, connection).await;
+        });
+        serve.await;
+    }
+}

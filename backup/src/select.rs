@@ -1,0 +1,113 @@
+//! Chooses the chain and the snapshot from which a restore starts.
+
+use crate::catalog::{Chain, SnapshotName};
+use crate::error::Error;
+use crate::segment::Change;
+use crate::time::Time;
+
+/// The state to which a restore returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestorePoint {
+    /// The last revision of the newest chain that has a snapshot.
+    Latest,
+    /// Exactly this revision.
+    Revision(i64),
+    /// The last revision that the backup had received at this time.
+    Time(Time),
+}
+
+impl RestorePoint {
+    fn includes(self, revision: i64, received: Time) -> bool {
+        match self {
+            RestorePoint::Latest => true,
+            RestorePoint::Revision(last) => revision <= last,
+            RestorePoint::Time(last) => received <= last,
+        }
+    }
+
+    pub(crate) fn includes_change(self, change: &Change) -> bool {
+        self.includes(change.revision(), Time(change.received_ms))
+    }
+}
+
+/// Returns the chain that contains `point`, and the snapshots of it from which a restore can start, best first.
+///
+/// `only` restricts the choice to one chain. `ends` has the last revision of each chain, in the order of
+/// `chains`, and is used only to look for a revision. An end that is missing or `None` is unknown.
+pub(crate) fn candidates<'a>(
+    chains: &'a [Chain],
+    point: RestorePoint,
+    only: Option<u32>,
+    ends: &[Option<i64>],
+) -> Result<(&'a Chain, Vec<SnapshotName>), Error> {
+    let is_allowed = |chain: &&Chain| only.is_none_or(|number| chain.number == number);
+    if let Some(number) = only.filter(|_| !chains.iter().any(|chain| is_allowed(&chain))) {
+        return Err(Error::NoSuchChain(number));
+    }
+    let times =
+        chains.iter().filter(is_allowed).flat_map(|chain| &chain.snapshots).map(|snapshot| snapshot.time);
+    let earliest = times.min().ok_or(Error::NoSnapshot)?;
+    let mut found = Vec::new();
+    for (index, chain) in chains.iter().enumerate().filter(|(_, chain)| is_allowed(chain)) {
+        let mut snapshots = chain.snapshots.clone();
+        snapshots.retain(|snapshot| point.includes(snapshot.revision, snapshot.time));
+        snapshots.reverse();
+        let Some(best) = snapshots.first() else { continue };
+        let end = ends.get(index).copied().flatten().map(|end| end.max(best.revision));
+        if !matches!((point, end), (RestorePoint::Revision(revision), Some(end)) if end < revision) {
+            found.push((chain, snapshots));
+        }
+    }
+    match point {
+        RestorePoint::Latest => found.pop().ok_or(Error::NoSnapshot),
+        RestorePoint::Time(requested) => found.pop().ok_or(Error::TimeNotCovered { requested, earliest }),
+        RestorePoint::Revision(revision) if found.len() > 1 => Err(Error::AmbiguousRevision {
+            revision,
+            chains: found.iter().map(|(chain, _)| chain.number).collect(),
+        }),
+        RestorePoint::Revision(revision) => found.pop().ok_or(Error::RevisionNotCovered(revision)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::chain;
+
+    /// Chain 2 follows a gap. Chain 3 belongs to a cluster that was restored to revision 20. Chain 4 has just begun.
+    fn choose(point: RestorePoint, only: Option<u32>) -> Result<(u32, Vec<i64>), Error> {
+        let chains = [
+            chain(1, &[(5, 100), (25, 200)], &[]),
+            chain(2, &[(50, 300)], &[]),
+            chain(3, &[(20, 400), (20, 500)], &[]),
+            chain(4, &[], &[0]),
+        ];
+        let (chain, snapshots) = candidates(&chains, point, only, &[30, 60, 28, 70].map(Some))?;
+        Ok((chain.number, snapshots.iter().map(|snapshot| snapshot.time.0).collect()))
+    }
+
+    #[test]
+    fn time_selects_the_history_that_was_current_and_no_later_snapshot() {
+        let at = |time| choose(RestorePoint::Time(Time(time)), None);
+        assert!(matches!(at(99), Err(Error::TimeNotCovered { earliest: Time(100), .. })));
+        assert_eq!(at(299).unwrap(), (1, vec![200, 100]));
+        assert_eq!(at(300).unwrap(), (2, vec![300]));
+        assert_eq!(at(499).unwrap(), (3, vec![400]));
+        assert_eq!(choose(RestorePoint::Latest, None).unwrap(), (3, vec![500, 400]));
+        assert_eq!(choose(RestorePoint::Latest, Some(2)).unwrap(), (2, vec![300]));
+    }
+
+    #[test]
+    fn revision_that_two_histories_have_needs_a_chain() {
+        let at = |revision, only| choose(RestorePoint::Revision(revision), only);
+        assert_eq!(at(19, None).unwrap(), (1, vec![100]));
+        assert!(matches!(at(22, None), Err(Error::AmbiguousRevision { chains, .. }) if chains == [1, 3]));
+        assert_eq!(at(22, Some(1)).unwrap(), (1, vec![100]));
+        assert_eq!(at(60, None).unwrap(), (2, vec![300]));
+        for revision in [4, 31, 49, 61] {
+            assert!(matches!(at(revision, None), Err(Error::RevisionNotCovered(_))), "{revision}");
+        }
+        assert!(matches!(at(70, Some(4)), Err(Error::NoSnapshot)));
+        assert!(matches!(at(70, Some(5)), Err(Error::NoSuchChain(5))));
+    }
+}

@@ -1,0 +1,288 @@
+//! Reads and writes the objects of a backup, in a directory or in S3-compatible storage.
+//!
+//! Every object appears whole or not at all, and is durable when the call that writes it returns.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::local::LocalFileSystem;
+use object_store::multipart::MultipartStore;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+
+use crate::catalog::{self, Chain, SegmentName, SnapshotName};
+use crate::error::Error;
+use crate::segment::Segment;
+use crate::spool::{Spool, unblock};
+
+/// The size of each request with which a snapshot is transferred.
+const PART_BYTES: u64 = 8 << 20;
+
+/// The number of parts that S3 allows for one object. Larger snapshots use larger parts.
+const PARTS_MAX: u64 = 10_000;
+
+/// The number of segments that are requested at the same time.
+const CONCURRENT_READS: usize = 8;
+
+/// The folder in which each unfinished multipart upload to S3 has an object that holds its ID.
+const UPLOADS: &str = "unfinished-uploads";
+
+/// The place where a backup is stored.
+#[derive(Clone, Debug)]
+pub struct Target {
+    url: String,
+    store: Arc<dyn ObjectStore>,
+    /// The path of the backup within `store`.
+    prefix: Path,
+    kind: Kind,
+}
+
+#[derive(Clone, Debug)]
+enum Kind {
+    Directory(PathBuf),
+    S3(AmazonS3),
+}
+
+impl Target {
+    /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or the path of an existing directory. The settings for S3 come
+    /// from the `AWS_*` environment variables. This function makes no request.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidTarget`] if the URL or the settings are invalid, or the directory does not exist.
+    pub fn open(url: &str) -> Result<Target, Error> {
+        let invalid =
+            |reason: &dyn ToString| Error::InvalidTarget { url: url.into(), reason: reason.to_string() };
+        let name = url.trim_end_matches('/').to_owned();
+        if let Some(path) = directory_of(url) {
+            let path = fs::canonicalize(path).map_err(|error| invalid(&error))?;
+            let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| invalid(&error))?;
+            let store = Arc::new(store.with_fsync(true).with_automatic_cleanup(true));
+            return Ok(Target { url: name, store, prefix: Path::default(), kind: Kind::Directory(path) });
+        }
+        let location = url.strip_prefix("s3://").filter(|location| !location.is_empty());
+        let location = location.ok_or_else(|| invalid(&"give a directory or s3://BUCKET/PREFIX"))?;
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        if bucket.contains(['@', ':']) {
+            let reason =
+                "give only the bucket in the URL, and the endpoint and credentials in AWS_* variables";
+            return Err(Error::InvalidTarget { url: "the S3 URL".into(), reason: reason.into() });
+        }
+        // The call fails only if a provider is already installed.
+        #[expect(deprecated, reason = "the server uses the same provider; see `net::tls`")]
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // The default is to retry for three minutes, during which nothing would be logged.
+        let retry =
+            RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
+        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+        let is_plain = |name| std::env::var(name).is_ok_and(|endpoint| endpoint.starts_with("http://"));
+        if ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].into_iter().any(is_plain) {
+            builder = builder.with_allow_http(true);
+        }
+        let s3 = builder.build().map_err(|error| invalid(&error))?;
+        let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
+        Ok(Target { url: name, store: Arc::new(s3.clone()), prefix, kind: Kind::S3(s3) })
+    }
+
+    /// Opens a target like [`Target::open`], but first creates a missing directory, for its owner only.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidTarget`] if the directory cannot be created or the target cannot be opened.
+    pub fn create(url: &str) -> Result<Target, Error> {
+        let create = |path: &str| -> io::Result<()> {
+            let path = std::path::absolute(path)?;
+            let missing = path.ancestors().take_while(|dir| !dir.exists()).count();
+            DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+            path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+        };
+        let created = directory_of(url).map_or(Ok(()), create);
+        created.map_err(|error| Error::InvalidTarget { url: url.into(), reason: error.to_string() })?;
+        Target::open(url)
+    }
+
+    /// Returns the URL with which the target was opened.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    pub(crate) fn url_of(&self, path: &str) -> String {
+        format!("{}/{path}", self.url)
+    }
+
+    fn locate(&self, path: &str) -> Path {
+        self.prefix.parts().chain(Path::from(path).parts()).collect()
+    }
+
+    fn failure(&self, action: &'static str, path: &str) -> impl Fn(object_store::Error) -> Error + use<> {
+        let object = self.url_of(path);
+        move |error| Error::Target { action, object: object.clone(), error: Box::new(error) }
+    }
+
+    pub(crate) fn damaged(&self, path: &str, reason: impl ToString) -> Error {
+        Error::Damaged { object: self.url_of(path), reason: reason.to_string() }
+    }
+
+    /// Returns the size of each object in `folder`, by its path within that folder.
+    async fn list(&self, folder: &str) -> Result<BTreeMap<String, u64>, Error> {
+        let location = self.locate(folder);
+        let objects = self.store.list(Some(&location)).map_ok(|object| {
+            let path: Path = object.location.prefix_match(&location).into_iter().flatten().collect();
+            (path.to_string(), object.size)
+        });
+        objects.try_collect().await.map_err(self.failure("list", folder))
+    }
+
+    /// Returns all chains, from the oldest to the newest.
+    pub(crate) async fn chains(&self) -> Result<Vec<Chain>, Error> {
+        let mut listing = self.list("").await?;
+        let chains = catalog::chains(listing.clone());
+        if chains.iter().all(|chain| chain.unbroken_runs().count() <= 1) {
+            return Ok(chains);
+        }
+        // A listing may miss a segment that is created meanwhile and yet include the next one. A second listing
+        // has all segments up to the last one of the first.
+        let last = chains.iter().filter_map(|chain| chain.segments.last()).map(SegmentName::path).max();
+        listing.extend(self.list("").await?.into_iter().filter(|(path, _)| Some(path) < last.as_ref()));
+        Ok(catalog::chains(listing))
+    }
+
+    async fn get(&self, path: &str) -> Result<Bytes, Error> {
+        let bytes = async { self.store.get(&self.locate(path)).await?.bytes().await };
+        bytes.await.map_err(self.failure("read", path))
+    }
+
+    pub(crate) async fn segment(&self, name: SegmentName) -> Result<Segment, Error> {
+        let path = name.path();
+        Segment::parse(name, &self.get(&path).await?).map_err(|reason| self.damaged(&path, reason))
+    }
+
+    /// Reads the segments in order, several at a time.
+    pub(crate) fn segments(
+        &self,
+        names: &[SegmentName],
+    ) -> impl Stream<Item = Result<Segment, Error>> + Unpin {
+        stream::iter(names).map(|&name| self.segment(name)).buffered(CONCURRENT_READS)
+    }
+
+    /// Creates an object unless it exists. Returns whether the object now has `bytes`, which is also the case if
+    /// an earlier attempt succeeded but its response was lost.
+    pub(crate) async fn put_new(&self, path: &str, bytes: Bytes) -> Result<bool, Error> {
+        Ok(self.try_create(path, bytes.clone()).await? || self.get(path).await? == bytes)
+    }
+
+    /// Asks the storage to create an object, and returns false if it refuses because the object exists.
+    pub(crate) async fn try_create(&self, path: &str, bytes: Bytes) -> Result<bool, Error> {
+        match self.store.put_opts(&self.locate(path), bytes.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) => Err(self.failure("write", path)(error)),
+        }
+    }
+
+    pub(crate) async fn delete(&self, paths: &[String]) -> Result<(), Error> {
+        for path in paths {
+            match self.store.delete(&self.locate(path)).await {
+                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) => return Err(self.failure("delete", path)(error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies a snapshot to a temporary file, and reports the number of bytes copied after each part.
+    pub(crate) async fn download(
+        &self,
+        name: &SnapshotName,
+        mut progress: impl FnMut(u64),
+    ) -> Result<Spool, Error> {
+        let (path, spool) = (name.path(), Spool::new()?);
+        for start in (0..name.size_bytes).step_by(PART_BYTES as usize) {
+            let end = name.size_bytes.min(start + PART_BYTES);
+            let part = self.store.get_range(&self.locate(&path), start..end).await;
+            spool.append(part.map_err(self.failure("read", &path))?).await?;
+            progress(end);
+        }
+        Ok(spool)
+    }
+
+    /// Writes a snapshot. The parts are sent one at a time, which leaves bandwidth for the segments.
+    pub(crate) async fn upload(&self, name: &SnapshotName, spool: &Spool) -> Result<(), Error> {
+        let (path, len) = (name.path(), name.size_bytes);
+        let (location, failure) = (self.locate(&path), self.failure("write", &path));
+        let part_bytes = PART_BYTES.max(len.div_ceil(PARTS_MAX));
+        let parts =
+            (0..len).step_by(part_bytes as usize).map(|start| spool.read(start, part_bytes.min(len - start)));
+        let Kind::S3(s3) = &self.kind else {
+            // Dropping this upload removes its temporary file.
+            let mut upload = self.store.put_multipart(&location).await.map_err(&failure)?;
+            for part in parts {
+                upload.put_part(part.await?.into()).await.map_err(&failure)?;
+            }
+            return upload.complete().await.map(drop).map_err(failure);
+        };
+        // S3 keeps the parts of an unfinished upload, and charges for them, until it is aborted by its ID.
+        self.abort_uploads().await?;
+        let id = s3.create_multipart(&location).await.map_err(&failure)?;
+        let marker = format!("{UPLOADS}/{path}");
+        if let Err(error) = self.store.put(&self.locate(&marker), id.clone().into()).await {
+            let _ = s3.abort_multipart(&location, &id).await;
+            return Err(failure(error));
+        }
+        let mut ids = Vec::new();
+        for (index, part) in parts.enumerate() {
+            ids.push(s3.put_part(&location, &id, index, part.await?.into()).await.map_err(&failure)?);
+        }
+        s3.complete_multipart(&location, &id, ids).await.map_err(failure)?;
+        self.delete(&[marker]).await
+    }
+
+    async fn abort_uploads(&self) -> Result<(), Error> {
+        let Kind::S3(s3) = &self.kind else { return Ok(()) };
+        for path in self.list(UPLOADS).await?.into_keys() {
+            let marker = format!("{UPLOADS}/{path}");
+            let id = String::from_utf8_lossy(&self.get(&marker).await?).into_owned();
+            // The upload may have been completed or aborted already, and servers report that in different ways.
+            let _ = s3.abort_multipart(&self.locate(&path), &id).await;
+            self.delete(&[marker]).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the partial objects of a process that was killed. This process must not be writing meanwhile.
+    pub(crate) async fn remove_leftovers(&self) -> Result<(), Error> {
+        let Kind::Directory(root) = self.kind.clone() else { return self.abort_uploads().await };
+        let remove = move || -> io::Result<()> {
+            for chain in fs::read_dir(&root)?.flatten().map(|entry| entry.file_name()) {
+                let Some(chain) = chain.to_str().filter(|name| name.starts_with("chain-")) else { continue };
+                for file in fs::read_dir(root.join(chain)).into_iter().flatten().flatten() {
+                    // `LocalFileSystem` writes an object as `NAME#NUMBER` first, and does not list such files.
+                    let path = format!("{chain}/{}", file.file_name().to_string_lossy());
+                    if path
+                        .split_once('#')
+                        .is_some_and(|(path, _)| !catalog::chains([(path.into(), 0)]).is_empty())
+                    {
+                        fs::remove_file(file.path())?;
+                    }
+                }
+            }
+            Ok(())
+        };
+        let generic =
+            |error: io::Error| object_store::Error::Generic { store: "directory", source: error.into() };
+        unblock(remove).await.map_err(generic).map_err(self.failure("remove partial files from", ""))
+    }
+}
+
+/// Returns the path in `url` if it names a directory.
+fn directory_of(url: &str) -> Option<&str> {
+    url.strip_prefix("file://").or((!url.contains("://")).then_some(url))
+}

@@ -1,0 +1,271 @@
+//! Tests of restoring, listing and verifying, on a directory target that is written without a cluster.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::FileExt;
+
+use bytes::Bytes;
+use client::block_on;
+use engine::mvcc::rows::RowKey;
+use engine::snapshot::bbolt::contents::lease_value;
+use engine::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
+use engine::snapshot::bbolt::read::Database;
+use engine::snapshot::bbolt::restore::RestorePlan;
+use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use tempfile::TempDir;
+
+use crate::catalog::{AuthState, Chain, SnapshotName};
+use crate::merge::{Merger, UNKNOWN_LEASE_TTL_SECONDS};
+use crate::recorder::Recorder;
+use crate::recorder::tests::cluster;
+use crate::segment::Change;
+use crate::segment::tests::{change, delete, put};
+use crate::spool::Spool;
+use crate::{Error, Rebuilt, RestorePoint, Target, Time, list, rebuild, verify};
+
+/// Returns the revision that is written at second `revision`. Revision 3 has the same key twice, lease 7 has a TTL
+/// of 30 seconds, and lease 8 was gone before it was looked up.
+fn history(revision: i64) -> Change {
+    let events = match revision {
+        3 => vec![put(3, "twice", 0), put(3, "other", 0), delete(3, "twice")],
+        7 | 8 => vec![put(revision, &format!("leased-{revision}"), revision)],
+        9 => vec![delete(9, "leased-8")],
+        _ => vec![put(revision, &format!("key-{revision}"), 0)],
+    };
+    Change {
+        lease_ttls: (revision == 7).then_some((7, 30)).into_iter().collect(),
+        ..change(events, revision * 1000)
+    }
+}
+
+/// Returns a snapshot of the history up to `revision`.
+fn snapshot(revision: i64) -> Vec<u8> {
+    let mut pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+    let root = TreeWriter::new().finish(&mut pages);
+    let mut empty = Vec::new();
+    (0..2).for_each(|id| put_meta(&mut empty, id, root, pages.next, 1));
+    empty.extend(pages.out);
+    let read_at = |buffer: &mut [u8], at: u64| (&empty[at as usize..]).read_exact(buffer);
+    let file = tempfile::tempfile().unwrap();
+    let mut merger =
+        Merger::new(&file, &Database::open(&read_at, empty.len() as u64, true).unwrap(), drop).unwrap();
+    (2..=revision).for_each(|revision| merger.add(&history(revision)).unwrap());
+    merger.finish().unwrap();
+    contents(&file)
+}
+
+fn contents(file: &File) -> Vec<u8> {
+    let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    bytes
+}
+
+/// A chain with snapshots of revisions 2 and 6, and these segments:
+///
+/// | sequence  | 0    | 1    | 2    | 3    | 4    | 5      |
+/// |-----------|------|------|------|------|------|--------|
+/// | revisions | none | 2, 3 | 4, 5 | none | 6, 7 | 8 to 10 |
+struct Backup {
+    dir: TempDir,
+    target: Target,
+    chain: Chain,
+}
+
+impl Backup {
+    /// Revision 10 is received a minute late.
+    fn new() -> Backup {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::open(dir.path().to_str().unwrap()).unwrap();
+        let mut recorder = Recorder::begin(1, &cluster(1, 1000));
+        let chains = block_on(async {
+            for last in [1, 3, 5, 5, 7, 10] {
+                for revision in recorder.revision() + 1..=last {
+                    let delay = if revision == 10 { 60_000 } else { 0 };
+                    recorder
+                        .push(Change { received_ms: revision * 1000 + delay, ..history(revision) })
+                        .unwrap();
+                    recorder.observe(cluster(revision, revision * 1000 + delay));
+                }
+                let segment = recorder.seal(Time(last * 1000), usize::MAX);
+                assert!(target.put_new(&segment.name().path(), segment.encode()).await?);
+            }
+            for revision in [2, 6] {
+                let spool = Spool::new()?;
+                spool.append(snapshot(revision).into()).await?;
+                let (time, auth) = (Time(revision * 1000 + 500), AuthState::default());
+                target
+                    .upload(
+                        &SnapshotName { chain: 1, revision, time, auth, size_bytes: spool.len()? },
+                        &spool,
+                    )
+                    .await?;
+            }
+            target.chains().await
+        });
+        Backup { dir, target, chain: chains.unwrap().remove(0) }
+    }
+
+    fn restore(&self, point: RestorePoint) -> Result<(Rebuilt, Vec<u8>), Error> {
+        let file = tempfile::tempfile().unwrap();
+        let rebuilt = block_on(rebuild(&self.target, point, None, &file, &mut |_, _, _| {}))?;
+        Ok((rebuilt, contents(&file)))
+    }
+
+    fn problems(&self) -> Vec<String> {
+        block_on(verify(&self.target, &mut |_, _, _| {})).unwrap().problems
+    }
+
+    fn ranges(&self) -> Vec<(i64, i64)> {
+        let ranges = block_on(list(&self.target)).unwrap().remove(0).restorable;
+        ranges.iter().map(|range| (range.first_revision, range.last_revision)).collect()
+    }
+
+    fn edit(&self, path: &str, edit: impl FnOnce(&mut Vec<u8>)) {
+        let mut bytes = fs::read(self.dir.path().join(path)).unwrap();
+        edit(&mut bytes);
+        fs::write(self.dir.path().join(path), bytes).unwrap();
+    }
+}
+
+fn open<T>(file: &[u8], work: impl FnOnce(&Database<'_>) -> T) -> T {
+    let read_at = |buffer: &mut [u8], at: u64| (&file[at as usize..]).read_exact(buffer);
+    work(&Database::open(&read_at, file.len() as u64, false).unwrap())
+}
+
+#[test]
+fn every_revision_is_restored_with_its_whole_history() {
+    let backup = Backup::new();
+    assert_eq!((backup.problems(), backup.ranges()), (vec![], vec![(2, 10)]));
+    for revision in 2..=10 {
+        let (rebuilt, file) = backup.restore(RestorePoint::Revision(revision)).unwrap();
+        assert_eq!(rebuilt.revision, revision);
+        assert!(file == snapshot(revision), "revision {revision}");
+        open(&file, |database| assert!(RestorePlan::new(database, 0).is_ok()));
+    }
+    let rows = open(&snapshot(3), |database| database.rows("key").unwrap());
+    let rows = rows
+        .keys()
+        .map(|key| RowKey::parse(key).unwrap())
+        .map(|(main, sub, is_delete)| (main.0, sub, is_delete));
+    assert_eq!(rows.collect::<Vec<_>>(), [(2, 0, false), (3, 0, false), (3, 1, false), (3, 2, true)]);
+    for revision in [1, 11] {
+        assert!(matches!(
+            backup.restore(RestorePoint::Revision(revision)),
+            Err(Error::RevisionNotCovered(_))
+        ));
+    }
+}
+
+#[test]
+fn leases_of_existing_keys_are_restored_even_if_their_ttl_is_unknown() {
+    let backup = Backup::new();
+    let row = |(id, ttl): (i64, i64)| {
+        lease_value(id.to_be_bytes(), &engine::lease::record::Lease { ttl, remaining: 0 })
+    };
+    for (revision, leases) in [(8, vec![(7, 30), (8, UNKNOWN_LEASE_TTL_SECONDS)]), (9, vec![(7, 30)])] {
+        let (rebuilt, file) = backup.restore(RestorePoint::Revision(revision)).unwrap();
+        assert_eq!(rebuilt.warnings.len(), leases.len() - 1);
+        assert!(
+            open(&file, |database| database.rows("lease").unwrap())
+                .into_values()
+                .eq(leases.into_iter().map(row))
+        );
+    }
+}
+
+#[test]
+fn restore_to_a_time_has_no_later_write_and_warns_about_a_delay() {
+    let backup = Backup::new();
+    let at = |time| {
+        let (rebuilt, _) = backup.restore(RestorePoint::Time(Time(time))).unwrap();
+        (rebuilt.revision, rebuilt.warnings.iter().any(|warning| warning.contains("may be missing")))
+    };
+    let times = [2500, 3999, 4000, 6499, 6500, 14_000, 69_999, 70_000, 99_000];
+    let expected = [
+        (2, false),
+        (3, false),
+        (4, false),
+        (6, false),
+        (6, false),
+        (9, false),
+        (9, true),
+        (10, false),
+        (10, true),
+    ];
+    assert_eq!(times.map(at), expected);
+    assert!(matches!(backup.restore(RestorePoint::Time(Time(2499))), Err(Error::TimeNotCovered { .. })));
+}
+
+#[test]
+fn damaged_snapshot_is_reported_and_an_older_one_is_used() {
+    let edits: [fn(&mut Vec<u8>); 4] =
+        [|bytes| bytes[9000] ^= 1, |bytes| bytes.truncate(5000), Vec::clear, |bytes| *bytes = snapshot(5)];
+    for edit in edits {
+        let backup = Backup::new();
+        backup.edit(&backup.chain.snapshots[1].path(), edit);
+        assert_eq!(backup.problems().len(), 1);
+        let (rebuilt, file) = backup.restore(RestorePoint::Latest).unwrap();
+        assert!(file == snapshot(10) && rebuilt.warnings[0].contains("An older snapshot is used"));
+        backup.edit(&backup.chain.snapshots[0].path(), edit);
+        assert!(matches!(backup.restore(RestorePoint::Latest), Err(Error::Damaged { .. })));
+    }
+}
+
+#[test]
+fn damaged_or_missing_segment_affects_only_the_restores_that_need_it() {
+    for is_missing in [false, true] {
+        for (sequence, lost) in [(1, &[3, 4, 5][..]), (2, &[4, 5]), (3, &[]), (4, &[7, 8, 9, 10])] {
+            let backup = Backup::new();
+            let path = backup.chain.segments[sequence].path();
+            match is_missing {
+                true => fs::remove_file(backup.dir.path().join(path)).unwrap(),
+                false => backup.edit(&path, |bytes| bytes[20] ^= 1),
+            }
+            assert_eq!(backup.problems().len(), 1, "{sequence}");
+            for revision in 2..=10 {
+                match backup.restore(RestorePoint::Revision(revision)) {
+                    Ok((_, file)) => assert!(file == snapshot(revision) && !lost.contains(&revision)),
+                    Err(Error::Interrupted { revision: intact, .. }) if lost.contains(&revision) => {
+                        assert_eq!(intact, lost[0] - 1);
+                    }
+                    Err(error) => panic!("segment {sequence}, revision {revision}: {error}"),
+                }
+            }
+            assert_eq!(backup.restore(RestorePoint::Latest).is_err(), lost.contains(&10));
+            if is_missing && sequence == 2 {
+                assert_eq!(backup.ranges(), [(2, 3), (6, 10)]);
+            }
+        }
+    }
+}
+
+#[test]
+fn segment_of_another_history_is_never_applied() {
+    let backup = Backup::new();
+    let name = backup.chain.segments[5];
+    let mut segment = block_on(backup.target.segment(name)).unwrap();
+    segment.previous_checksum ^= 1;
+    backup.edit(&name.path(), |bytes| *bytes = segment.encode().into());
+    assert_eq!(backup.problems().len(), 1);
+    assert!(matches!(backup.restore(RestorePoint::Latest), Err(Error::Interrupted { revision: 7, .. })));
+}
+
+#[test]
+fn objects_are_never_overwritten_and_only_partial_ones_are_cleaned_up() {
+    let backup = Backup::new();
+    let path = backup.chain.segments[1].path();
+    let bytes = Bytes::from(fs::read(backup.dir.path().join(&path)).unwrap());
+    assert!(!block_on(backup.target.put_new(&path, Bytes::from_static(b"other"))).unwrap());
+    assert!(block_on(backup.target.put_new(&path, bytes)).unwrap(), "a repeated write is not a conflict");
+
+    let files = [
+        format!("{path}#1"),
+        format!("{}#2", backup.chain.snapshots[0].path()),
+        "chain-000001/notes#1".into(),
+    ];
+    let files = files.map(|file| backup.dir.path().join(file));
+    files.iter().for_each(|file| fs::write(file, "partial").unwrap());
+    block_on(backup.target.remove_leftovers()).unwrap();
+    assert_eq!(files.map(|file| file.exists()), [false, false, true]);
+    assert_eq!(backup.problems(), [""; 0]);
+}

@@ -1,0 +1,79 @@
+//! `kontiki backup list` and `kontiki backup verify`.
+
+use std::process::ExitCode;
+
+use ::backup::{ChainSummary, Target};
+use clap::Args;
+use serde_json::json;
+
+use super::{BackupError, print, show_progress};
+use crate::output::{Format, OutputArgs, printable, size, table};
+
+#[derive(Debug, Args)]
+pub(crate) struct InspectArgs {
+    /// Directory or s3://BUCKET/PREFIX that holds the backup
+    #[arg(long, value_name = "URL")]
+    from: String,
+
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(super) fn list(args: &InspectArgs) -> Result<(), BackupError> {
+    let chains = client::block_on(::backup::list(&Target::open(&args.from)?))?;
+    match args.output.format {
+        Format::Json => print(json!({ "chains": chains })),
+        Format::Table if chains.is_empty() => print(format_args!("{} holds no backup.", args.from)),
+        Format::Table => print(tables(&chains)),
+    }
+}
+
+fn tables(chains: &[ChainSummary]) -> String {
+    let (mut snapshots, mut ranges) = (Vec::new(), Vec::new());
+    for chain in chains {
+        let (number, cluster) = (chain.chain.to_string(), chain.cluster_id.as_deref().unwrap_or("unknown"));
+        for snapshot in &chain.snapshots {
+            let (revision, time) = (snapshot.revision.to_string(), snapshot.time.to_string());
+            snapshots.push(vec![
+                number.clone(),
+                revision,
+                time,
+                size(snapshot.size_bytes),
+                snapshot.path.clone(),
+            ]);
+        }
+        for range in &chain.restorable {
+            let revisions = format!("{} to {}", range.first_revision, range.last_revision);
+            let (first, last) = (range.first_time.to_string(), range.last_time.to_string());
+            ranges.push(vec![number.clone(), cluster.into(), revisions, first, last]);
+        }
+        if chain.restorable.is_empty() {
+            ranges.push(vec![number, cluster.into(), "no snapshot".into(), "-".into(), "-".into()]);
+        }
+    }
+    format!(
+        "Snapshots:\n{}\n\nRestorable:\n{}\n\nThe backup takes {}.",
+        table(&["CHAIN", "REVISION", "TIME", "SIZE", "FILE"], &[0, 1, 3], snapshots),
+        table(&["CHAIN", "CLUSTER", "REVISIONS", "FROM", "UNTIL"], &[0], ranges),
+        size(chains.iter().map(|chain| chain.size_bytes).sum()),
+    )
+}
+
+pub(super) fn verify(args: &InspectArgs) -> Result<ExitCode, BackupError> {
+    let report = client::block_on(::backup::verify(&Target::open(&args.from)?, &mut show_progress()))?;
+    let intact =
+        format!("Intact snapshots: {}. Intact segments of changes: {}.", report.snapshots, report.segments);
+    match args.output.format {
+        Format::Json => print(json!(report))?,
+        Format::Table if report.problems.is_empty() => {
+            print(format_args!("{intact}\nThe backup is intact."))?
+        }
+        Format::Table => {
+            report.problems.iter().try_for_each(|problem| print(printable(problem.as_bytes())))?;
+            print(format_args!(
+                "{intact}\nThe backup is damaged. Restores that need none of these objects still work."
+            ))?;
+        }
+    }
+    Ok(if report.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

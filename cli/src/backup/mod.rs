@@ -1,0 +1,172 @@
+//! `kontiki backup`: the arguments and the output of the commands that the `backup` crate implements.
+
+mod inspect;
+mod restore;
+
+use std::io::{self, IsTerminal, Write};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use ::backup::{Level, RunOptions, Target, Time};
+use clap::{Args, Subcommand};
+use rustix::fs::Mode;
+
+use crate::connection::{ConnectionArgs, ConnectionError};
+use crate::output::{Progress, printable};
+use crate::utl::restore::RestoreError;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kontiki backup run --to /mnt/backups/kontiki
+  kontiki backup list --from /mnt/backups/kontiki
+  kontiki backup restore --from /mnt/backups/kontiki --to-time 2026-03-01T14:29:59Z \\
+    --data-dir /var/lib/kontiki/data --initial-cluster-token restore-1";
+
+const RUN_EXAMPLES: &str = "\
+Examples:
+  kontiki backup run --to /mnt/backups/kontiki
+  kontiki backup run --to s3://backups/kontiki --retain 7d --listen-metrics 0.0.0.0:2382 \\
+    --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Back up a running Kontiki or etcd cluster until the command is stopped.
+    ///
+    /// The command saves a snapshot at intervals and after each change of users or roles. In
+    /// between, it writes the changes to keys every two seconds. It retries after any failure,
+    /// and continues where it stopped when it is restarted. With authentication, it needs the
+    /// root role. The settings for S3 come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+    /// AWS_REGION and AWS_ENDPOINT_URL. TMPDIR needs room for one snapshot.
+    #[command(verbatim_doc_comment, after_help = RUN_EXAMPLES)]
+    Run(Box<RunArgs>),
+
+    /// Show the snapshots of a backup, and the revisions and times that can be restored.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "Example:\n  kontiki backup list --from s3://backups/kontiki"
+    )]
+    List(inspect::InspectArgs),
+
+    /// Read a whole backup, and check that nothing in it is damaged or missing.
+    ///
+    /// The exit status is 0 if the backup is intact, otherwise 1.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "Example:\n  kontiki backup verify --from s3://backups/kontiki"
+    )]
+    Verify(inspect::InspectArgs),
+
+    /// Create a data directory from a backup, for a member of a new cluster.
+    ///
+    /// Without --to-revision or --to-time, the command restores the newest state. To restore
+    /// several members, restore the same revision on each, with the same --initial-cluster and
+    /// --initial-cluster-token. Existing data is never overwritten. TMPDIR needs room for two
+    /// snapshots.
+    #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
+    Restore(Box<restore::RestoreArgs>),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RunArgs {
+    /// Directory or s3://BUCKET/PREFIX to write to
+    #[arg(long, value_name = "URL")]
+    to: String,
+
+    /// Time between two full snapshots
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_interval)]
+    snapshot_interval: Duration,
+
+    /// How far back a restore must be possible; older backups are deleted
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_interval)]
+    retain: Duration,
+
+    /// Serve Prometheus metrics at /metrics on this address
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
+    listen_metrics: Option<SocketAddr>,
+
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupError {
+    #[error(transparent)]
+    Backup(#[from] ::backup::Error),
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
+    FutureTime(Time),
+    #[error("cannot create {0}: {1}")]
+    CreateFile(PathBuf, io::Error),
+    #[error("cannot write the output: {0}")]
+    Output(io::Error),
+}
+
+pub(crate) fn run(command: Command) -> Result<ExitCode, BackupError> {
+    match command {
+        Command::Run(args) => back_up(&args).map(|()| ExitCode::SUCCESS),
+        Command::List(args) => inspect::list(&args).map(|()| ExitCode::SUCCESS),
+        Command::Verify(args) => inspect::verify(&args),
+        Command::Restore(args) => restore::run(&args).map(|()| ExitCode::SUCCESS),
+    }
+}
+
+fn back_up(args: &RunArgs) -> Result<(), BackupError> {
+    // A backup holds all values and the password hashes, and `object_store` has no setting for file modes.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let RunArgs { snapshot_interval, retain, listen_metrics, .. } = *args;
+    let (client, target) = (args.connection.client()?, Target::create(&args.to)?);
+    Ok(::backup::run(&client, &target, RunOptions { snapshot_interval, retain, listen_metrics }, &log)?)
+}
+
+/// Writes a line to standard error: as text on a terminal, and otherwise as JSON with the keys of the server's log.
+fn log(level: Level, message: &str) {
+    let level = match level {
+        Level::Info => "info",
+        Level::Warn => "warn",
+        Level::Error => "error",
+    };
+    let line = match io::stderr().is_terminal() {
+        true => format!("{} {level}: {}\n", Time::now(), printable(message.as_bytes())),
+        false => format!(
+            "{{\"level\":\"{level}\",\"ts\":\"{}\",\"msg\":{}}}\n",
+            Time::now(),
+            serde_json::json!(message)
+        ),
+    };
+    let _ = io::stderr().write_all(line.as_bytes());
+}
+
+/// Prints a result. It is not an error if the reader has gone.
+fn print(text: impl std::fmt::Display) -> Result<(), BackupError> {
+    match crate::output::print_line(text) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(BackupError::Output(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a function that shows the progress of one step after another.
+fn show_progress() -> impl FnMut(&'static str, u64, u64) {
+    let mut current: Option<(&str, Progress)> = None;
+    move |step, done, total| {
+        current.take_if(|(shown, _)| *shown != step);
+        current.get_or_insert_with(|| (step, Progress::new(step))).1.update(done, total);
+    }
+}
+
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(duration) if duration < Duration::from_secs(1) => Err("the minimum is 1s".into()),
+        result => result.map_err(|error| error.to_string()),
+    }
+}
+
+/// Resolves `HOST:PORT`. An empty host means all IPv4 addresses.
+fn parse_address(text: &str) -> io::Result<SocketAddr> {
+    let text = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
+    text.to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the host has no address"))
+}

@@ -1,0 +1,165 @@
+//! `kontiki backup restore`, which builds a snapshot file and then does what `kontiki utl snapshot restore` does.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use ::backup::{Error, Rebuilt, RestorePoint, Target, Time};
+use clap::{Args, value_parser};
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use tempfile::NamedTempFile;
+
+use super::{BackupError, print, show_progress};
+use crate::utl::restore::NewMemberArgs;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  Restore the newest state as a single-member cluster:
+    kontiki backup restore --from /mnt/backups/kontiki --data-dir /var/lib/kontiki/data \\
+      --initial-cluster-token restore-1
+
+  Restore the first of three members to a time:
+    kontiki backup restore --from s3://backups/kontiki --to-time 2026-03-01T14:29:59Z \\
+      --data-dir /var/lib/kontiki/data --name m1 --initial-advertise-peer-urls http://10.0.0.1:2380 \\
+      --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380 \\
+      --initial-cluster-token restore-1
+
+  Write a snapshot file that etcd can restore too:
+    kontiki backup restore --from s3://backups/kontiki --to-revision 4711 --snapshot-file 4711.db
+
+For every restore, choose a token that the cluster has never had, and use it on all members.";
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// Directory or s3://BUCKET/PREFIX that holds the backup
+    #[arg(long, value_name = "URL")]
+    from: String,
+
+    /// Restore exactly this revision
+    #[arg(long, value_name = "N", value_parser = value_parser!(i64).range(1..), conflicts_with = "to_time")]
+    to_revision: Option<i64>,
+
+    /// Restore no write after this time: 2026-03-01T14:29:59Z, "2026-03-01 15:29:59" (local) or "5m ago"
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, Time::now(), TimeZone::system()))]
+    to_time: Option<Time>,
+
+    /// Use only this chain, as numbered by "kontiki backup list"
+    #[arg(long, value_name = "N")]
+    chain: Option<u32>,
+
+    /// Write an etcd snapshot to this new file, instead of creating a data directory
+    #[arg(long, value_name = "FILE", conflicts_with = "NewMemberArgs")]
+    snapshot_file: Option<PathBuf>,
+
+    #[command(flatten)]
+    member: NewMemberArgs,
+}
+
+pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
+    if let Some(path) = &args.snapshot_file {
+        return write_snapshot(args, path);
+    }
+    let member = args.member.check()?;
+    let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
+    let rebuilt = rebuild(args, &file)?;
+    eprintln!("Writing the data directory...");
+    print(member.restore(&file, Path::new(&args.from), false)?.trim_end())?;
+    if args.to_revision.is_none() {
+        let Rebuilt { chain, revision, .. } = rebuilt;
+        print(format_args!(
+            "To restore the same state on other members, use --chain {chain} --to-revision {revision}."
+        ))?;
+    }
+    Ok(())
+}
+
+fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<(), BackupError> {
+    let failure = |error| BackupError::CreateFile(path.to_owned(), error);
+    if path.exists() {
+        return Err(failure(io::ErrorKind::AlreadyExists.into()));
+    }
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let file = NamedTempFile::new_in(dir).map_err(failure)?;
+    let Rebuilt { revision, .. } = rebuild(args, file.as_file())?;
+    file.as_file().sync_all().map_err(failure)?;
+    file.persist_noclobber(path).map_err(|error| failure(error.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failure)?;
+    print(format_args!("Saved revision {revision} as {}.", path.display()))
+}
+
+/// Writes the chosen state to `file` as a snapshot, and says what was chosen.
+fn rebuild(args: &RestoreArgs, file: &File) -> Result<Rebuilt, BackupError> {
+    let point = match (args.to_revision, args.to_time) {
+        (Some(revision), _) => RestorePoint::Revision(revision),
+        (None, Some(time)) if time > Time::now() => return Err(BackupError::FutureTime(time)),
+        (None, Some(time)) => RestorePoint::Time(time),
+        (None, None) => RestorePoint::Latest,
+    };
+    let target = Target::open(&args.from)?;
+    let rebuilt =
+        client::block_on(::backup::rebuild(&target, point, args.chain, file, &mut show_progress()))?;
+    let Rebuilt { chain, revision, time, warnings } = &rebuilt;
+    print(format_args!("Chose revision {revision} of chain {chain}, which the backup received at {time}."))?;
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
+    Ok(rebuilt)
+}
+
+/// Parses a time with an offset, a date and time in `zone`, or a duration before `now`. It rounds down.
+fn parse_time(text: &str, now: Time, zone: TimeZone) -> Result<Time, String> {
+    if let Some(duration) = text.strip_suffix(" ago") {
+        return Ok(now.minus(humantime::parse_duration(duration).map_err(|error| error.to_string())?));
+    }
+    // `date --rfc-3339` and `date '+%F %T %z'` are accepted too.
+    let timestamp = match text.parse().or_else(|_| Timestamp::strptime("%F %T %z", text)) {
+        Ok(timestamp) => timestamp,
+        Err(_) => {
+            let local: DateTime = text.parse().map_err(
+                |_| "expected a time such as 2026-03-01T14:29:59Z, \"2026-03-01 15:29:59\" or \"5m ago\"",
+            )?;
+            zone.to_ambiguous_timestamp(local).unambiguous().map_err(
+                |_| "the local clock skipped or repeated this time; add the offset from UTC, such as +01:00",
+            )?
+        }
+    };
+    Ok(Time(timestamp.as_millisecond()))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::error::ErrorKind;
+
+    use super::*;
+    use crate::tests::parse_line;
+
+    #[test]
+    fn times_are_parsed_in_each_format_and_ambiguous_ones_are_rejected() {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let expected = Time(1_772_375_399_000);
+        let parse = |text| parse_time(text, Time(expected.0 + 300_000), zone.clone());
+        for text in [
+            "2026-03-01T14:29:59Z",
+            "2026-03-01T14:29:59.0009Z",
+            "2026-03-01 16:29:59+02:00",
+            "2026-03-01 16:29:59 +0200",
+            "2026-03-01 15:29:59",
+            "5m ago",
+        ] {
+            assert_eq!(parse(text), Ok(expected), "{text}");
+        }
+        for text in ["", "yesterday", "5 ago", "2026-10-25 02:30:00", "2026-03-29 02:30:00"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn flags_that_contradict_each_other_are_rejected() {
+        for flags in ["--to-revision 5 --to-time 2026-03-01", "--snapshot-file a --data-dir b"] {
+            let error = parse_line(&format!("backup restore --from x {flags}")).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::ArgumentConflict, "{flags}");
+        }
+    }
+}
