@@ -1,15 +1,23 @@
 //! The `kontiki` program. It runs a subcommand if the arguments name one, and otherwise starts
 //! the server with etcd's flags.
 
+#[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+mod resolver;
+
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use server::config::flags::Invocation;
 use server::config::{self, HostInfo, Loaded};
 use server::telemetry::logging::Logger;
-use server::{bootstrap, lifecycle};
+use server::{bootstrap, lifecycle, version};
 
 fn main() -> ExitCode {
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    resolver::use_built_in_sources();
+    if let Some(commit) = option_env!("KONTIKI_GIT_SHA") {
+        version::set_commit(commit);
+    }
     let args: Vec<OsString> = std::env::args_os().collect();
     match args.get(1) {
         _ if cli::is_command(&args) => cli::run(args),

@@ -9,7 +9,8 @@ const LINES_MAX: usize = 900;
 const GENERATED: &str = "_generated.rs";
 
 /// The directories and files that may contain unsafe code.
-const UNSAFE_ALLOWED: [&str; 11] = [
+const UNSAFE_ALLOWED: [&str; 12] = [
+    "bin/src/resolver.rs",
     "engine/src/pager/",
     "engine/src/disk/mapped.rs",
     "engine/src/disk/writeback.rs",
