@@ -39,6 +39,7 @@ mod du;
 mod flag_order;
 mod json;
 mod kv;
+mod man;
 mod output;
 mod status;
 mod top;
@@ -183,6 +184,10 @@ enum Command {
         /// Shell for which to print the script
         shell: Shell,
     },
+
+    /// Write the manual pages of the server and of all commands to a directory.
+    #[command(verbatim_doc_comment, after_help = man::EXAMPLES)]
+    Man(man::ManArgs),
 }
 
 /// Returns whether `args` names a subcommand, so that it is meant for [`run`] and not for the server.
@@ -228,6 +233,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),
         Ok(Command::Bench(args)) => bench::run(&args).unwrap_or_else(report_error),
+        Ok(Command::Man(args)) => man::run(args, Cli::command()).unwrap_or_else(report_error),
         // clap also represents a request for help as an error, with exit status 0.
         Err(error) => {
             let _ = error.print();
