@@ -92,6 +92,10 @@ struct Args {
     #[arg(long, value_name = "RELEASE,...", value_delimiter = ',')]
     releases: Vec<Release>,
 
+    /// For upgrade: the server of the earlier release
+    #[arg(long, value_name = "PATH", required_if_eq("check", "upgrade"))]
+    from: Option<PathBuf>,
+
     /// For soak: the number of requests per second
     #[arg(long, value_name = "N", default_value_t = 500)]
     rate: u64,
@@ -182,6 +186,8 @@ enum Check {
     SwitchOutage,
     /// TLS clients are verified, and certificates rotate without a restart
     Tls,
+    /// A cluster under load is upgraded from an earlier release and rolled back (Kontiki only)
+    Upgrade,
     /// Thousands of watchers receive every event once and in order
     Watch,
 }
@@ -245,6 +251,7 @@ fn main() -> ExitCode {
             | Check::ResourceLimits
             | Check::Switch
             | Check::SwitchOutage
+            | Check::Upgrade
     ) && args.etcd
     {
         eprintln!("process: {name} tests only Kontiki and cannot be used with --etcd");
@@ -370,6 +377,9 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Switch => cluster::switch::run(subject, args.count_or(1, 50), args.seed),
         Check::SwitchOutage => switch_outage::run(subject, args.count_or(1024, 1024)),
         Check::Tls => tls::run(subject, args.full, args.etcd, targets),
+        Check::Upgrade => {
+            cluster::upgrade::run(subject, args.from.as_ref().expect("clap requires --from"), args.seed)
+        }
         Check::Watch => watch::run(subject, args.scale(watch::Size::DEFAULT, watch::Size::FULL), targets),
     }
 }

@@ -335,7 +335,7 @@ fn kill_and_start(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
 }
 
 /// Stops a member with SIGTERM, starts it through `launcher`, and waits until it has caught up.
-fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<(), Failure> {
+pub fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<(), Failure> {
     cluster.stop(index)?;
     cluster.launch_with_wrapper(index, launcher)?;
     cluster.wait_ready(index)?;
@@ -419,7 +419,7 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<(), Failure> {
 }
 
 /// Transfers leadership to the member with the given index.
-fn make_leader(cluster: &Cluster, index: usize) -> Result<(), Failure> {
+pub fn make_leader(cluster: &Cluster, index: usize) -> Result<(), Failure> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let leader = cluster.wait_leader()?;

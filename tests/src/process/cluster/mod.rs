@@ -16,6 +16,7 @@ mod faults;
 mod load;
 mod porcupine;
 pub mod switch;
+pub mod upgrade;
 mod watchers;
 
 use std::collections::BTreeSet;
@@ -101,10 +102,7 @@ pub fn run(
     let mut check = Check::start(binary, network, &scratch)?;
     let result = check.run_rounds(only, options, targets);
     if result.is_err() {
-        for member in check.cluster.members() {
-            std::fs::write(scratch.path().join(format!("{}.log", member.name)), member.log().join("\n"))?;
-        }
-        println!("cluster: data and logs kept in {}", scratch.keep().display());
+        check.keep_logs("cluster", &mut scratch)?;
     }
     result
 }
@@ -157,6 +155,15 @@ impl Check {
             resumed: 0,
             write_gaps: Vec::new(),
         })
+    }
+
+    /// Keeps `scratch` after the check `name` has failed, and saves the log of each member in it.
+    fn keep_logs(&mut self, name: &str, scratch: &mut Scratch) -> io::Result<()> {
+        for member in self.cluster.members() {
+            std::fs::write(scratch.path().join(format!("{}.log", member.name)), member.log().join("\n"))?;
+        }
+        println!("{name}: data and logs kept in {}", scratch.keep().display());
+        Ok(())
     }
 
     fn run_rounds(&mut self, only: Option<&str>, options: Options, targets: &mut Targets) -> CheckResult {

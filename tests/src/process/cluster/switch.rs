@@ -77,14 +77,11 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
         let check = Check::new(cluster, FaultTools { disk: None, clocks: None })?;
         let mut switch = Switch { check, etcd: &etcd, subject: &subject, plan, random: &mut random };
         let result = switch.run();
-        let Check { cluster, stats, events: switch_events, .. } = &mut switch.check;
         if let Err(failure) = result {
-            for member in cluster.members() {
-                std::fs::write(scratch.path().join(format!("{}.log", member.name)), member.log().join("\n"))?;
-            }
-            println!("switch: data and logs kept in {}", scratch.keep().display());
+            switch.check.keep_logs("switch", &mut scratch)?;
             return Err(add_context(failure, &format!("{plan:?}")));
         }
+        let Check { cluster, stats, events: switch_events, .. } = &mut switch.check;
         println!("switch: passed {plan:?}");
         let was_repaired = |log: &Vec<String>| log.iter().any(|line| line.contains(MISMATCH));
         let repaired = cluster.members().iter().map(|member| member.log()).filter(was_repaired).count();
