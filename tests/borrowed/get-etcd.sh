@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Builds the etcd releases that tests and benchmarks compare with, from their Go modules.
 #
-#   get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark]      default: etcd36 etcd37
+#   get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark] [tools-amd64] [tools-arm64]      default: etcd36 etcd37
 #
 # etcd35, etcd36 and etcd37 build etcd, etcdctl and etcdutl into bin/NAME. benchmark builds etcd's
-# benchmark tool into bin. Programs that already exist are kept. The first run needs Go and takes a few minutes.
+# benchmark tool into bin. tools-ARCH builds etcdctl and etcdutl for the container image into bin/NAME.
+# Programs that already exist are kept. The first run needs Go and takes a few minutes.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 export CGO_ENABLED=0 GOFLAGS=-mod=mod
+newest=v3.7.2
 
 build() { # TARGET PACKAGE VERSION
   local target=$1 package=$2 version=$3 work
@@ -31,6 +33,10 @@ build() { # TARGET PACKAGE VERSION
 
 build_release() { # DIRECTORY VERSION
   build "$here/bin/$1/etcd" go.etcd.io/etcd/server/v3 "$2"
+  build_tools "$1" "$2"
+}
+
+build_tools() { # DIRECTORY VERSION
   build "$here/bin/$1/etcdctl" go.etcd.io/etcd/etcdctl/v3 "$2"
   build "$here/bin/$1/etcdutl" go.etcd.io/etcd/etcdutl/v3 "$2"
 }
@@ -40,9 +46,10 @@ for name in "$@"; do
   case $name in
     etcd35) build_release etcd35 v3.5.37 ;;
     etcd36) build_release etcd36 v3.6.16 ;;
-    etcd37) build_release etcd37 v3.7.2 ;;
+    etcd37) build_release etcd37 "$newest" ;;
+    tools-amd64 | tools-arm64) GOARCH=${name#tools-} build_tools "$name" "$newest" ;;
     # The module of the benchmark tool was last published at this version.
     benchmark) build "$here/bin/benchmark" go.etcd.io/etcd/v3/tools/benchmark v3.6.8 ;;
-    *) echo "usage: get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark]" >&2; exit 2 ;;
+    *) echo "usage: get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark] [tools-amd64] [tools-arm64]" >&2; exit 2 ;;
   esac
 done

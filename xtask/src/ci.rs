@@ -152,6 +152,8 @@ fn nightly_checks() -> Vec<Step> {
     steps.push(process(&["switch", "--count", "5"]));
     steps.push(script("borrowed/envtest/switch.sh", &[SERVER]));
     steps.push(script("clients/run.sh", &[SERVER, "go", "etcdctl"]));
+    steps.push(script("upgrade/run.sh", &[SERVER]));
+    steps.push(Step::cargo(["xtask", "dist", "--check"]));
     steps.extend(suite_matrix());
     let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];
     steps.push(Step::cargo(simulator).args(["--bugs", SEEDED_BUGS]));

@@ -4,6 +4,7 @@
 //! test programs in `tests/` and `benches/`. Run `cargo xtask --help` for the list.
 
 mod ci;
+mod dist;
 mod power_cut;
 mod step;
 mod tidy;
@@ -36,6 +37,8 @@ enum Command {
     },
     /// Check crate layering, import cycles, vocabulary and other repository rules
     Tidy,
+    /// Build the tarballs, Debian packages and container image of a release in target/dist. Needs Go
+    Dist(dist::Options),
     /// Run the deterministic simulator
     #[command(disable_help_flag = true)]
     Sim(Forwarded),
@@ -98,6 +101,7 @@ fn main() -> ExitCode {
         Command::Ci { full } => ci::run(full || std::env::var_os("CI").is_some()),
         Command::Nightly { only, list } => ci::run_nightly(only.as_deref().unwrap_or_default(), list),
         Command::Tidy => tidy::run(),
+        Command::Dist(options) => dist::run(&options),
         Command::Sim(Forwarded { args }) => simulate(&args),
         Command::Diff(Forwarded { args }) => {
             build_server(&args, &[]) && program("kontiki-tests", "differential", &[], &args).run()

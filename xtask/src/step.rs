@@ -10,7 +10,7 @@ use crate::root;
 pub struct Step {
     program: String,
     args: Vec<String>,
-    env: Vec<(&'static str, &'static str)>,
+    env: Vec<(String, String)>,
 }
 
 impl Step {
@@ -31,8 +31,8 @@ impl Step {
     }
 
     /// Sets an environment variable for the command.
-    pub fn env(mut self, name: &'static str, value: &'static str) -> Step {
-        self.env.push((name, value));
+    pub fn env(mut self, name: &str, value: &str) -> Step {
+        self.env.push((name.to_owned(), value.to_owned()));
         self
     }
 
@@ -40,7 +40,7 @@ impl Step {
     pub fn run(&self) -> bool {
         let start = Instant::now();
         let mut command = Command::new(&self.program);
-        command.args(&self.args).current_dir(root()).envs(self.env.iter().copied());
+        command.args(&self.args).current_dir(root()).envs(self.env.iter().cloned());
         // `cargo run` describes the xtask package in these variables. Some build scripts, such as that of
         // `ring`, watch them, so passing them on would rebuild crates that a plain cargo command has built.
         for (name, _) in std::env::vars_os() {

@@ -1,0 +1,77 @@
+//! Builds a Debian package, as `deb(5)` describes it, from a program and the files in `tuning/host`.
+//!
+//! The package shares no path, user or service name with Debian's etcd packages, so that both can be installed
+//! during a migration. In particular, it does not provide a command named `etcd`.
+
+use std::io::{self, Write};
+
+use super::archive::{FileTree, gzip};
+use super::program::Program;
+use super::{Commit, Error, NamedFile, read};
+
+/// The path of the configuration file, which dpkg keeps when the package is upgraded.
+const CONFIG_PATH: &str = "etc/default/kontiki";
+
+/// dpkg requires an address. The project has no mailing list, so this one is in a reserved domain.
+const MAINTAINER: &str = "The Kontiki maintainers <maintainers@kontiki.invalid>";
+
+/// Returns the package.
+pub fn package(program: &Program, commit: &Commit) -> Result<NamedFile, Error> {
+    let (version, arch, time) = (&program.versions.kontiki, program.arch.name(), commit.time);
+    let data = installed_files(program, commit)?;
+
+    let mut control = FileTree::default();
+    let fields = format!(
+        "Maintainer: {MAINTAINER}\nVersion: {version}\nArchitecture: {arch}\nInstalled-Size: {}\n",
+        data.size_kib()
+    );
+    control.add_file("control", [read("tuning/host/debian/control")?, fields.into_bytes()].concat());
+    control.add_file("conffiles", format!("/{CONFIG_PATH}\n"));
+    for script in ["postinst", "prerm", "postrm"] {
+        control.add_executable(script, read(format!("tuning/host/debian/{script}"))?);
+    }
+
+    let members = [
+        ("debian-binary", b"2.0\n".to_vec()),
+        ("control.tar.gz", gzip(&control.to_tar(time)?)?),
+        ("data.tar.gz", gzip(&data.to_tar(time)?)?),
+    ];
+    Ok((format!("kontiki_{version}_{arch}.deb"), ar_archive(&members, time)?))
+}
+
+fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error> {
+    let mut tree = FileTree::default();
+    tree.add_executable("usr/bin/kontiki", program.binary.clone());
+    tree.add_file(CONFIG_PATH, read("tuning/host/kontiki.env")?);
+    let unit = String::from_utf8_lossy(&read("tuning/host/kontiki.service")?).into_owned();
+    tree.add_file("usr/lib/systemd/system/kontiki.service", unit.replace("/usr/local/bin/", "/usr/bin/"));
+    for (page, text) in &program.manual {
+        tree.add_file(format!("usr/share/man/man1/{page}.gz"), gzip(text)?);
+    }
+    for (path, script) in &program.completions {
+        tree.add_file(format!("usr/share/{path}"), script.clone());
+    }
+    let changelog = format!(
+        "kontiki ({}) unstable; urgency=medium\n\n  * Built from commit {}. See NEWS.gz for the changes.\n\n \
+         -- {MAINTAINER}  {}\n",
+        program.versions.kontiki, commit.name, commit.date_rfc_2822
+    );
+    tree.add_file("usr/share/doc/kontiki/changelog.gz", gzip(changelog.as_bytes())?);
+    tree.add_file("usr/share/doc/kontiki/NEWS.gz", gzip(&read("CHANGELOG.md")?)?);
+    tree.add_file("usr/share/doc/kontiki/copyright", read("tuning/host/debian/copyright")?);
+    tree.add_file("usr/share/doc/kontiki/examples/sysctl.conf", read("tuning/host/sysctl.conf")?);
+    tree.add_file("usr/share/lintian/overrides/kontiki", read("tuning/host/debian/lintian-overrides")?);
+    Ok(tree)
+}
+
+/// Returns an archive in the format of `ar(1)`. Each member has a header of fixed-width fields (name, time,
+/// owner, group, mode and size) and is padded to an even length.
+fn ar_archive(members: &[(&str, Vec<u8>)], time: u64) -> io::Result<Vec<u8>> {
+    let mut archive = b"!<arch>\n".to_vec();
+    for (name, contents) in members {
+        writeln!(archive, "{name:<16}{time:<12}{:<6}{:<6}{:<8}{:<10}`", 0, 0, 100644, contents.len())?;
+        archive.extend(contents);
+        archive.resize(archive.len().next_multiple_of(2), b'\n');
+    }
+    Ok(archive)
+}
