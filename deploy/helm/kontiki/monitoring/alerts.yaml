@@ -1,0 +1,151 @@
+# Prometheus alert rules for one Kontiki cluster. They expect the members in the job "kontiki" and the backup
+# process in the job "kontiki-backup". The Helm chart replaces these names with those of its own jobs.
+#
+# Each runbook annotation is a section of the documentation, relative to the root of Kontiki's repository.
+groups:
+  - name: kontiki
+    rules:
+      - alert: KontikiMemberDown
+        expr: up{job="kontiki"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot reach {{ $labels.instance }}."
+          runbook: docs/guides/troubleshooting.md#the-server-exits-or-never-becomes-ready
+
+      - alert: KontikiClusterDown
+        expr: absent(etcd_server_has_leader{job="kontiki"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No member of {{ $labels.job }} reports metrics."
+          runbook: docs/guides/disaster-recovery.md#disaster-recovery
+
+      - alert: KontikiNoLeader
+        expr: etcd_server_has_leader{job="kontiki"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader and cannot serve writes."
+          runbook: docs/guides/disaster-recovery.md#disaster-recovery
+
+      # This rule also finds a member that has disappeared from Prometheus's targets, such as a pending pod.
+      - alert: KontikiPeerUnreachable
+        expr: sum by (job, To) (rate(etcd_network_peer_sent_failures_total{job="kontiki"}[2m])) > 0.01
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Other members cannot reach member {{ $labels.To }}."
+          runbook: docs/guides/troubleshooting.md#lost-tcp-streaming-connection-with-remote-peer
+
+      - alert: KontikiFrequentLeaderChanges
+        expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job="kontiki"}[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} has changed more than five times in 15 minutes."
+          runbook: docs/guides/tuning.md#adjust-the-raft-timeouts
+
+      - alert: KontikiSlowWal
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One in a hundred WAL syncs on {{ $labels.instance }} takes more than 100 ms."
+          runbook: docs/guides/tuning.md#measure-the-disk
+
+      - alert: KontikiQuotaNearlyFull
+        expr: etcd_mvcc_db_total_size_in_bytes{job="kontiki"} / etcd_server_quota_backend_bytes{job="kontiki"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."
+          runbook: docs/guides/full-disk.md#free-space-in-the-database
+
+      - alert: KontikiNoSpaceAlarm
+        expr: max by (job) (etcd_debugging_server_alarms{job="kontiki", alarm_type="NOSPACE"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has a NOSPACE alarm and rejects writes."
+          runbook: docs/guides/full-disk.md#recover-from-a-full-quota-or-a-full-disk
+
+      - alert: KontikiCorruptAlarm
+        expr: max by (job) (etcd_debugging_server_alarms{job="kontiki", alarm_type="CORRUPT"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has a CORRUPT alarm, because its members hold different data."
+          runbook: docs/guides/disaster-recovery.md#d-clear-a-corrupt-alarm
+
+      - alert: KontikiDiskFull
+        expr: kontiki_disk_full{job="kontiki"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full."
+          runbook: docs/guides/full-disk.md#free-space-on-the-disk
+
+      # A member restarts itself when the scrub or a read finds damage. The repair can finish before the next
+      # scrape, so Prometheus may never see the counter rise. The second half of the expression covers that.
+      - alert: KontikiDamageRepaired
+        expr: >-
+          increase(kontiki_repairs_total{job="kontiki"}[1h]) > 0
+          or (kontiki_repairs_total{job="kontiki"} > 0
+          and ignoring (kind) time() - process_start_time_seconds{job="kontiki"} < 3600)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has repaired damaged or lost data ({{ $labels.kind }}). Check its disk."
+          runbook: docs/guides/troubleshooting.md#repair-from-peers-started
+
+      - alert: KontikiRepairStuck
+        expr: kontiki_repair_in_progress{job="kontiki"} == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has been repairing its data ({{ $labels.kind }}) for 15 minutes."
+          runbook: docs/guides/troubleshooting.md#repair-from-peers-has-not-completed-yet
+
+      # Until the first pass completes, the metric is missing, and the time counts from the start of the process.
+      - alert: KontikiScrubOverdue
+        expr: >-
+          time() - (kontiki_scrub_last_completed_timestamp_seconds{job="kontiki"}
+          or process_start_time_seconds{job="kontiki"}) > 2 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not completed a scrub for two days."
+          runbook: docs/guides/monitoring.md#watch-the-scrub-and-repairs
+
+      - alert: KontikiClientMemoryHigh
+        expr: kontiki_client_memory_bytes{job="kontiki"} / kontiki_client_memory_limit_bytes{job="kontiki"} > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients of {{ $labels.instance }} hold {{ $value | humanizePercentage }} of their memory limit."
+          runbook: docs/guides/monitoring.md#find-a-client-that-holds-too-much-memory
+
+  # Remove this group if you do not use `kontiki backup run`.
+  - name: kontiki-backup
+    rules:
+      - alert: KontikiBackupStale
+        expr: time() - max by (job) (kontiki_backup_last_success_timestamp_seconds{job="kontiki-backup"}) > 300
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has not saved the latest writes for more than ten minutes."
+          runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
+
+      - alert: KontikiBackupDown
+        expr: absent(kontiki_backup_last_success_timestamp_seconds{job="kontiki-backup"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} is not running, or Prometheus cannot reach it."
+          runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
+
+      # The threshold is three times the default of --snapshot-interval.
+      - alert: KontikiBackupSnapshotOverdue
+        expr: time() - max by (job) (kontiki_backup_last_snapshot_timestamp_seconds{job="kontiki-backup"}) > 3 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has not saved a full snapshot for three hours."
+          runbook: docs/guides/monitoring.md#when-a-backup-alert-fires

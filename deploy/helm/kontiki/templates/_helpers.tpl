@@ -1,0 +1,145 @@
+{{/* The prefix of the names of all resources. */}}
+{{- define "kontiki.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-kontiki" .Release.Name) (contains "kontiki" .Release.Name) -}}
+{{- if gt (len $name) 38 -}}
+{{- fail (printf "the name %s is longer than 38 characters, which leaves no room for the suffixes of its resources; choose a shorter release name" $name) -}}
+{{- end -}}
+{{- $name -}}
+{{- end }}
+
+{{/* The labels that select the pods of a component. The argument is (list ROOT COMPONENT). */}}
+{{- define "kontiki.selector" -}}
+app.kubernetes.io/name: kontiki
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The name, namespace and labels of a resource. The argument is (list ROOT NAME_SUFFIX COMPONENT). */}}
+{{- define "kontiki.metadata" -}}
+{{- $root := first . -}}
+name: {{ include "kontiki.name" $root }}{{ index . 1 }}
+namespace: {{ $root.Release.Namespace | quote }}
+labels:
+  {{- include "kontiki.selector" (list $root (last .)) | nindent 2 }}
+  app.kubernetes.io/managed-by: {{ $root.Release.Service }}
+  helm.sh/chart: {{ $root.Chart.Name }}-{{ $root.Chart.Version }}
+{{- end }}
+
+{{/* The domain that contains the DNS name of each member. */}}
+{{- define "kontiki.domain" -}}
+{{ include "kontiki.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* The DNS names of the members, separated by commas. */}}
+{{- define "kontiki.hosts" -}}
+{{- range $i := until (int .Values.members) -}}
+{{ if $i }},{{ end }}{{ include "kontiki.name" $ }}-{{ $i }}.{{ include "kontiki.domain" $ }}
+{{- end -}}
+{{- end }}
+
+{{/* The flags that a member and the Job that restores it must agree on. They need the variable MEMBER. */}}
+{{- define "kontiki.identityArgs" -}}
+{{- $peers := list -}}
+{{- range splitList "," (include "kontiki.hosts" .) -}}
+{{- $peers = append $peers (printf "%s=https://%s:2380" (first (splitList "." .)) .) -}}
+{{- end -}}
+- --name=$(MEMBER)
+- --data-dir=/var/lib/kontiki/{{ .Values.restore.token | default "data" }}
+- --initial-advertise-peer-urls=https://$(MEMBER).{{ include "kontiki.domain" . }}:2380
+- --initial-cluster={{ join "," $peers }}
+- --initial-cluster-token={{ .Values.restore.token | default (include "kontiki.name" .) }}
+{{- end }}
+
+{{/* The name of the Secret with a certificate. The argument is (list ROOT ROLE), for server, peer or client. */}}
+{{- define "kontiki.secret" -}}
+{{- $root := first . -}}
+{{- if eq $root.Values.tls.source "existingSecrets" -}}
+{{ get $root.Values.tls.existingSecrets (last .) | required (printf "tls.existingSecrets.%s must name a Secret" (last .)) }}
+{{- else -}}
+{{ include "kontiki.name" $root }}-{{ last . }}-tls
+{{- end -}}
+{{- end }}
+
+{{/*
+The certificates that the chart issues, by role. Peers have a CA of their own, because anyone who can connect to
+the peer port can change all data. The common name of a client certificate is its user name.
+*/}}
+{{- define "kontiki.certificates" -}}
+{{- $name := include "kontiki.name" . -}}
+{{- $hosts := splitList "," (include "kontiki.hosts" .) -}}
+{{- $service := printf "%s.%s" $name .Release.Namespace -}}
+{{- $services := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
+server:
+  ca: client
+  commonName: {{ $name }}-server
+  dnsNames: {{ concat $hosts $services (list "localhost") .Values.tls.extraDnsNames | toJson }}
+  ipAddresses: [127.0.0.1]
+peer:
+  ca: peer
+  commonName: {{ $name }}-peer
+  dnsNames: {{ toJson $hosts }}
+  ipAddresses: []
+client:
+  ca: client
+  commonName: root
+  dnsNames: []
+  ipAddresses: []
+{{- end }}
+
+{{/* The settings that all pods share. The argument is (list ROOT SECCOMP_PROFILE). */}}
+{{- define "kontiki.pod" -}}
+{{- $values := (first .).Values -}}
+automountServiceAccountToken: false
+# The variables for a Service whose name starts with "etcd" would look like server flags.
+enableServiceLinks: false
+securityContext:
+  {{- with omit $values.podSecurityContext "seccompProfile" }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+  seccompProfile:
+    {{- with last . }}
+    type: Localhost
+    localhostProfile: {{ quote . }}
+    {{- else }}
+    type: RuntimeDefault
+    {{- end }}
+{{- with $values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
+{{- with get $values $key }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The settings that all containers share. */}}
+{{- define "kontiki.container" -}}
+image: {{ required "image.repository is not set; push Kontiki's image to your registry and give its name" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+{{- end }}
+
+{{/* The variables that let the client commands in a container connect. The argument is the endpoints. */}}
+{{- define "kontiki.clientEnv" -}}
+- {name: ETCDCTL_ENDPOINTS, value: {{ quote . }}}
+- {name: ETCDCTL_CACERT, value: /etc/kontiki/client/ca.crt}
+- {name: ETCDCTL_CERT, value: /etc/kontiki/client/tls.crt}
+- {name: ETCDCTL_KEY, value: /etc/kontiki/client/tls.key}
+{{- end }}
+
+{{/* The location of the backups, as the backup and restore containers see it. */}}
+{{- define "kontiki.backupUrl" -}}
+{{- if eq (empty .Values.backup.url) (empty .Values.backup.existingClaim) -}}
+{{- fail "set exactly one of backup.url and backup.existingClaim" -}}
+{{- end -}}
+{{ .Values.backup.url | default "/var/backups/kontiki/cluster" }}
+{{- end }}

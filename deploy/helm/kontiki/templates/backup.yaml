@@ -1,0 +1,69 @@
+{{- if and .Values.backup.enabled (not .Values.restore.running) }}
+{{- $endpoints := list }}
+{{- range splitList "," (include "kontiki.hosts" .) }}
+{{- $endpoints = append $endpoints (printf "https://%s:2379" .) }}
+{{- end }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "kontiki.metadata" (list . "-backup" "backup") | nindent 2 }}
+spec:
+  replicas: 1
+  # Only one process should write to the backup location at a time.
+  strategy:
+    type: Recreate
+  selector:
+    matchLabels:
+      {{- include "kontiki.selector" (list . "backup") | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "kontiki.selector" (list . "backup") | nindent 8 }}
+      annotations:
+        # The process reads its certificate only when it starts, so each upgrade restarts it.
+        kontiki/release-revision: {{ quote .Release.Revision }}
+    spec:
+      {{- include "kontiki.pod" (list . "") | nindent 6 }}
+      {{- with .Values.backup.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      containers:
+        - name: backup
+          {{- include "kontiki.container" . | nindent 10 }}
+          command: [/usr/local/bin/kontiki, backup, run]
+          args:
+            - {{ printf "--to=%s" (include "kontiki.backupUrl" .) | quote }}
+            - --snapshot-interval={{ .Values.backup.snapshotInterval }}
+            - --retain={{ .Values.backup.retain }}
+            - --listen-metrics=0.0.0.0:2381
+            {{- range .Values.backup.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            {{- include "kontiki.clientEnv" (join "," $endpoints) | nindent 12 }}
+          {{- with .Values.backup.envSecret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
+          ports:
+            - {name: metrics, containerPort: 2381}
+          readinessProbe:
+            httpGet: {path: /metrics, port: metrics}
+            timeoutSeconds: 5
+          resources: {{ toJson .Values.backup.resources }}
+          volumeMounts:
+            - {name: client-tls, mountPath: /etc/kontiki/client, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+            {{- if .Values.backup.existingClaim }}
+            - {name: backups, mountPath: /var/backups/kontiki}
+            {{- end }}
+      volumes:
+        - name: client-tls
+          secret: {secretName: {{ include "kontiki.secret" (list . "client") | quote }}, defaultMode: 0440}
+        - name: tmp
+          emptyDir: {}
+        {{- with .Values.backup.existingClaim }}
+        - name: backups
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
+{{- end }}

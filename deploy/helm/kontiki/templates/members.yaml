@@ -1,0 +1,134 @@
+{{- $name := include "kontiki.name" . }}
+{{- $layout := printf "%v members in %s" .Values.members (include "kontiki.domain" .) }}
+{{- /* Reject the changes that a rolling restart cannot make, and that would cost the cluster its quorum. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $installed := .metadata.annotations }}
+{{- if ne (get $installed "kontiki/layout") $layout }}
+{{- fail (printf "the cluster has %s, so members and clusterDomain cannot be changed; install a new release and restore a backup into it" (get $installed "kontiki/layout")) }}
+{{- end }}
+{{- if and (ne (get $installed "kontiki/restore-token") $.Values.restore.token) .spec.replicas (not $.Values.restore.running) }}
+{{- fail (printf "restore.token selects the data directory and cannot change while the members run; set it to %q" (get $installed "kontiki/restore-token")) }}
+{{- end }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "kontiki.metadata" (list . "" "member") | nindent 2 }}
+  annotations:
+    kontiki/layout: {{ $layout }}
+    kontiki/restore-token: {{ quote .Values.restore.token }}
+spec:
+  serviceName: {{ $name }}-members
+  replicas: {{ ternary 0 .Values.members .Values.restore.running }}
+  # No member is ready before a majority runs, so they must start together. Updates still go one by one.
+  podManagementPolicy: Parallel
+  # The leader counts a member as healthy only after it has been connected for five seconds.
+  minReadySeconds: 10
+  selector:
+    matchLabels:
+      {{- include "kontiki.selector" (list . "member") | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "kontiki.selector" (list . "member") | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "kontiki.pod" (list . .Values.ioUringSeccompProfile) | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          {{- $selector := dict "matchLabels" (include "kontiki.selector" (list . "member") | fromYaml) }}
+          {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" $selector }}
+          {{- if .Values.antiAffinity.required }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ toYaml $term | indent 14 | trim }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                {{- toYaml $term | nindent 16 }}
+          {{- end }}
+      containers:
+        - name: kontiki
+          {{- include "kontiki.container" . | nindent 10 }}
+          command: [/usr/local/bin/kontiki]
+          args:
+            {{- include "kontiki.identityArgs" . | nindent 12 }}
+            {{- /* A restored cluster already exists. If its restore has failed, it must not start empty. */}}
+            - --initial-cluster-state={{ if .Values.restore.token }}existing{{ else }}new{{ end }}
+            - --advertise-client-urls=https://$(MEMBER).{{ include "kontiki.domain" . }}:2379
+            - --listen-client-urls=https://0.0.0.0:2379
+            - --listen-peer-urls=https://0.0.0.0:2380
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --cert-file=/etc/kontiki/server/tls.crt
+            - --key-file=/etc/kontiki/server/tls.key
+            - --trusted-ca-file=/etc/kontiki/server/ca.crt
+            - --client-cert-auth
+            - --peer-cert-file=/etc/kontiki/peer/tls.crt
+            - --peer-key-file=/etc/kontiki/peer/tls.key
+            - --peer-trusted-ca-file=/etc/kontiki/peer/ca.crt
+            - --peer-client-cert-auth
+            - --quota-backend-bytes={{ int64 .Values.quotaBytes }}
+            - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            - --kontiki-driver={{ if .Values.ioUringSeccompProfile }}auto{{ else }}epoll{{ end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: MEMBER
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            {{- include "kontiki.clientEnv" "https://127.0.0.1:2379" | nindent 12 }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # /livez does not need a quorum, so an outage of other members does not restart this one.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 120
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 8
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 3
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/kontiki}
+            {{- range list "server" "peer" "client" }}
+            - {name: {{ . }}-tls, mountPath: /etc/kontiki/{{ . }}, readOnly: true}
+            {{- end }}
+      volumes:
+        {{- range list "server" "peer" "client" }}
+        - name: {{ . }}-tls
+          secret: {secretName: {{ include "kontiki.secret" (list $ .) | quote }}, defaultMode: 0440}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.storage.size }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "kontiki.metadata" (list . "" "member") | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "kontiki.selector" (list . "member") | nindent 6 }}

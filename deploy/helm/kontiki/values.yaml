@@ -1,0 +1,118 @@
+# docs/guides/helm.md in Kontiki's repository explains how to install, restore and repair a cluster.
+
+image:
+  # Required. There is no public image, so push the image of a release to your own registry.
+  repository: ""
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets with credentials for the registry.
+  pullSecrets: []
+
+# The number of members, 3 or 5. It cannot be changed after the installation.
+members: 3
+
+# The DNS domain of the Kubernetes cluster. It cannot be changed after the installation.
+clusterDomain: cluster.local
+
+# The storage quota in bytes. The volume should be three times as large.
+quotaBytes: 2147483648
+
+# How much history is kept. Set it to "0" if a client compacts the history, as kube-apiserver does.
+autoCompactionRetention: 1h
+
+# Further server flags, such as --metrics=extensive.
+extraArgs: []
+
+storage:
+  size: 8Gi
+  # An empty name selects the default class.
+  className: ""
+
+# Do not set a CPU limit. The kernel enforces it by pausing the process, which can cause leader elections.
+resources:
+  requests:
+    cpu: 500m
+    memory: 1Gi
+
+# The default seccomp profile of container runtimes blocks io_uring, so the members use epoll. To use io_uring,
+# install tuning/host/seccomp.json on each node, and give its path relative to the kubelet's seccomp directory.
+ioUringSeccompProfile: ""
+
+# The user and groups of all pods. On OpenShift, which assigns them itself, set the three IDs to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+
+antiAffinity:
+  # If this is false, members may share a node when there are too few nodes. Use that only for tests.
+  required: true
+  # Use topology.kubernetes.io/zone to place each member in a zone of its own.
+  topologyKey: kubernetes.io/hostname
+
+# These three settings apply to all pods.
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+# Annotations for the pods of the members.
+podAnnotations: {}
+
+tls:
+  # The source of the certificates: generated, certManager or existingSecrets. The value generated needs access
+  # to the cluster while the chart is rendered, so it does not work with `helm template` or Argo CD.
+  source: generated
+  # How long the certificates of servers, peers and clients are valid. The CAs are valid for ten years.
+  validityDays: 365
+  # Further DNS names under which clients reach the cluster.
+  extraDnsNames: []
+  certManager:
+    # The issuer of the server and client certificates, such as {kind: ClusterIssuer, name: internal}. Everyone
+    # who can get a certificate from it can connect. By default, the chart creates a CA for this cluster.
+    issuerRef: {}
+  # The names of three Secrets, each with the keys tls.crt, tls.key and ca.crt.
+  existingSecrets:
+    server: ""
+    peer: ""
+    client: ""
+
+backup:
+  enabled: false
+  # A URL such as s3://bucket/prefix. Set either this or existingClaim.
+  url: ""
+  # The name of a PersistentVolumeClaim that holds the backups.
+  existingClaim: ""
+  # The name of a Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  envSecret: ""
+  # The name of an existing ServiceAccount that grants access to the bucket.
+  serviceAccountName: ""
+  snapshotInterval: 1h
+  retain: 24h
+  extraArgs: []
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+
+restore:
+  # While this is true, the members and the backup are stopped, and one Job for each member restores the backup.
+  running: false
+  # A name that is new for each restore. It is the cluster token and the name of the data directory, so it must
+  # keep its value after the restore.
+  token: ""
+  # The point to restore: either a revision, or a time such as 2026-01-31T12:00:00Z.
+  revision: 0
+  time: ""
+  # Further flags of `kontiki backup restore`.
+  extraArgs: []
+
+monitoring:
+  # Creates PodMonitors and a PrometheusRule. This needs the Prometheus Operator.
+  enabled: false
+  # The labels by which your Prometheus selects those resources.
+  labels: {}
+  # Creates a ConfigMap with the label grafana_dashboard, which Grafana's sidecar loads.
+  dashboard: false
