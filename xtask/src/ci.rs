@@ -56,6 +56,9 @@ const SUITE_CONFIGURATIONS: [&[&str]; 4] =
 /// The suites in `tests/borrowed`.
 const BORROWED_SUITES: [&str; 3] = ["etcd-common", "kubernetes", "envtest"];
 
+/// The checks in `tests/deploy`. They need programs that CI does not install.
+const DEPLOY_CHECKS: [&str; 4] = ["dependencies", "workflows", "alerts", "chart"];
+
 /// The faults injected into a cluster of three processes: routine operations and a failing disk.
 const CLUSTER_FAULTS: &str = "leader killed,rolling restart,member replaced,disk failing";
 
@@ -155,6 +158,7 @@ fn nightly_checks() -> Vec<Step> {
     steps.push(script("upgrade/run.sh", &[SERVER]));
     steps.push(Step::cargo(["xtask", "dist", "--check"]));
     steps.extend(suite_matrix());
+    steps.extend(DEPLOY_CHECKS.map(|check| script("deploy/run.sh", &[check]).env("KONTIKI_BIN", SERVER)));
     let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];
     steps.push(Step::cargo(simulator).args(["--bugs", SEEDED_BUGS]));
     steps

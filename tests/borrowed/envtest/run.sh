@@ -10,14 +10,10 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 source "$here/../suite.sh"
 
-apiserver=${KUBE_APISERVER:+$(realpath -e "$KUBE_APISERVER")}
+apiserver=$(bash "$here/../get-kube-apiserver.sh")
 cd "$here"
 built="$bin/envtest/$(go list -m -f '{{.Version}}' k8s.io/kubernetes)"
 mkdir -p "$built"
-if [ -z "$apiserver" ]; then
-  apiserver="$built/kube-apiserver"
-  [ -x "$apiserver" ] || go build -trimpath -ldflags '-s -w' -o "$apiserver" k8s.io/kubernetes/cmd/kube-apiserver
-fi
 program="$built/envtest-$(fingerprint ./*.go go.mod).test"
 build_tests "$program" . .
 

@@ -1,0 +1,260 @@
+# Unit tests of the alert rules, for `promtool test rules`. Each series has one sample per minute. Most tests have
+# a member "a" with the problem and a member "b" without it.
+rule_files: [../../deploy/helm/kontiki/monitoring/alerts.yaml]
+tests:
+  - name: a member that stays down is reported, but a restart is not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kontiki", instance="a"}', values: 0x10}
+      - {series: 'up{job="kontiki", instance="b"}', values: 1 1 0 0 1x6}
+    alert_rule_test:
+      - {alertname: KontikiMemberDown, eval_time: 4m}
+      - alertname: KontikiMemberDown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: warning}
+            exp_annotations:
+              summary: Prometheus cannot reach a.
+              runbook: docs/guides/troubleshooting.md#the-server-exits-or-never-becomes-ready
+
+  - name: the cluster is down when its last member has disappeared
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="a"}', values: 1 stale}
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="b"}', values: 1x5 stale}
+    alert_rule_test:
+      - {alertname: KontikiClusterDown, eval_time: 5m}
+      - alertname: KontikiClusterDown
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: No member of kontiki reports metrics.
+              runbook: docs/guides/disaster-recovery.md#disaster-recovery
+
+  - name: a missing leader is reported, but an election is not
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="a"}', values: 1 0 0}
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="b"}', values: 1 1 0}
+    alert_rule_test:
+      - alertname: KontikiNoLeader
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: critical}
+            exp_annotations:
+              summary: a has no leader and cannot serve writes.
+              runbook: docs/guides/disaster-recovery.md#disaster-recovery
+
+  - name: an unreachable member is reported once
+    interval: 1m
+    input_series:
+      - {series: 'etcd_network_peer_sent_failures_total{job="kontiki", instance="a", To="c"}', values: 0+60x10}
+      - {series: 'etcd_network_peer_sent_failures_total{job="kontiki", instance="b", To="c"}', values: 0+60x10}
+      - {series: 'etcd_network_peer_sent_failures_total{job="kontiki", instance="a", To="b"}', values: 0 30x9}
+    alert_rule_test:
+      - alertname: KontikiPeerUnreachable
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: kontiki, To: c, severity: warning}
+            exp_annotations:
+              summary: Other members cannot reach member c.
+              runbook: docs/guides/troubleshooting.md#lost-tcp-streaming-connection-with-remote-peer
+
+  - name: frequent elections are reported, but a rolling restart is not
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_leader_changes_seen_total{job="kontiki", instance="a"}', values: 1 2 3 4x26 5+1x20}
+    alert_rule_test:
+      - {alertname: KontikiFrequentLeaderChanges, eval_time: 15m}
+      - alertname: KontikiFrequentLeaderChanges
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: warning}
+            exp_annotations:
+              summary: The leader of kontiki has changed more than five times in 15 minutes.
+              runbook: docs/guides/tuning.md#adjust-the-raft-timeouts
+
+  - name: slow WAL syncs are reported
+    interval: 1m
+    input_series:
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki", instance="a", le="0.064"}', values: 0+950x15}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki", instance="a", le="0.512"}', values: 0+1000x15}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki", instance="a", le="+Inf"}', values: 0+1000x15}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki", instance="b", le="0.064"}', values: 0+995x15}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki", instance="b", le="0.512"}', values: 0+1000x15}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki", instance="b", le="+Inf"}', values: 0+1000x15}
+    alert_rule_test:
+      - {alertname: KontikiSlowWal, eval_time: 5m}
+      - alertname: KontikiSlowWal
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: warning}
+            exp_annotations:
+              summary: One in a hundred WAL syncs on a takes more than 100 ms.
+              runbook: docs/guides/tuning.md#measure-the-disk
+
+  - name: a database near its quota is reported
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kontiki", instance="a"}', values: 85x10}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kontiki", instance="b"}', values: 75x10}
+      - {series: 'etcd_server_quota_backend_bytes{job="kontiki", instance="a"}', values: 100x10}
+      - {series: 'etcd_server_quota_backend_bytes{job="kontiki", instance="b"}', values: 100x10}
+    alert_rule_test:
+      - alertname: KontikiQuotaNearlyFull
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: warning}
+            exp_annotations:
+              summary: a uses 85% of its quota.
+              runbook: docs/guides/full-disk.md#free-space-in-the-database
+
+  - name: each alarm is reported once, until it is disarmed
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_server_alarms{job="kontiki", instance="a", alarm_type="NOSPACE"}', values: 1 0}
+      - {series: 'etcd_debugging_server_alarms{job="kontiki", instance="b", alarm_type="NOSPACE"}', values: 1 0}
+      - {series: 'etcd_debugging_server_alarms{job="kontiki", instance="a", alarm_type="CORRUPT"}', values: 0 1}
+    alert_rule_test:
+      - alertname: KontikiNoSpaceAlarm
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: kontiki has a NOSPACE alarm and rejects writes.
+              runbook: docs/guides/full-disk.md#recover-from-a-full-quota-or-a-full-disk
+      - {alertname: KontikiNoSpaceAlarm, eval_time: 1m}
+      - {alertname: KontikiCorruptAlarm, eval_time: 0m}
+      - alertname: KontikiCorruptAlarm
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: kontiki has a CORRUPT alarm, because its members hold different data.
+              runbook: docs/guides/disaster-recovery.md#d-clear-a-corrupt-alarm
+
+  - name: a full disk is reported
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_disk_full{job="kontiki", instance="a"}', values: 1 1}
+      - {series: 'kontiki_disk_full{job="kontiki", instance="b"}', values: 0 0}
+    alert_rule_test:
+      - alertname: KontikiDiskFull
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: critical}
+            exp_annotations:
+              summary: The disk of a is full.
+              runbook: docs/guides/full-disk.md#free-space-on-the-disk
+
+  - name: a repair is reported for an hour, even if the counter was never seen at zero
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_repairs_total{job="kontiki", instance="a", kind="store"}', values: 1x70}
+      - {series: 'kontiki_repairs_total{job="kontiki", instance="a", kind="wal"}', values: 0x70}
+      - {series: 'process_start_time_seconds{job="kontiki", instance="a"}', values: 0x70}
+    alert_rule_test:
+      - alertname: KontikiDamageRepaired
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, kind: store, severity: warning}
+            exp_annotations:
+              summary: a has repaired damaged or lost data (store). Check its disk.
+              runbook: docs/guides/troubleshooting.md#repair-from-peers-started
+      - {alertname: KontikiDamageRepaired, eval_time: 65m}
+
+  - name: a repair long after the start is reported
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_repairs_total{job="kontiki", instance="a", kind="wal"}', values: 0x70 1x10}
+      - {series: 'process_start_time_seconds{job="kontiki", instance="a"}', values: 0x80}
+    alert_rule_test:
+      - alertname: KontikiDamageRepaired
+        eval_time: 75m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, kind: wal, severity: warning}
+            exp_annotations:
+              summary: a has repaired damaged or lost data (wal). Check its disk.
+              runbook: docs/guides/troubleshooting.md#repair-from-peers-started
+
+  - name: a repair that does not complete is reported
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_repair_in_progress{job="kontiki", instance="a", kind="store"}', values: 1x15}
+      - {series: 'kontiki_repair_in_progress{job="kontiki", instance="b", kind="store"}', values: 1x5 0x10}
+    alert_rule_test:
+      - alertname: KontikiRepairStuck
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, kind: store, severity: critical}
+            exp_annotations:
+              summary: a has been repairing its data (store) for 15 minutes.
+              runbook: docs/guides/troubleshooting.md#repair-from-peers-has-not-completed-yet
+
+  - name: a scrub that has never completed is reported
+    interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{job="kontiki", instance="a"}', values: "-172700x5"}
+      - {series: 'process_start_time_seconds{job="kontiki", instance="b"}', values: "-900000x5"}
+      - {series: 'kontiki_scrub_last_completed_timestamp_seconds{job="kontiki", instance="b"}', values: "-86400x5"}
+    alert_rule_test:
+      - {alertname: KontikiScrubOverdue, eval_time: 1m}
+      - alertname: KontikiScrubOverdue
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: warning}
+            exp_annotations:
+              summary: a has not completed a scrub for two days.
+              runbook: docs/guides/monitoring.md#watch-the-scrub-and-repairs
+
+  - name: clients near the memory limit are reported
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_client_memory_bytes{job="kontiki", instance="a"}', values: 50x5 90x10}
+      - {series: 'kontiki_client_memory_limit_bytes{job="kontiki", instance="a"}', values: 100x15}
+    alert_rule_test:
+      - {alertname: KontikiClientMemoryHigh, eval_time: 6m}
+      - alertname: KontikiClientMemoryHigh
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: warning}
+            exp_annotations:
+              summary: Clients of a hold 90% of their memory limit.
+              runbook: docs/guides/monitoring.md#find-a-client-that-holds-too-much-memory
+
+  - name: a backup that stops advancing is reported, and so is one that disappears
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_backup_last_success_timestamp_seconds{job="kontiki-backup", instance="a"}', values: 0+60x20 1200x15 stale}
+    alert_rule_test:
+      - {alertname: KontikiBackupStale, eval_time: 28m}
+      - alertname: KontikiBackupStale
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {job: kontiki-backup, severity: critical}
+            exp_annotations:
+              summary: kontiki-backup has not saved the latest writes for more than ten minutes.
+              runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
+      - {alertname: KontikiBackupDown, eval_time: 40m}
+      - alertname: KontikiBackupDown
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {job: kontiki-backup, severity: critical}
+            exp_annotations:
+              summary: kontiki-backup is not running, or Prometheus cannot reach it.
+              runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
+
+  - name: a missing snapshot is reported
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_backup_last_snapshot_timestamp_seconds{job="kontiki-backup", instance="a"}', values: 0x200}
+    alert_rule_test:
+      - {alertname: KontikiBackupSnapshotOverdue, eval_time: 2h}
+      - alertname: KontikiBackupSnapshotOverdue
+        eval_time: 200m
+        exp_alerts:
+          - exp_labels: {job: kontiki-backup, severity: warning}
+            exp_annotations:
+              summary: kontiki-backup has not saved a full snapshot for three hours.
+              runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
