@@ -544,7 +544,10 @@ fn http_request_is_reported_when_its_body_is_complete() {
     client.feed(&data(1, b":\"\"}", flag::END_STREAM));
     let range = client.server.poll_http_request().expect("the body has ended");
     assert_eq!(range.body, b"{\"key\":\"\"}");
-    assert_eq!(range.forwarded_headers, [("grpc-metadata-token", b"t".to_vec())]);
+    assert_eq!(
+        range.forwarded_headers,
+        [("content-type", b"application/json".to_vec()), ("grpc-metadata-token", b"t".to_vec())]
+    );
     client.lines.clear();
     client.server.begin_http_response(range.call, &[(":status", b"200")]);
     assert!(client.server.push_http_body(range.call, b"{}\n"));
