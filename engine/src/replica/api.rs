@@ -243,6 +243,13 @@ impl Replica {
         self.cluster.recovery.recovering_follower_count()
     }
 
+    /// Returns the followers that have been silent for an election timeout, or that are repairing their data. The
+    /// list is empty unless this member is the leader, because followers do not send messages to each other.
+    pub fn inactive_followers(&self, now: Instant) -> Vec<u64> {
+        let peers = self.raft.conf_state().members().map(|id| id.0).filter(|id| *id != self.config.member);
+        peers.filter(|peer| self.raft.is_leader() && self.cluster.liveness.is_down(now, *peer)).collect()
+    }
+
     /// Returns how many peer messages were rejected because their term was too far ahead.
     pub fn rejected_terms(&self) -> u64 {
         self.cluster.recovery.rejected_term_count()

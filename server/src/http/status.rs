@@ -16,7 +16,7 @@ use net::usage::UsageReport;
 use tuning::profile::IoBackendKind;
 
 use crate::config::Config;
-use crate::config::flags::redact_url;
+use crate::telemetry::logging::redact_urls;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::ReplicaStatus;
 use crate::version::{self, EtcdVersion};
@@ -115,7 +115,7 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
     let follower = status.raft.followers.iter().find(|follower| follower.id.0 == member.id);
     // A new leader starts with a match index of zero, whatever the follower has.
     let match_index = follower.map(|follower| follower.match_index.0).filter(|index| *index > 0);
-    let redact = |urls: &[String]| urls.iter().map(|url| redact_url(url)).collect();
+    let redact = |urls: &[String]| urls.iter().map(|url| redact_urls(url).into_owned()).collect();
     MemberReport {
         id: hex(member.id),
         name: member.name.clone(),
@@ -123,6 +123,7 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
         peer_urls: redact(&member.peer_urls),
         is_learner: member.is_learner,
         is_connected: member.id == status.member_id || connected_peers.contains(&hex(member.id)),
+        is_inactive: status.inactive_followers.contains(&member.id),
         lag_entries: match_index.map(|index| status.commit_index.saturating_sub(index)),
         is_receiving_snapshot: status.snapshot_transfers.contains(&(Direction::Send, member.id)),
     }

@@ -2,6 +2,8 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
+use std::time::Instant;
+
 use engine::replica::{Direction, Replica, ScrubStatus};
 use engine::request::AlarmKind;
 use engine::types::{Member, Revision};
@@ -26,6 +28,8 @@ pub(crate) struct ReplicaStatus {
     pub is_learner: bool,
     /// On the leader, the followers that are recovering.
     pub recovering_followers: usize,
+    /// On the leader, the IDs of the followers that are silent or are repairing their data.
+    pub inactive_followers: Vec<u64>,
     /// Peer messages that were rejected because their term was too far ahead.
     pub terms_rejected: u64,
     /// The direction and the other member's ID of each Raft snapshot transfer in progress.
@@ -102,6 +106,7 @@ impl ReplicaStatus {
             is_leader: raft.is_leader(),
             is_learner: replica.is_learner(),
             recovering_followers: replica.recovering_followers(),
+            inactive_followers: replica.inactive_followers(Instant::now()),
             terms_rejected: replica.rejected_terms(),
             snapshot_transfers: replica.snapshot_transfers().collect(),
             is_installing_snapshot: replica.is_installing_snapshot(),

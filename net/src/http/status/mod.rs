@@ -1,7 +1,8 @@
-//! The status endpoints, which etcd does not have. They are served only on client ports.
+//! The status page and its endpoints, which etcd does not have. They are served only on client ports.
 //!
 //! | Request | Meaning | Needs the root role |
 //! |---|---|---|
+//! | `GET /status` | The page. Its files, in the directory `page`, contain no data. | No |
 //! | `GET /status/data` | This member's [`StatusReport`]. | Yes |
 //! | `GET /status/config` | This member's flags without secrets, as a list of [`FlagReport`]. | Yes |
 //! | `POST /status/backup` | Stores a [`BackupReport`], and responds with 204. | Yes |
@@ -15,6 +16,7 @@
 //! site can read a response. A `POST` must have the content type `application/json`, which a browser sends to
 //! another site only with that site's CORS permission.
 
+mod assets;
 mod report;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -31,6 +33,7 @@ use super::access::AccessPolicy;
 use super::endpoints::{Port, Request, Response};
 use super::gateway::{self, GatewayResponse, Host};
 use crate::grpc::LocalCall;
+use assets::{ASSETS, Asset};
 
 /// The path of the [`StatusReport`].
 pub const DATA_PATH: &str = "/status/data";
@@ -64,6 +67,9 @@ pub trait StatusBackend {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resource {
+    Asset(&'static Asset),
+    /// The page with a trailing slash, under which its relative URLs would not work.
+    Directory,
     Data,
     Config,
     Backup,
@@ -87,7 +93,8 @@ impl<'a> StatusRequest<'a> {
             CONFIG_PATH => Resource::Config,
             BACKUP_PATH => Resource::Backup,
             "/status/login" => Resource::Login,
-            _ => return None,
+            "/status/" => Resource::Directory,
+            path => Resource::Asset(ASSETS.iter().find(|asset| asset.path == path)?),
         };
         Some(StatusRequest { request: *request, resource, access })
     }
@@ -127,6 +134,8 @@ impl<'a> StatusRequest<'a> {
             body().await.ok_or_else(|| Response::text(413, &too_large()))
         };
         match self.resource {
+            Resource::Asset(asset) => Ok(asset.response()),
+            Resource::Directory => Ok(Response::new(307, "").with("location", "../status")),
             Resource::Data => {
                 authorize().await?;
                 Ok(json(&backend.report().await.ok_or_else(|| rejection(ApiError::Stopped))?))

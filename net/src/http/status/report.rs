@@ -92,6 +92,9 @@ pub struct MemberReport {
     pub is_learner: bool,
     /// Whether the reporting member has a connection to this one. It is true for the reporting member itself.
     pub is_connected: bool,
+    /// Whether this follower has been silent for an election timeout or is repairing its data. Only the leader
+    /// knows it. A process that hangs is inactive although its connections stay open.
+    pub is_inactive: bool,
     /// The number of committed entries that this follower has not acknowledged. Only the leader knows it, and
     /// only after the follower has acknowledged an entry in the current term.
     pub lag_entries: Option<u64>,

@@ -100,3 +100,18 @@ fn invalid_and_oversized_reports_are_not_stored() {
     assert_eq!(BACKUP.take(), None);
     assert_eq!(post(&format!("{REPORT:BODY_BYTES_MAX$}")), 204);
 }
+
+#[test]
+fn files_of_the_page_are_public_on_client_ports_only() {
+    for Asset { path, text, .. } in ASSETS {
+        let output = exchange_on(&client_port(), &format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"), "");
+        assert!(
+            output.ends_with(text) && output.contains("Content-Security-Policy: default-src 'none';"),
+            "{path}"
+        );
+        for port in [Port::Metrics, Port::Peer] {
+            assert_eq!(status_of(&port, &format!("GET {path}"), &[], ""), 404, "{path} on {port:?}");
+        }
+    }
+    assert_eq!(status_of(&client_port(), "GET /status/", &[], ""), 307);
+}

@@ -1,11 +1,13 @@
 //! Tests what happens to the calls of a dispatcher while its store is replaced.
 
 use engine::error::ApiError;
+use engine::types::Member;
 
 use super::node::Node;
 use super::{PUT, RANGE, WINDOW, get, put};
 use crate::h2::Reason;
 use crate::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use crate::service::RootCheck;
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -82,4 +84,20 @@ fn partly_sent_response_is_refused_only_if_its_call_had_no_effect() {
     node.run_until_idle();
     assert_eq!(node.stream(client, read).reset, Some(Reason::RefusedStream as u32));
     assert_eq!(node.stream(client, write).reset, Some(Reason::InternalError as u32));
+}
+
+/// A store that is being replaced or has not been verified may not know that authentication is enabled.
+#[test]
+fn nobody_is_root_while_the_store_cannot_be_trusted() {
+    let check = |node: &mut Node| node.dispatcher.check_root(node.now, None, None, &node.replica);
+    let mut node = Node::new();
+    assert_eq!(check(&mut node), Ok(RootCheck::Allowed));
+    node.dispatcher.suspend();
+    assert_eq!(check(&mut node), Err(ApiError::Reopening));
+
+    let mut unverified = Node::with(|config| {
+        config.initial_members = [config.member, 99].map(|id| Member { id, ..Member::default() }).to_vec();
+        config.is_unverified = true;
+    });
+    assert_eq!(check(&mut unverified), Err(ApiError::Switching));
 }

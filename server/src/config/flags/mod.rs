@@ -33,7 +33,7 @@ pub use help::help_text;
 pub use invocation::{Invocation, Outcome, read};
 pub use kind::ValueKind;
 pub use outcome::{DeferredLog, EarlyExit, LogField, StartupError};
-pub use secrets::{redact_args, redact_flags, redact_url};
+pub use secrets::{redact_args, redact_flags};
 pub use table::{Flag, SECTIONS, Support, all_flags, env_var_name};
 pub use values::FlagValues;
 

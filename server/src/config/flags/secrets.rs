@@ -34,7 +34,7 @@ pub(super) fn redact_value(name: &str, value: &str) -> String {
 }
 
 /// Removes the user name and password from `text` if it is a URL that has them.
-pub fn redact_url(text: &str) -> String {
+fn redact_url(text: &str) -> String {
     let parts = text.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?.1)));
     parts.map_or_else(|| text.to_owned(), |(scheme, host)| format!("{scheme}://{REDACTED}@{host}"))
 }

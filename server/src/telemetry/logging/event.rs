@@ -73,6 +73,8 @@ pub enum Format {
     Json,
     /// Tab-separated columns, followed by the fields as a JSON object.
     Console,
+    /// Short text for a person at a terminal. It is chosen automatically, and has no name in `--log-format`.
+    Terminal,
 }
 
 /// A log message that has not been formatted yet.
@@ -96,6 +98,7 @@ impl Event<'_> {
         match format {
             Format::Json => self.render_json(&mut out, now),
             Format::Console => self.render_console(&mut out, now),
+            Format::Terminal => self.render_terminal(&mut out, now),
         }
         out.push('\n');
         out.into_bytes()
@@ -122,6 +125,28 @@ impl Event<'_> {
             value.write_json(out);
         }
         out.push('}');
+    }
+
+    /// Writes the time of day, the level and the message, and then each field on an indented line.
+    fn render_terminal(&self, out: &mut String, now: &jiff::Zoned) {
+        let level = match self.level {
+            Level::Warn => "warning",
+            Level::Fatal => "error",
+            level => level.name(),
+        };
+        let _ = write!(out, "{} {level}: ", now.strftime("%H:%M:%S"));
+        push_printable(out, &truncate(&redact_urls(self.msg)));
+        for (key, value) in self.fields {
+            let mut json = String::new();
+            value.write_json(&mut json);
+            let _ = write!(out, "\n    {key}: ");
+            let text = serde_json::from_str::<String>(&json).unwrap_or(json);
+            // Further lines are indented, so that they cannot appear to be messages of their own.
+            for (at, line) in text.lines().enumerate() {
+                out.push_str(if at == 0 { "" } else { "\n      " });
+                push_printable(out, line);
+            }
+        }
     }
 
     fn render_console(&self, out: &mut String, now: &jiff::Zoned) {
@@ -151,6 +176,13 @@ impl Event<'_> {
     }
 }
 
+/// Appends `text` with its control characters escaped, so that it cannot change the state of a terminal.
+fn push_printable(out: &mut String, text: &str) {
+    for character in text.chars() {
+        if character.is_control() { out.extend(character.escape_default()) } else { out.push(character) }
+    }
+}
+
 /// Appends a timestamp such as `2026-01-02T03:04:05.000006Z`. Outside UTC, `+hhmm` replaces the `Z`.
 fn push_time(out: &mut String, now: &jiff::Zoned) {
     let _ = write!(out, "{}", now.strftime("%Y-%m-%dT%H:%M:%S%.6f"));
@@ -174,7 +206,7 @@ fn push_caller(out: &mut String, caller: &Location<'_>) {
 
 /// Replaces the user name and password of each URL in `text`. Member URLs appear in many messages, so this is
 /// done here and not by each caller.
-fn redact_urls(text: &str) -> Cow<'_, str> {
+pub fn redact_urls(text: &str) -> Cow<'_, str> {
     if !text.contains('@') {
         return text.into();
     }
@@ -303,7 +335,7 @@ mod tests {
         let event = Event { level: Level::Warn, logger: None, caller: Location::caller(), msg, fields };
         let line = String::from_utf8(event.render(format, &now)).unwrap();
         // Replace the line number, which changes whenever this file is edited.
-        let colon = line.find("event.rs:").unwrap() + "event.rs:".len();
+        let Some(colon) = line.find("event.rs:").map(|at| at + "event.rs:".len()) else { return line };
         let digits = line[colon..].find(|c: char| !c.is_ascii_digit()).unwrap();
         format!("{}N{}", &line[..colon], &line[colon + digits..])
     }
@@ -335,7 +367,7 @@ mod tests {
     fn credentials_in_urls_are_never_written() {
         let cluster = "a=http://u:hunter2@a:1,b@c=http://b:1/@,d=https://u:x@hunter2@d:1";
         let expected = "a=http://[redacted]@a:1,b@c=http://b:1/@,d=https://[redacted]@d:1";
-        for format in [Format::Json, Format::Console] {
+        for format in [Format::Json, Format::Console, Format::Terminal] {
             let line = render(format, "Z[UTC]", cluster, &[("initial-cluster", &cluster)]);
             assert_eq!(line.matches(expected).count(), 2, "{line}");
         }
@@ -376,5 +408,12 @@ mod tests {
         ] {
             assert_eq!(Level::parse(text), level);
         }
+    }
+
+    #[test]
+    fn terminal_format_is_plain_text_without_control_characters() {
+        let text =
+            render(Format::Terminal, "Z[UTC]", "a\x1bb", &[("error", &"\"c\"\u{9b}\nd"), ("n", &1u64)]);
+        assert!(text.ends_with(": a\\u{1b}b\n    error: \"c\"\\u{9b}\n      d\n    n: 1\n"), "{text}");
     }
 }

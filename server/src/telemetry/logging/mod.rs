@@ -11,6 +11,8 @@
 //!                          │ full: dropped += 1
 //! ```
 //!
+//! On a terminal, and without any log flag, only warnings and errors are written, as plain text.
+//!
 //! Unlike etcd's logger (zap), this one does not sample repeated messages, since the queue already bounds the
 //! output, and it writes no stack traces. There is no global logger: each component receives a [`Logger`].
 
@@ -25,7 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
-pub use event::{Event, Format, Level, Value};
+pub use event::{Event, Format, Level, Value, redact_urls};
 pub use outputs::Output;
 use outputs::Sink;
 pub use rotation::Rotation;
@@ -50,6 +52,13 @@ pub struct Options {
     pub format: Format,
     /// The destinations. If the list is empty, all messages are discarded.
     pub outputs: Vec<Output>,
+}
+
+impl Options {
+    /// Returns the settings for a person at a terminal: warnings and errors as plain text on standard error.
+    pub fn for_terminal() -> Options {
+        Options { level: Level::Warn, format: Format::Terminal, outputs: vec![Output::Stderr] }
+    }
 }
 
 impl Default for Options {
@@ -177,8 +186,23 @@ impl Logger {
         }
     }
 
+    /// Returns whether the log is read by a person at a terminal. See [`Options::for_terminal`].
+    pub fn is_for_terminal(&self) -> bool {
+        self.format == Format::Terminal
+    }
+
+    /// Writes `text` and a newline if the log is for a terminal, and nothing otherwise.
+    pub fn print_on_terminal(&self, text: &str) {
+        if self.is_for_terminal() {
+            self.push_line(format!("{}\n", redact_urls(text)).into());
+        }
+    }
+
     fn push(&self, event: Event<'_>) {
-        let line = event.render(self.format, &jiff::Zoned::now());
+        self.push_line(event.render(self.format, &jiff::Zoned::now()));
+    }
+
+    fn push_line(&self, line: Vec<u8>) {
         if let Err(TrySendError::Full(_)) = self.queue.try_send(Message::Line(line)) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }

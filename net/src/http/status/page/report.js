@@ -1,0 +1,257 @@
+// Shows a member's reports (`StatusReport` in report.rs). Rates are the differences between two reports.
+
+import { bytes, count, drawChart, duration, element, latency, number, phrases, update } from './view.js';
+
+/** The charts cover at most this much time, and at least CHART_SPAN_MS_MIN. */
+export const CHART_SPAN_MS_MAX = 300_000;
+const CHART_SPAN_MS_MIN = 30_000;
+/** The share of the quota from which the page warns. */
+const QUOTA_WARNING_RATIO = 0.8;
+/** The replication lag from which the page warns. */
+const LAG_WARNING_ENTRIES = 10_000;
+/** The age of the backup from which the page warns. */
+const BACKUP_WARNING_MS = 60_000;
+/** The number of prefixes, and of clients, that the page lists. */
+const USAGE_ROWS_MAX = 8;
+
+const ALARM_ADVICE = {
+  NOSPACE: 'The cluster rejects writes. Delete or compact data, and then disarm the alarm.',
+  CORRUPT: 'The data of this member differs from that of the others. Replace the member.',
+};
+
+const $ = selector => document.querySelector(selector);
+
+const nameOf = (report, id) => report.members.find(member => member.id === id)?.name || id;
+const quotaRatio = ({ store }) => store.quota_bytes ? store.size_bytes / store.quota_bytes : 0;
+
+/** Returns the age of the backup. A clock that is ahead cannot hide that the reports have stopped. */
+function backupAgeMs({ backup, time_unix_ms }) {
+  return time_unix_ms - Math.min(backup.complete_until_unix_ms, backup.received_unix_ms);
+}
+
+function roleOf(report, member) {
+  if (member.id === report.raft.leader_id) return 'Leader';
+  if (member.is_learner) return 'Learner';
+  return member.is_connected && report.raft.leader_id ? 'Follower' : 'Voter';
+}
+
+/** Returns the lines of the banner as [style, headline, detail], with the most serious first. */
+export function findings(report) {
+  const { raft, store, members, name } = report;
+  const voters = members.filter(member => !member.is_learner);
+  const reached = voters.filter(member => member.is_connected).length;
+  const reach = `${name} is connected to ${reached} of ${count(voters.length, 'voting member')}, counting itself.`;
+  const found = [];
+  if (!raft.leader_id) found.push(['critical', 'No leader.', `Writes and linearizable reads fail. ${reach}`]);
+  for (const { kind, member_id } of report.alarms) {
+    found.push(['critical', `${kind} alarm on ${nameOf(report, member_id)}.`, ALARM_ADVICE[kind] ?? '']);
+  }
+  if (store.is_disk_full) found.push(['critical', 'The disk is full.', `${name} is waiting for free space.`]);
+  const lost = members.filter(member => !member.is_connected).map(member => nameOf(report, member.id)).sort();
+  if (lost.length > 0) {
+    const headline = `${new Intl.ListFormat('en').format(lost)} ${lost.length > 1 ? 'are' : 'is'} unreachable.`;
+    found.push(['warning', headline, raft.leader_id ? reach : '']);
+  }
+  for (const { id, is_connected, is_inactive, lag_entries } of members) {
+    if (is_connected && is_inactive) {
+      found.push(['warning', `${nameOf(report, id)} is inactive.`, 'It is connected, but silent or repairing its data.']);
+    } else if (is_connected && lag_entries >= LAG_WARNING_ENTRIES) {
+      found.push(['warning', `${nameOf(report, id)} is behind.`, `It lacks ${number(lag_entries)} committed entries.`]);
+    }
+  }
+  if (raft.is_recovering) {
+    found.push(['warning', `${name} is recovering.`, 'It has lost log entries and is fetching them from the leader.']);
+  }
+  if (quotaRatio(report) >= QUOTA_WARNING_RATIO) {
+    const percent = Math.floor(100 * quotaRatio(report));
+    found.push(['warning', `${percent}% of the quota is used.`, 'Compact the history, delete keys or raise the quota.']);
+  }
+  if (report.backup && backupAgeMs(report) >= BACKUP_WARNING_MS) {
+    found.push(['warning', `The backup is ${duration(backupAgeMs(report))} old.`, 'Check the backup process.']);
+  }
+  const connected = members.length === 1 ? 'This is the only member' : `All ${members.length} members are connected`;
+  return found.length ? found : [['good', 'Healthy.', `${connected}, and no alarm is active.`]];
+}
+
+/** Shows the last of `history`, which holds the reports of one run of the member in ascending order of time. */
+export function showReport(history) {
+  const report = history.at(-1);
+  const self = report.members.find(member => member.id === report.member_id);
+  const role = self ? roleOf(report, self) : 'Not a member';
+  update($('#name'), report.name);
+  update($('#role'), role);
+  Object.assign($('#role'), { hidden: false, className: `pill ${role === 'Leader' ? 'first' : 'muted'}` });
+  update($('#about'), phrases(
+    `Cluster ${report.cluster_id}`, `v${report.kontiki_version} (etcd ${report.etcd_version})`, report.io_backend,
+    `up ${duration(report.uptime_ms)}`,
+  ));
+  showTiles(report, history.at(-2));
+  showMembers(report);
+  showCharts(history);
+  showUsage(history);
+}
+
+function showTile(id, figure, notes, style = '') {
+  Object.assign($(`#${id} .figure`), { className: `figure ${style}` });
+  update($(`#${id} .figure`), figure);
+  update($(`#${id} .note`), notes.filter(Boolean).join('\n'));
+}
+
+function showTiles(report, previous) {
+  const { store, watches, alarms, backup, scrub } = report;
+  const ago = unixMs => `${duration(report.time_unix_ms - unixMs)} ago`;
+  const compacted = store.compact_revision > 0 ? `Compacted at ${number(store.compact_revision)}` : 'Never compacted';
+  showTile('keys', number(store.keys), [`Revision ${number(store.revision)}`, compacted]);
+
+  const ratio = quotaRatio(report);
+  const spaceStyle = ratio >= 1 ? 'critical' : ratio >= QUOTA_WARNING_RATIO ? 'warning' : '';
+  const quota = store.quota_bytes ? `${Math.floor(100 * ratio) || '<1'}% of the ${bytes(store.quota_bytes)} quota` : 'No quota';
+  showTile('space', bytes(store.size_bytes), [quota], spaceStyle);
+  Object.assign($('#space .bar'), { hidden: !store.quota_bytes, className: `bar ${spaceStyle || 'first'}` });
+  $('#space .bar div').style.width = `${Math.min(100, 100 * ratio)}%`;
+
+  showTile('watchers', number(watches.watchers), [
+    count(watches.streams, 'stream') + (watches.unsynced ? `, ${number(watches.unsynced)} catching up` : ''),
+    previous && `${number(rate(previous, report, ({ watches }) => watches.events))} events/s`,
+  ]);
+
+  const kinds = [...new Set(alarms.map(alarm => alarm.kind))].join(', ');
+  const affected = [...new Set(alarms.map(alarm => nameOf(report, alarm.member_id)))].join(', ');
+  showTile('alarms', kinds || 'None', [kinds ? `On ${affected}` : 'No member has raised an alarm'], kinds && 'critical');
+
+  if (backup) {
+    const ageMs = backupAgeMs(report);
+    const notes = [`Revision ${number(backup.revision)}`, `Snapshot ${ago(backup.snapshot_unix_ms)}`, backup.target];
+    const style = ageMs >= BACKUP_WARNING_MS ? 'warning' : '';
+    showTile('backup', ageMs < 1000 ? 'Just now' : `${duration(ageMs)} ago`, notes, style);
+  } else {
+    showTile('backup', 'Unknown', ['No backup process has reported to this member'], 'muted');
+  }
+
+  const progress = scrub.progress_permille === null ? '' : `Running, ${Math.floor(scrub.progress_permille / 10)}% done`;
+  if (scrub.interval_seconds === null) {
+    showTile('scrub', 'Off', ['Stored data is not verified in the background'], 'muted');
+  } else {
+    const schedule = progress || `Runs every ${duration(1000 * scrub.interval_seconds)}`;
+    if (scrub.completed_unix_ms) showTile('scrub', ago(scrub.completed_unix_ms), ['No damage found', schedule]);
+    else showTile('scrub', 'Not yet', ['None since the start', schedule], 'muted');
+  }
+}
+
+/** Returns a link to the status page of `member`, or only `text` if the member has no HTTP URL. */
+function pageLink(member, text) {
+  const url = member.client_urls.find(url => /^https?:\/\//.test(url));
+  return url ? Object.assign(element('a', '', text), { href: `${url}/status` }) : text;
+}
+
+function showMembers(report) {
+  const { raft } = report;
+  const lagOf = member => {
+    if (member.id === raft.leader_id) return element('span', 'muted', '–');
+    if (member.is_receiving_snapshot) return element('span', 'warning', 'Receiving a snapshot');
+    if (member.lag_entries === null) return element('span', 'muted', 'Unknown');
+    return count(member.lag_entries, 'entry', 'entries');
+  };
+  const row = member => {
+    const name = member.name || 'Not started';
+    const isSelf = member.id === report.member_id;
+    const role = roleOf(report, member);
+    const [style, state] = !member.is_connected ? ['critical', 'Unreachable']
+      : member.is_inactive ? ['warning', 'Inactive'] : ['good', 'Connected'];
+    return element('tr', '',
+      element('td', '', ...isSelf ? [name, element('span', 'note', 'this member')] : [pageLink(member, name)]),
+      element('td', '', role === 'Leader' ? element('b', 'first', role) : role),
+      element('td', '', element('span', `dot ${style}`, state)),
+      element('td', 'number', lagOf(member)),
+      element('td', 'wide code muted', member.id),
+      element('td', 'wide code muted', member.client_urls.join(' ')));
+  };
+  const members = [...report.members].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+  update($('#members tbody'), ...members.map(row));
+  update($('#raft'), phrases(
+    `Term ${number(raft.term)}`, `commit index ${number(raft.commit_index)}`,
+    `${count(raft.commit_index - raft.applied_index, 'entry', 'entries')} to apply`,
+    `${count(raft.proposals_pending, 'write')} pending`,
+  ));
+
+  const leader = members.find(member => member.id === raft.leader_id);
+  $('#lag-note').hidden = raft.leader_id === report.member_id;
+  const advice = leader ? [' See ', pageLink(leader, `the status page of ${leader.name}`), '.'] : [];
+  update($('#lag-note'), 'Only the leader knows how far behind each member is, and whether it is active.', ...advice);
+}
+
+/** Returns the increase per second of the counter that `read` takes from a report. */
+function rate(from, to, read) {
+  return 1000 * (read(to) - read(from)) / Math.max(1, to.uptime_ms - from.uptime_ms);
+}
+
+/** Returns the mean of the durations in the histogram `field` between two reports, or null if there are none. */
+function mean(from, to, field) {
+  const added = to[field].count - from[field].count;
+  return added > 0 ? (to[field].sum_seconds - from[field].sum_seconds) / added : null;
+}
+
+/** Describes the 99th percentile between two reports. A histogram only tells the bucket that it lies in. */
+function percentile(from, to, field, noun) {
+  const added = to[field].count - from[field].count;
+  if (added === 0) return '';
+  const { buckets } = to[field];
+  const bucket = buckets.find(([, total], at) => total - (from[field].buckets[at]?.[1] ?? 0) >= 0.99 * added);
+  return bucket ? `99% of ${noun} ≤ ${latency(bucket[0])}` : `1% of ${noun} > ${latency(buckets.at(-1)[0])}`;
+}
+
+function showCharts(history) {
+  const [first, last] = [history[0], history.at(-1)];
+  const spanMs = Math.max(CHART_SPAN_MS_MIN, last.uptime_ms - (history[1] ?? last).uptime_ms);
+  const line = (label, style, value) => {
+    const points = history.slice(1).map((to, at) => [last.uptime_ms - to.uptime_ms, value(history[at], to)]);
+    return { label, style, points };
+  };
+  const rateLine = (label, style, read) => line(label, style, (from, to) => rate(from, to, read));
+  const meanLine = (label, style, field) => line(label, style, (from, to) => mean(from, to, field));
+  const showNote = (id, ...parts) => update($(`#${id} .note`), parts.filter(Boolean).join(' · ') || 'No activity');
+
+  const failed = last.failed_requests - first.failed_requests;
+  drawChart($('#rate'), [
+    rateLine('Reads', 'first', report => report.reads.count),
+    rateLine('Writes', 'second', report => report.writes.count),
+    ...failed ? [rateLine('Failed', 'critical', report => report.failed_requests)] : [],
+  ], { format: number, floor: 10, spanMs });
+  const total = report => report.reads.count + report.writes.count;
+  showNote('rate', `${count(total(last) - total(first), 'request')} in this period, ${number(failed)} failed`);
+
+  const axis = { format: latency, floor: 0.0001, spanMs };
+  drawChart($('#latency'), [meanLine('Reads', 'first', 'reads'), meanLine('Writes', 'second', 'writes')], axis);
+  showNote('latency', percentile(first, last, 'reads', 'reads'), percentile(first, last, 'writes', 'writes'));
+  drawChart($('#wal'), [meanLine('Durable write', 'first', 'wal_syncs')], axis);
+  showNote('wal', percentile(first, last, 'wal_syncs', 'durable writes'));
+}
+
+function showUsage(history) {
+  const { usage } = history.at(-1);
+  const show = (id, entries, label, emptyText) => {
+    const row = entry => element('tr', '',
+      element('td', '', ...label(entry)),
+      element('td', 'number', number(Math.round(10 * entry.requests_per_second) / 10)),
+      element('td', 'number', `${bytes(entry.received_bytes_per_second)}/s`),
+      element('td', 'number', `${bytes(entry.sent_bytes_per_second)}/s`));
+    const empty = element('tr', '', Object.assign(element('td', 'muted', emptyText), { colSpan: 4 }));
+    update($(`#${id} tbody`), ...entries.length ? busiest(entries).map(row) : [empty]);
+    update($(`#${id} .heading .note`), `Estimated over ${duration(1000 * usage.window_seconds)}`);
+  };
+  const prefixLabel = ({ prefix }) => [element('span', prefix ? 'code' : 'muted', prefix || 'Keys without a slash')];
+  show('prefixes', usage.prefixes, prefixLabel,
+    usage.hides_prefixes ? 'This member is configured to hide prefixes.' : 'No requests');
+  show('clients', usage.clients, ({ address, user, user_agent }) => [
+    element('span', 'code', address ?? 'Unix socket'),
+    element('span', 'note', [user, user_agent].filter(Boolean).join(' · ')),
+  ], 'No requests');
+}
+
+/** Returns the entries with the most requests or bytes. A client that lists or watches may send few requests. */
+function busiest(entries) {
+  const size = entry => entry.received_bytes_per_second + entry.sent_bytes_per_second;
+  const byRequests = (a, b) => b.requests_per_second - a.requests_per_second;
+  const largest = [...entries].sort((a, b) => size(b) - size(a)).slice(0, USAGE_ROWS_MAX / 2);
+  return [...new Set([...largest, ...[...entries].sort(byRequests)])].slice(0, USAGE_ROWS_MAX).sort(byRequests);
+}
