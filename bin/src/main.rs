@@ -7,10 +7,9 @@ mod resolver;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use server::config::flags::Invocation;
-use server::config::{self, HostInfo, Loaded};
+use server::config::Loaded;
 use server::telemetry::logging::Logger;
-use server::{bootstrap, lifecycle, version};
+use server::{lifecycle, version};
 
 fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
@@ -27,17 +26,7 @@ fn main() -> ExitCode {
 }
 
 fn run_server(args: Vec<OsString>) -> ExitCode {
-    let lossy = |text: OsString| text.to_string_lossy().into_owned();
-    let args: Vec<String> = args.into_iter().map(lossy).collect();
-    let env: Vec<_> = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value))).collect();
-    let invocation = Invocation {
-        program: args.first().map_or("kontiki", String::as_str),
-        args: args.get(1..).unwrap_or_default(),
-        env: &env,
-        read_file: &lifecycle::read_config_file,
-    };
-    let host = HostInfo { default_address: bootstrap::default_address() };
-    match config::load(&invocation, &host) {
+    match lifecycle::load_config(args) {
         Loaded::Serve(config) => lifecycle::run(*config),
         Loaded::Help => cli::run(["kontiki", "--help"]),
         Loaded::EarlyExit(exit) => exit.print(),

@@ -108,6 +108,22 @@ pub fn identity_for_restore(config: &Config) -> Result<Identity, StartupError> {
     plan(config, io).map(|(identity, _)| identity)
 }
 
+/// Makes the checks of [`bootstrap`] that need neither another member nor a discovery service.
+///
+/// # Errors
+///
+/// Fails if `--name`, `--initial-cluster` and `--initial-advertise-peer-urls` contradict each other.
+pub fn check_cluster_flags(config: &Config, log: &Logger) -> Result<(), StartupError> {
+    let deadline = Instant::now() + RESOLVE_TIMEOUT;
+    let io = BootstrapIo {
+        resolve: &|host| resolve_with_system(host, deadline),
+        http_get: &|_, _, _| unreachable!("checking the flags contacts no member"),
+        look_up: &look_up_with_system,
+        log,
+    };
+    checked_cluster(config, io).map(drop).map_err(|error| StartupError::start(Vec::new(), error.to_string()))
+}
+
 /// Implements [`bootstrap`] on top of `io`, and converts an error to the log messages that report it.
 fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), StartupError> {
     create_or_join(config, io).map_err(|error| match error {
@@ -120,6 +136,15 @@ fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>),
 }
 
 fn create_or_join(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), BootstrapError> {
+    let cluster = checked_cluster(config, io)?;
+    match config.initial_cluster_state {
+        ClusterState::New => create_cluster(config, &cluster, io),
+        ClusterState::Existing => join_cluster(config, &cluster, io),
+    }
+}
+
+/// Returns the initial members, after checking that this member is one of them and that their URLs are distinct.
+fn checked_cluster(config: &Config, io: BootstrapIo<'_>) -> Result<InitialCluster, BootstrapError> {
     let cluster =
         initial_cluster(config, io).map_err(|error| BootstrapError::InitialCluster(Box::new(error)))?;
     let Some(local_urls) = cluster.urls_of(&config.name) else {
@@ -131,10 +156,7 @@ fn create_or_join(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec
     if cluster.has_duplicate_url() {
         return Err(BootstrapError::DuplicateUrl(cluster.to_string()));
     }
-    match config.initial_cluster_state {
-        ClusterState::New => create_cluster(config, &cluster, io),
-        ClusterState::Existing => join_cluster(config, &cluster, io),
-    }
+    Ok(cluster)
 }
 
 /// Returns the members that `--initial-cluster` or DNS lists. With v3 discovery, only the local member is

@@ -100,7 +100,8 @@ pub(super) fn verify(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) 
     if values.text("name") == DEFAULT_NAME {
         let msg = "it isn't recommended to use default name, please set a value for --name. Note that etcd \
                    might run into issue when multiple members have the same default name";
-        deferred_logs.push(DeferredLog::new(Level::Warn, msg).with("name", DEFAULT_NAME));
+        let warning = DeferredLog::new(Level::Warn, msg).with("name", DEFAULT_NAME);
+        deferred_logs.push(if values.is_set("initial-cluster") { warning } else { warning.routine() });
     }
     check_tls_versions(values)?;
     let both = ["experimental-warning-unary-request-duration", "warning-unary-request-duration"];
@@ -116,7 +117,7 @@ fn check_urls(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) -> Resu
     }
     if values.urls("listen-client-http-urls").is_empty() {
         let msg = "Running http and grpc server on single port. This is not recommended for production.";
-        deferred_logs.push(DeferredLog::new(Level::Warn, msg));
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg).routine());
     }
     let grpc_urls = values.urls_or_default("listen-client-urls");
     let shared = |url: &&Url| grpc_urls.iter().any(|other| other.address() == url.address());

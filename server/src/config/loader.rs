@@ -49,6 +49,9 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The number of revisions per compaction batch when the flag is 0, as in etcd.
 const COMPACTION_BATCH_DEFAULT: u64 = 1000;
 
+/// The flags of which any one turns off the short output on a terminal.
+const LOG_FLAGS: [&str; 4] = ["logger", "log-outputs", "log-level", "log-format"];
+
 /// The result of [`load`], which tells the process what to do next.
 #[derive(Debug)]
 pub enum Loaded {
@@ -67,22 +70,24 @@ pub enum Loaded {
 pub fn load(invocation: &Invocation<'_>, host: &HostInfo) -> Loaded {
     let running = DeferredLog::new(Level::Info, RUNNING)
         .with("args", flags::redact_args([&[invocation.program.to_owned()], invocation.args].concat()));
+    let default_log = if host.is_terminal { logging::Options::for_terminal() } else { Default::default() };
     let values = match flags::read(invocation) {
         Outcome::Serve(values) => values,
         Outcome::Help => return Loaded::Help,
         Outcome::EarlyExit(exit) => return Loaded::EarlyExit(exit),
         Outcome::Failed(failure) => {
-            return Loaded::Failed(with_running(failure, running), Default::default());
+            return Loaded::Failed(with_running(failure, running), default_log);
         }
     };
     let log = match check::logging(&values) {
-        Ok(log) => log,
+        Ok(log) if LOG_FLAGS.iter().any(|name| values.is_set(name)) => log,
+        Ok(_) => default_log,
         Err(error @ ConfigError::UnknownLogLevel(_)) => return Loaded::EarlyExit(unknown_level(&error)),
         Err(error) => {
             // If a configuration file is invalid, etcd does not log the messages about loading it.
             let deferred_logs = if values.config_file.is_some() { Vec::new() } else { values.deferred_logs };
             let failure = with_running(StartupError::verify(deferred_logs, error.to_string()), running);
-            return Loaded::Failed(failure, Default::default());
+            return Loaded::Failed(failure, default_log);
         }
     };
     match validate_and_build(values, &log, host, running) {
@@ -130,7 +135,7 @@ fn validate_and_build(
         // etcd logs this one error twice, under two different messages.
         if error == ConfigError::AdvertiseClientUrlsMissing {
             let error = failure.error().to_owned();
-            failure.deferred_logs.push(failure.error_log);
+            failure.deferred_logs.push(failure.error_log.routine());
             failure.error_log =
                 DeferredLog::new(Level::Warn, "advertise client URLs are not set").with("error", error);
         }
@@ -163,7 +168,7 @@ fn build(
     let data_dir = match values.text("data-dir") {
         "" => {
             let dir = format!("{name}.etcd");
-            let entry = DeferredLog::new(Level::Warn, "'data-dir' was empty; using default");
+            let entry = DeferredLog::new(Level::Warn, "'data-dir' was empty; using default").routine();
             deferred_logs.push(entry.with("data-dir", dir.as_str()));
             dir
         }

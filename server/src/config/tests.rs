@@ -493,7 +493,7 @@ fn name_without_initial_cluster_gives_a_single_member_cluster() {
 
 #[test]
 fn wildcard_listener_advertises_the_default_address_of_the_host() {
-    let host = HostInfo { default_address: Some("10.0.0.7".parse().unwrap()) };
+    let host = HostInfo { default_address: Some("10.0.0.7".parse().unwrap()), ..HostInfo::default() };
     let clients = |flags: &str| match loaded(flags, "", &[], &host) {
         Loaded::Serve(config) => net::gocompat::url::join(&config.advertise_client_urls),
         other => panic!("{other:?}"),

@@ -11,7 +11,6 @@ use engine::replica::open;
 use tuning::ProbeError;
 
 use crate::config::flags::StartupError;
-use crate::telemetry::logging::Logger;
 
 /// An error from another module whose message already names the object and the cause.
 type Cause = Box<dyn Error>;
@@ -25,6 +24,8 @@ pub(super) enum RunError {
     HostLimit(ProbeError),
     #[error("{0}")]
     DataDir(Cause),
+    #[error("cannot write to {0}: {1}")]
+    NotWritable(PathBuf, io::Error),
     #[error("{0}")]
     Tls(Cause),
     #[error("--auth-token=jwt: {0}")]
@@ -83,13 +84,13 @@ impl RunError {
         RunError::DataDir(error.into())
     }
 
-    /// Logs the error. An error that etcd reports with the same text also has etcd's message, which is
-    /// `discovery failed`. Every other error has the message `failed to start`.
-    pub fn log(self, log: &Logger, data_dir: &Path) {
+    /// Returns the log messages for the error. An error that etcd reports with the same text also has etcd's
+    /// message, which is `discovery failed`. Every other error has the message `failed to start`.
+    pub fn into_startup_error(self, data_dir: &Path) -> StartupError {
         match self {
-            RunError::Bootstrap(failure) => failure.log(log),
-            RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()).log(log),
-            error => StartupError::own(engine::wal::with_data_dir(&error.to_string(), data_dir)).log(log),
+            RunError::Bootstrap(failure) => failure,
+            RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()),
+            error => StartupError::own(engine::wal::with_data_dir(&error.to_string(), data_dir)),
         }
     }
 }

@@ -15,7 +15,9 @@
 //! peers can repair re-executes itself; see `crate::damage`.
 
 mod bus_error;
+mod dry_run;
 mod error;
+mod greeting;
 mod host_limits;
 mod io_backend;
 mod listeners;
@@ -31,19 +33,38 @@ mod startup;
 mod systemd;
 mod uring_trial;
 
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 
 use engine::replica::handshake::StopReason;
 
-use crate::config::Config;
+use crate::config::flags::Invocation;
+use crate::config::{self, Config, HostInfo, Loaded};
 use crate::datadir::member_dir;
 pub use crate::runtime::random;
 use crate::telemetry::logging::Logger;
+pub use dry_run::dry_run;
 use error::RunError;
-pub use reexec::read_config_file;
 use shutdown::ExitReason;
 use signals::Signals;
 pub use uring_trial::{TRIAL_ARGUMENT, run_trial};
+
+/// Loads the configuration from the command line `args`, whose first element is the program name, and from the
+/// environment of this process.
+pub fn load_config(args: Vec<OsString>) -> Loaded {
+    let lossy = |text: OsString| text.to_string_lossy().into_owned();
+    let args: Vec<String> = args.into_iter().map(lossy).collect();
+    let env: Vec<_> = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value))).collect();
+    let invocation = Invocation {
+        program: args.first().map_or("kontiki", String::as_str),
+        args: args.get(1..).unwrap_or_default(),
+        env: &env,
+        read_file: &reexec::read_config_file,
+    };
+    let default_address = crate::bootstrap::default_address();
+    config::load(&invocation, &HostInfo { default_address, is_terminal: io::stderr().is_terminal() })
+}
 
 /// Runs a member with `config` on the current thread, which must be the main thread.
 ///
@@ -74,7 +95,7 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => error,
     };
-    error.log(&log, &config.data_dir);
+    error.into_startup_error(&config.data_dir).log(&log);
     log.flush();
     ExitCode::FAILURE
 }

@@ -35,7 +35,7 @@ static CONFIG: OnceLock<Vec<u8>> = OnceLock::new();
 /// # Errors
 ///
 /// Returns an error if the file cannot be read.
-pub fn read_config_file(path: &str) -> io::Result<Vec<u8>> {
+pub(super) fn read_config_file(path: &str) -> io::Result<Vec<u8>> {
     let contents = std::fs::read(std::env::var_os(CONFIG_COPY).unwrap_or_else(|| path.into()))?;
     Ok(CONFIG.get_or_init(|| contents).clone())
 }

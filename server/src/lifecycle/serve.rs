@@ -14,6 +14,7 @@ use net::jwt::Jwt;
 use tuning::probe::limits::{DescriptorBudget, open_files};
 
 use super::error::RunError;
+use super::greeting::greeting;
 use super::listeners::{BoundListener, ListenAddress, ListenGuard};
 use super::reexec::reexec;
 use super::reopen::Reopener;
@@ -124,6 +125,11 @@ pub(super) async fn serve(
             ("replayed-entries", &storage.opened.replayed),
         ],
     );
+
+    log.print_on_terminal(&greeting(config, &listeners, backend.profile.io_backend.value));
+    if replica.context().state.borrow().store.has_other_voters() {
+        log.print_on_terminal("Waiting for a majority of the members.");
+    }
 
     // Join the cluster. The corruption check needs the peers, and must pass before clients are served.
     let mut ports = Ports { replica: Rc::clone(&replica), guards: Vec::new() };
@@ -317,6 +323,7 @@ async fn announce_when_ready(replica: Rc<ReplicaThread>, addresses: [(Traffic, V
     replica.readiness.catch_up().await;
     let log = &replica.context().log;
     log.info("ready to serve client requests", &[]);
+    log.print_on_terminal("Ready to serve client requests.");
     for (traffic, addresses) in &addresses {
         for ListenAddress { address, schemes } in addresses {
             let fields: [(&str, &dyn Value); 2] = [("traffic", &traffic.label()), ("address", address)];

@@ -77,13 +77,10 @@ enum FirstStart {
     AfterDataLoss,
 }
 
-/// Runs all phases of startup that precede the event loop.
+/// Runs all phases of startup that precede the event loop. A check that changes nothing also belongs in
+/// `dry_run`.
 pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, RunError> {
-    host_limits::check().map_err(RunError::HostLimit)?;
-    if config.memory_mlock {
-        // The size of the index is known only later, but a start that must fail should change nothing.
-        check_smallest_index_lockable().map_err(RunError::CannotLock)?;
-    }
+    check_host(config)?;
     let state = inspect_data_dir(config, log)?;
     let is_initialized = matches!(state, DirState::Initialized(_) | DirState::Etcd);
     config.log_start(log, is_initialized);
@@ -127,8 +124,18 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage })
 }
 
+/// Checks the limits of this process.
+pub(super) fn check_host(config: &Config) -> Result<(), RunError> {
+    host_limits::check().map_err(RunError::HostLimit)?;
+    if config.memory_mlock {
+        // The size of the index is known only later, but a start that must fail should change nothing.
+        check_smallest_index_lockable().map_err(RunError::CannotLock)?;
+    }
+    Ok(())
+}
+
 /// Returns the state of the data directory, and warns about unknown files in it.
-fn inspect_data_dir(config: &Config, log: &Logger) -> Result<DirState, RunError> {
+pub(super) fn inspect_data_dir(config: &Config, log: &Logger) -> Result<DirState, RunError> {
     let inspection =
         datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map_err(RunError::data_dir)?;
     for file in &inspection.unknown_files {
@@ -147,7 +154,7 @@ fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunErr
 }
 
 /// Reads the TLS files that `security` names, if any, and logs `message`.
-fn load_tls(
+pub(super) fn load_tls(
     config: &Config,
     security: &TlsInfo,
     message: &str,
@@ -163,7 +170,7 @@ fn load_tls(
 }
 
 /// Loads the token signing key if `--auth-token` selects JWT.
-fn load_jwt(config: &Config) -> Result<Option<Arc<Jwt>>, RunError> {
+pub(super) fn load_jwt(config: &Config) -> Result<Option<Arc<Jwt>>, RunError> {
     let Some(options) = config.auth_token.strip_prefix("jwt") else { return Ok(None) };
     let seconds = |text: &str| GoDuration::parse(text).map(|ttl| ttl.to_std().as_secs());
     let jwt = Jwt::open(options.strip_prefix(',').unwrap_or(options), seconds, |path| std::fs::read(path));

@@ -36,6 +36,8 @@ pub struct DeferredLog {
     pub msg: String,
     /// The structured fields, as `(key, value)` pairs.
     pub fields: Vec<(&'static str, LogField)>,
+    /// Whether the message is left out on a terminal. See [`DeferredLog::routine`].
+    is_routine: bool,
 }
 
 /// The value of a field of a [`DeferredLog`].
@@ -77,7 +79,13 @@ impl Value for LogField {
 impl DeferredLog {
     /// Creates a message without fields.
     pub fn new(level: Level, msg: impl Into<String>) -> DeferredLog {
-        DeferredLog { level, msg: msg.into(), fields: Vec::new() }
+        DeferredLog { level, msg: msg.into(), fields: Vec::new(), is_routine: false }
+    }
+
+    /// Marks one of etcd's warnings that remarks on a harmless default or repeats another message. It is logged as
+    /// usual, but is not shown to a person at a terminal.
+    pub fn routine(self) -> DeferredLog {
+        DeferredLog { is_routine: true, ..self }
     }
 
     /// Appends a field to the message.
@@ -89,6 +97,9 @@ impl DeferredLog {
     /// Writes the message to `log`.
     #[track_caller]
     pub fn log(&self, log: &Logger) {
+        if self.is_routine && log.is_for_terminal() {
+            return;
+        }
         let fields: Vec<(&str, &dyn Value)> =
             self.fields.iter().map(|(k, v)| (*k, v as &dyn Value)).collect();
         log.log(self.level, &self.msg, &fields);
@@ -141,6 +152,11 @@ impl StartupError {
 
     /// Logs all the messages. The caller then flushes the log and exits with status 1.
     pub fn log(&self, log: &Logger) {
-        self.deferred_logs.iter().chain([&self.error_log]).for_each(|entry| entry.log(log));
+        self.deferred_logs.iter().for_each(|entry| entry.log(log));
+        // etcd's messages, such as `discovery failed` for a port in use, are kept only for programs that match them.
+        match log.is_for_terminal() {
+            true => log.error(&format!("cannot start: {}", self.error()), &[]),
+            false => self.error_log.log(log),
+        }
     }
 }

@@ -1,0 +1,77 @@
+//! The checks of a start that can be made without binding a port, contacting a member or writing a file.
+//! `kontiki check-config` runs them.
+
+use std::io;
+use std::path::Path;
+
+use net::gocompat::url::Scheme;
+use rustix::fs::{Access, access};
+
+use super::error::RunError;
+use super::listeners::resolve;
+use super::startup::{check_host, inspect_data_dir, load_jwt, load_tls};
+use crate::bootstrap::check_cluster_flags;
+use crate::config::Config;
+use crate::config::flags::StartupError;
+use crate::datadir::{DirState, member_dir};
+use crate::telemetry::logging::{Logger, Output};
+
+/// Checks whether a member could start with `config`, and returns what its data directory holds. Warnings are
+/// written to `log`.
+///
+/// The checks cover the limits of this process, the data directory, the log files, the TLS files, the key for
+/// tokens and the listen URLs. For a new member they also cover the clustering flags, which may resolve host names.
+///
+/// # Errors
+///
+/// Returns the first error that a start would report.
+pub fn dry_run(config: &Config, log: &Logger) -> Result<DirState, StartupError> {
+    tuning::probe::limits::prepare();
+    config.deferred_logs.iter().for_each(|message| message.log(log));
+    check(config, log).map_err(|error| error.into_startup_error(&config.data_dir))
+}
+
+fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
+    for output in &config.log.outputs {
+        match output {
+            Output::File(path) => check_writable(path, 1)?,
+            Output::RotatedFile(path, _) => check_writable(path, usize::MAX)?,
+            Output::Stderr | Output::Stdout => {}
+        }
+    }
+    check_host(config)?;
+    let state = inspect_data_dir(config, log)?;
+    // Automatic TLS reads no configured file, and loading it would generate a certificate.
+    for tls in [&config.peer_tls, &config.client_tls].into_iter().filter(|tls| tls.self_signed.is_none()) {
+        load_tls(config, tls, "read the TLS files", log)?;
+    }
+    load_jwt(config)?;
+    let (clients, peers) = (&config.listen_client_urls, &config.listen_peer_urls);
+    for url in
+        [clients, &config.listen_client_http_urls, peers, &config.listen_metrics_urls].into_iter().flatten()
+    {
+        if matches!(url.scheme(), Scheme::Http | Scheme::Https) {
+            resolve(url)?;
+        }
+    }
+    if matches!(state, DirState::Fresh | DirState::Unfinished) {
+        check_cluster_flags(config, log).map_err(RunError::Bootstrap)?;
+    }
+    for dir in config.wal_dir.iter().chain([&member_dir(&config.data_dir)]) {
+        check_writable(dir, usize::MAX)?;
+    }
+    Ok(state)
+}
+
+/// Checks that `path` can be written, or could be created together with its parents. At most `created_max`
+/// components at its end may be missing.
+fn check_writable(path: &Path, created_max: usize) -> Result<(), RunError> {
+    let check = || {
+        let path = std::path::absolute(path)?;
+        let mut results =
+            path.ancestors().take(created_max.saturating_add(1)).map(|dir| access(dir, Access::WRITE_OK));
+        let found = results.find(|result| *result != Err(rustix::io::Errno::NOENT));
+        found.unwrap_or(Err(rustix::io::Errno::NOENT)).map_err(io::Error::from)
+    };
+    check().map_err(|error| RunError::NotWritable(path.to_owned(), error))
+}
