@@ -8,6 +8,8 @@
 //! | `kontiki du` | Shows the number and size of the keys under each prefix. |
 //! | `kontiki backup` | Backs up a running cluster, and restores it to a revision or a time. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
+//! | `kontiki check-config` | Validates the server's configuration without starting a server. |
+//! | `kontiki debug` | Collects the state of a cluster for a bug report. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
 //! | `kontiki bench` | Measures the throughput and latency of a running server. |
 //!
@@ -33,8 +35,10 @@
 
 mod backup;
 mod bench;
+mod check_config;
 mod cluster;
 mod connection;
+mod debug;
 mod du;
 mod flag_order;
 mod json;
@@ -162,6 +166,19 @@ enum Command {
     #[command(subcommand, verbatim_doc_comment, after_help = backup::EXAMPLES)]
     Backup(backup::Command),
 
+    /// Check the server's flags or configuration file without starting a server.
+    ///
+    /// The command reads the flags, the ETCD_* variables or --config-file as a server would. It also
+    /// checks the TLS files, the data directory and the initial cluster. It binds no port, contacts no
+    /// member and creates no file. Run it as the server's user. The exit status is 0 only if the
+    /// checks pass.
+    #[command(verbatim_doc_comment, after_help = check_config::EXAMPLES)]
+    CheckConfig(check_config::CheckConfigArgs),
+
+    /// Collect information for diagnosing a problem.
+    #[command(subcommand, verbatim_doc_comment, after_help = debug::EXAMPLES)]
+    Debug(debug::Command),
+
     /// Inspect, repair or restore a data directory while its server is stopped.
     #[command(subcommand, verbatim_doc_comment, after_help = utl::EXAMPLES)]
     Utl(utl::Command),
@@ -230,6 +247,8 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Du(args)) => du::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Completion { shell }) => print_completion(shell).unwrap_or_else(report_command_error),
         Ok(Command::Backup(command)) => backup::run(command).unwrap_or_else(report_error),
+        Ok(Command::CheckConfig(args)) => check_config::run(args).unwrap_or_else(report_error),
+        Ok(Command::Debug(command)) => debug::run(command).unwrap_or_else(report_error),
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),
         Ok(Command::Bench(args)) => bench::run(&args).unwrap_or_else(report_error),

@@ -59,14 +59,21 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, MeasureError> {
 
 /// Prints the problems of this host, and returns true if there are none.
 fn check_host(dir: &Path) -> bool {
+    let (text, passed) = host_report(dir);
+    print!("{text}");
+    passed
+}
+
+/// Returns the text that lists the problems of this host, and whether there are none.
+pub(crate) fn host_report(dir: &Path) -> (String, bool) {
     let findings = check::findings(nearest_existing(dir));
-    findings.iter().for_each(|finding| print!("{finding}"));
-    match findings.len() {
-        0 => println!("Found no problems. To measure the disk, run `kontiki tune disk {}`.", dir.display()),
-        1 => println!("Found 1 problem that increases latency."),
-        count => println!("Found {count} problems that increase latency."),
-    }
-    findings.is_empty()
+    let summary = match findings.len() {
+        0 => format!("Found no problems. To measure the disk, run `kontiki tune disk {}`.", dir.display()),
+        1 => "Found 1 problem that increases latency.".to_owned(),
+        count => format!("Found {count} problems that increase latency."),
+    };
+    let problems: String = findings.iter().map(ToString::to_string).collect();
+    (format!("{problems}{summary}\n"), findings.is_empty())
 }
 
 /// Returns `dir` if it exists, and otherwise the directory in which the server would create it.

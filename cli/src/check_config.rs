@@ -1,0 +1,78 @@
+//! `kontiki check-config`: validates the server's flags or configuration file without starting a server.
+//!
+//! The server's own code reads and checks the configuration. This module only presents the result.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::Args;
+use server::config::{ClusterState, Config, Loaded};
+use server::datadir::DirState;
+use server::lifecycle::{dry_run, load_config};
+use server::telemetry::logging::{Logger, Options, redact_urls};
+
+use crate::output::{print_line, printable};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kontiki check-config --config-file /etc/kontiki/kontiki.yaml
+  kontiki check-config --name m1 --data-dir /var/lib/kontiki/data";
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckConfigArgs {
+    /// The flags with which the server would be started
+    #[arg(value_name = "SERVER FLAGS", allow_hyphen_values = true, trailing_var_arg = true)]
+    flags: Vec<OsString>,
+}
+
+/// The reason why the check did not pass.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CheckConfigError {
+    #[error("a server would not start: {0}")]
+    Invalid(String),
+    #[error("{0}")]
+    Log(String),
+}
+
+pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {
+    let config = match load_config([vec!["kontiki".into()], args.flags].concat()) {
+        Loaded::Serve(config) => config,
+        Loaded::Failed(failure, _) => return Err(CheckConfigError::Invalid(failure.error().to_owned())),
+        Loaded::EarlyExit(exit) => return Ok(exit.print()),
+        Loaded::Help => {
+            let _ = print_line(server::config::flags::help_text());
+            return Ok(ExitCode::SUCCESS);
+        }
+    };
+    let log = Logger::open(&Options::for_terminal()).map_err(CheckConfigError::Log)?;
+    let checked = dry_run(&config, &log);
+    log.flush();
+    let state = checked.map_err(|failure| CheckConfigError::Invalid(failure.error().to_owned()))?;
+    // The exit status is the result, whether or not anything reads the text.
+    let _ = print_line(summary(&config, &state));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn summary(config: &Config, state: &DirState) -> String {
+    let start = match (state, config.initial_cluster_state) {
+        (DirState::Initialized(identity), _) => {
+            format!("Restarts member {:x} of cluster {:x}", identity.member_id, identity.cluster_id)
+        }
+        (DirState::Etcd, _) => "Imports the data of an etcd member".to_owned(),
+        (_, ClusterState::New) => "Creates a member of a new cluster".to_owned(),
+        (_, ClusterState::Existing) => "Joins an existing cluster".to_owned(),
+    };
+    let urls = |urls| redact_urls(&net::gocompat::url::join(urls)).into_owned();
+    let rows = [
+        ("Name", config.name.clone()),
+        ("Clients", urls(&config.listen_client_urls)),
+        ("Peers", urls(&config.listen_peer_urls)),
+        ("Data directory", config.data_dir.display().to_string()),
+        ("Next start", start),
+    ];
+    let rows = rows.map(|(label, value)| format!("  {label:<16}{}\n", printable(value.as_bytes()))).concat();
+    format!(
+        "The configuration is valid.\n\n{rows}\n\
+         This command did not try the ports, the other members, the I/O backend or the stored data."
+    )
+}
