@@ -20,7 +20,7 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 13] = [
+const CI_DEFAULT_BACKEND: [&str; 15] = [
     "flags",
     "data-dir",
     "import",
@@ -34,17 +34,19 @@ const CI_DEFAULT_BACKEND: [&str; 13] = [
     "top",
     "tls",
     "locks",
+    "status",
+    "terminal",
 ];
 
 /// Process checks that CI also runs with a frontend thread.
-const CI_FRONTEND_THREAD: [&str; 5] = ["ports", "kubernetes", "hostile", "kill9", "race"];
+const CI_FRONTEND_THREAD: [&str; 6] = ["ports", "kubernetes", "hostile", "kill9", "race", "status"];
 
 /// Process checks that run nightly on each I/O backend.
 const NIGHTLY_EACH_BACKEND: [&str; 4] = ["foreign-peers", "resource-limits", "watch", "tls"];
 
 /// Process checks that run nightly on the default I/O backend.
-const NIGHTLY_DEFAULT_BACKEND: [&str; 7] =
-    ["h2spec", "floods", "leases", "stall", "reclaim", "lists", "cgroup"];
+const NIGHTLY_DEFAULT_BACKEND: [&str; 8] =
+    ["h2spec", "floods", "leases", "stall", "reclaim", "lists", "cgroup", "status-page"];
 
 /// Process checks that also run nightly with a frontend thread.
 const NIGHTLY_FRONTEND_THREAD: [&str; 3] = ["watch", "tls", "lists"];

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use kontiki_tests::harness::network::{self, Network};
+use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::{Binary, StartError};
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
     CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
     hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory, metrics,
     no_io_uring, peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall,
-    start, switch_outage, tls, top, watch,
+    start, status, switch_outage, terminal, tls, top, watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -104,6 +105,10 @@ struct Args {
     #[arg(long, value_name = "FILE")]
     table: Option<PathBuf>,
 
+    /// For status-page: the directory for the screenshots [default: status-page in the test data directory]
+    #[arg(long, value_name = "DIR")]
+    screenshots: Option<PathBuf>,
+
     /// Set by this program when it has executed itself again in new namespaces
     #[arg(long, hide = true)]
     entered: bool,
@@ -180,10 +185,16 @@ enum Check {
     Stall,
     /// Measures the fastest of five first starts, and the bytes they write
     Start,
+    /// The status reports and the debug bundle are correct, hold no secrets and need the root role (Kontiki only)
+    Status,
+    /// The status page shows each state of a cluster in Chromium (Kontiki only)
+    StatusPage,
     /// An etcd cluster under load is switched member by member, with a rollback (Kontiki only)
     Switch,
     /// Measures the pause in writes during a switch from etcd, and a restart of etcd (Kontiki only)
     SwitchOutage,
+    /// A start on a terminal is readable, and check-config agrees with a start (Kontiki only)
+    Terminal,
     /// TLS clients are verified, and certificates rotate without a restart
     Tls,
     /// A cluster under load is upgraded from an earlier release and rolled back (Kontiki only)
@@ -351,6 +362,12 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Leases => leases::run(subject, args.count_or(10_000, 100_000), targets),
         Check::LostMember => lost_member::run(subject),
         Check::Top => top::run(subject, &Binary::etcd()?),
+        Check::Status => status::run(subject),
+        Check::StatusPage => status::page::run(
+            subject,
+            &args.screenshots.clone().unwrap_or_else(|| scratch_root().join("status-page")),
+        ),
+        Check::Terminal => terminal::run(subject),
         Check::Reopen => reopen::run(subject),
         Check::Lists => lists::run(subject, args.scale(lists::Size::DEFAULT, lists::Size::FULL), targets),
         Check::NoIoUring => no_io_uring::run(subject),

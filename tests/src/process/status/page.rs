@@ -1,0 +1,219 @@
+//! Opens the status page of a cluster under load in headless Chromium, and takes screenshots.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use prost::Message;
+
+use super::browser::Browser;
+use super::{SECRET, backup_report, enable_auth, ensure_no_secret, http, login};
+use crate::harness::client::Client;
+use crate::harness::cluster::Cluster;
+use crate::harness::network::Network;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::requests;
+use crate::harness::scratch::Scratch;
+use crate::harness::server::Binary;
+use crate::harness::watch::{Watch, watch_range};
+use crate::harness::wire::Request;
+use crate::process::{CheckResult, Failure, ensure, expect_ok, require_kontiki};
+
+/// The time that the charts of a newly opened page cover.
+const CHART_SPAN: Duration = Duration::from_secs(30);
+
+const DESKTOP_WIDTH: u32 = 1280;
+const PHONE_WIDTH: u32 = 390;
+
+/// A prefix that would change the page if it were treated as markup.
+const MARKUP: &str = "/<img src=x id=injected>/";
+
+/// The clients that make the load: the user agent, the prefix, and the reads and the writes in each round.
+const CLIENTS: [(&str, &str, u32, u32); 4] = [
+    ("kube-apiserver", "/registry/pods/", 12, 4),
+    ("kube-apiserver", "/registry/leases/", 1, 3),
+    ("scheduler", "/jobs/queue/", 3, 2),
+    ("config-agent", "/config/flags/", 2, 0),
+];
+
+/// Checks the page while the cluster is healthy, has lost a member, has an alarm, requires a login, has lost its quorum, and has
+/// stopped. The screenshots are written to `dir`.
+///
+/// # Errors
+///
+/// Fails if Chromium is not installed, or if the page shows the wrong state, shows a value, overflows its window
+/// or has a script error.
+pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
+    require_kontiki(binary, "status-page")?;
+    std::fs::create_dir_all(dir)?;
+    let (mut binary, data) = (binary.clone(), Scratch::new("status-page")?);
+    binary.flags.extend(["--bcrypt-cost=4", "--kontiki-scrub-interval=20s"].map(str::to_owned));
+    let mut browser = Browser::start()?;
+    let mut cluster = Cluster::start(&binary, Network::Loopback, data.path(), 3)?;
+    let leader = cluster.wait_leader()?;
+    let (addresses, [follower, lost]) = (cluster.clients(), [(leader + 1) % 3, (leader + 2) % 3]);
+    let names: Vec<String> = cluster.members().iter().map(|member| member.name.clone()).collect();
+    let (address, unreachable) = (addresses[leader], format!("{} is unreachable.", names[lost]));
+    let shoot = |browser: &mut Browser, name: &str, width, scheme| {
+        browser.set_screen(width, scheme)?;
+        browser.screenshot(&dir.join(format!("{name}.png")))?;
+        ensure_no_secret("the page", &browser.text())
+    };
+
+    under_load(address, || {
+        browser.set_screen(DESKTOP_WIDTH, "light")?;
+        browser.open(&format!("http://{address}/status"))?;
+        std::thread::sleep(CHART_SPAN);
+        let (backup, wal) = ("s3://backups/prod", "of durable writes");
+        browser.wait_for(&[
+            "Healthy.",
+            "of reads",
+            wal,
+            backup,
+            "No damage found",
+            "/registry/pods/",
+            "scheduler",
+        ])?;
+        shoot(&mut browser, "healthy", DESKTOP_WIDTH, "light")?;
+        shoot(&mut browser, "healthy-dark", DESKTOP_WIDTH, "dark")?;
+        shoot(&mut browser, "healthy-phone", PHONE_WIDTH, "light")?;
+
+        cluster.pause(lost, true)?;
+        browser.wait_for(&[&format!("{} is inactive.", names[lost])])?;
+        cluster.kill(lost)?;
+        browser.wait_for(&[&unreachable, "2 of 3 voting members"])?;
+        expect_ok(Client::open(address)?.put(format!("{MARKUP}key").as_bytes(), &[0; 1 << 20]))?;
+        browser.wait_for(&[MARKUP])?;
+        ensure(browser.evaluate("document.getElementById('injected')")?.is_null(), || {
+            "a key became markup".to_owned()
+        })?;
+        shoot(&mut browser, "member-down", DESKTOP_WIDTH, "light")
+    })?;
+
+    let member_id = cluster.status(leader).and_then(|status| status.header).unwrap_or_default().member_id;
+    let (action, alarm) = (pb::alarm_request::AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());
+    expect_ok(Client::open(address)?.alarm(&pb::AlarmRequest { action, member_id, alarm }))?;
+    browser.wait_for(&[&format!("NOSPACE alarm on {}.", names[leader])])?;
+    shoot(&mut browser, "alarm-phone", PHONE_WIDTH, "dark")?;
+    cluster.clear_alarms()?;
+
+    // Another origin can neither read the report nor replace the backup report.
+    browser.open(&format!("http://{}/version", addresses[follower]))?;
+    browser.wait_for(&["etcdserver"])?;
+    let post = format!(
+        "{{ method: 'POST', headers: {{ 'Content-Type': 'application/json' }}, body: '{}' }}",
+        backup_report(1, 1)
+    );
+    for (path, options, is_allowed) in
+        [("version", "{}", true), ("status/data", "{}", false), ("status/backup", &post, false)]
+    {
+        let outcome = browser.evaluate(&format!(
+            "fetch('http://{address}/{path}', {options}).then(() => true, () => false)"
+        ))?;
+        ensure(outcome == is_allowed, || {
+            format!("a request for /{path} from another origin returned {outcome}")
+        })?;
+    }
+
+    browser.open(&format!("http://{}/status/", addresses[follower]))?;
+    browser.wait_for(&[&unreachable, &format!("the status page of {}", names[leader])])?;
+    let link = browser.evaluate("document.querySelector('#lag-note a').href")?;
+    ensure(link == format!("http://{address}/status"), || format!("the link to the leader is {link}"))?;
+    shoot(&mut browser, "follower", DESKTOP_WIDTH, "light")?;
+
+    enable_auth(address)?;
+    browser.wait_for(&["Sign in"])?;
+    ensure(!browser.text().contains(&names[leader]), || "the login form shows data".to_owned())?;
+    sign_in(&mut browser, "root", "wrong", "the password is wrong")?;
+    shoot(&mut browser, "login", DESKTOP_WIDTH, "light")?;
+    sign_in(&mut browser, "ann", SECRET, "does not have the root role")?;
+    sign_in(&mut browser, "root", SECRET, "Sign out")?;
+    // Setting a password invalidates the user's tokens, which the page cannot tell from their expiry.
+    let change = serde_json::json!({ "name": "root", "password": SECRET });
+    http(address, "/v3/auth/user/changepw", &login(address, "root")?, Some(&change))?;
+    browser.wait_for(&["Your session has expired"])?;
+    sign_in(&mut browser, "root", SECRET, "Sign out")?;
+
+    cluster.kill(leader)?;
+    browser.wait_for(&["No leader.", "1 of 3 voting members"])?;
+    shoot(&mut browser, "no-quorum", DESKTOP_WIDTH, "dark")?;
+    cluster.kill(follower)?;
+    browser.wait_for(&[&format!("{} is not answering.", names[follower])])?;
+    shoot(&mut browser, "not-answering", DESKTOP_WIDTH, "light")?;
+    ensure(browser.errors.is_empty(), || format!("the page had errors: {:?}", browser.errors))?;
+    Ok(format!("the page showed every state; the screenshots are in {}", dir.display()))
+}
+
+/// Submits the login form, and waits until the page shows `expected`.
+fn sign_in(browser: &mut Browser, user: &str, password: &str, expected: &str) -> Result<(), Failure> {
+    let fill = format!("form.elements.user.value = '{user}'; form.elements.password.value = '{password}'");
+    browser.evaluate(&format!(
+        "{{ const form = document.forms[0]; {fill}; form.querySelector('button').click() }}"
+    ))?;
+    browser.wait_for(&[expected])
+}
+
+/// Runs `work` while the member at `address` serves [`CLIENTS`] and a watch, and receives backup reports.
+fn under_load(address: SocketAddr, work: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+    let is_done = &AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let mut threads =
+            Vec::from(CLIENTS.map(|client| scope.spawn(move || send_requests(address, client, is_done))));
+        threads.push(scope.spawn(move || watch_and_report(address, is_done)));
+        let result = work();
+        is_done.store(true, Ordering::Relaxed);
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("a load thread does not panic"))
+            .and(result)
+    })
+}
+
+fn send_requests(
+    address: SocketAddr,
+    client: (&str, &str, u32, u32),
+    is_done: &AtomicBool,
+) -> Result<(), Failure> {
+    let (agent, prefix, reads, writes) = client;
+    let (mut client, value, started_at) = (Client::open(address)?, SECRET.repeat(150), Instant::now());
+    let mut numbers = (0..2000).cycle();
+    while !is_done.load(Ordering::Relaxed) {
+        for at in 0..writes + reads {
+            let key = format!("{prefix}{}", numbers.next().unwrap_or_default());
+            let request = match at < writes {
+                true => Request::grpc("/etcdserverpb.KV/Put", &requests::put(key, &*value).encode_to_vec()),
+                false => {
+                    let get = requests::get(format!("{prefix}0")).encode_to_vec();
+                    Request::grpc("/etcdserverpb.KV/Range", &get)
+                }
+            };
+            client.conn().exchange(&request.with("user-agent", agent))?;
+        }
+        // The pause varies slowly, so that the charts show something other than straight lines.
+        let wave = (started_at.elapsed().as_secs_f64() / 3.0).sin();
+        std::thread::sleep(Duration::from_secs_f64(0.04 + 0.012 * wave));
+    }
+    Ok(())
+}
+
+/// Acts like a backup process: it watches the keys, and reports its progress every second.
+fn watch_and_report(address: SocketAddr, is_done: &AtomicBool) -> Result<(), Failure> {
+    let mut watch = Watch::open_with(address, &Watch::request().with("user-agent", "backup"))?;
+    for (_, prefix, ..) in CLIENTS {
+        watch.create(watch_range(prefix, format!("{prefix}~")))?;
+    }
+    let now_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let (started_ms, mut reported_ms, mut revision) = (now_ms(), 0, 0);
+    while !is_done.load(Ordering::Relaxed) {
+        let header = watch.recv(Duration::from_millis(100))?.and_then(|response| response.header);
+        revision = header.map_or(revision, |header| header.revision);
+        if now_ms() >= reported_ms + 1000 {
+            reported_ms = now_ms();
+            let mut report = backup_report(revision, reported_ms);
+            report["snapshot_unix_ms"] = started_ms.into();
+            http(address, "/status/backup", "", Some(&report))?;
+        }
+    }
+    Ok(())
+}
