@@ -20,8 +20,8 @@ pub trait Connection {
     fn can_send(&self) -> bool;
     /// Queues a request for key number `key` (see [`key_bytes`]). Its latency is measured from `due`.
     fn request(&mut self, key: u64, due: Instant);
-    /// Reads the available input and calls `done` with the due time of each request that has completed,
-    /// successfully or not.
+    /// Reads the available input and calls `done` with the due time of each request that has succeeded.
+    /// A request that has failed is only counted in [`Connection::failures`].
     ///
     /// # Errors
     ///
@@ -60,8 +60,8 @@ impl UnaryConnection {
     pub fn open(target: &Target, workload: &Workload) -> io::Result<UnaryConnection> {
         Ok(UnaryConnection {
             http2: Http2Connection::open(target)?,
-            first_template: Template::new(workload, true),
-            later_template: Template::new(workload, false),
+            first_template: Template::new(workload, true, target.token.as_deref()),
+            later_template: Template::new(workload, false, target.token.as_deref()),
             next_stream: 1,
             due: VecDeque::new(),
             oldest_stream: 1,
@@ -86,14 +86,15 @@ impl UnaryConnection {
     fn on_frame(&mut self, frame: &Frame<'_>, done: &mut dyn FnMut(Instant)) {
         match frame.kind {
             kind::HEADERS if frame.flags & kind::END_STREAM != 0 => {
-                if let Err(failure) = self.trailers.check(frame.payload) {
-                    self.record_failure(failure.to_string());
+                let Some(due) = self.finish(frame.stream) else { return };
+                match self.trailers.check(frame.payload) {
+                    Ok(()) => done(due),
+                    Err(failure) => self.record_failure(failure.to_string()),
                 }
-                self.finish(frame.stream, done);
             }
             // After a complete response, RST_STREAM only means that the server needs no more of the request
             // (RFC 9113 §8.1). It is a failure only if the stream was still in flight.
-            kind::RST_STREAM if self.finish(frame.stream, done) => {
+            kind::RST_STREAM if self.finish(frame.stream).is_some() => {
                 self.record_failure(format!(
                     "the server reset the stream with error code {:?}",
                     frame.payload
@@ -103,17 +104,16 @@ impl UnaryConnection {
         }
     }
 
-    /// Marks `stream` as complete and calls `done`. Returns false if the stream was already complete.
-    fn finish(&mut self, stream: u32, done: &mut dyn FnMut(Instant)) -> bool {
+    /// Marks `stream` as complete. Returns its due time, or `None` if the stream was already complete.
+    fn finish(&mut self, stream: u32) -> Option<Instant> {
         let slot = (stream.wrapping_sub(self.oldest_stream) / 2) as usize;
-        let Some(due) = self.due.get_mut(slot).and_then(Option::take) else { return false };
+        let due = self.due.get_mut(slot)?.take()?;
         self.in_flight -= 1;
-        done(due);
         while let Some(None) = self.due.front() {
             self.due.pop_front();
             self.oldest_stream += 2;
         }
-        true
+        Some(due)
     }
 
     fn record_failure(&mut self, failure: String) {
@@ -151,5 +151,33 @@ impl Connection for UnaryConnection {
 
     fn failures(&self) -> (u64, Option<&str>) {
         (self.failures, self.first_failure.as_deref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::workload::Method;
+
+    #[test]
+    fn only_successful_requests_are_measured() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 1 };
+        let mut connection =
+            UnaryConnection::open(&listener.local_addr().unwrap().into(), &workload).unwrap();
+        (0..3).for_each(|key| connection.request(key, Instant::now()));
+        let mut measured = Vec::new();
+        for (kind, stream, payload) in [
+            (kind::HEADERS, 1, &b"\0\x0bgrpc-status\x018"[..]),
+            (kind::RST_STREAM, 3, b"\0\0\0\x07"),
+            (kind::HEADERS, 5, b"\0\x0bgrpc-status\x010"),
+            (kind::RST_STREAM, 5, b"\0\0\0\0"),
+        ] {
+            let frame = Frame { kind, flags: kind::END_STREAM, stream, payload };
+            connection.on_frame(&frame, &mut |_| measured.push(stream));
+        }
+        assert_eq!((measured, connection.failures().0, connection.in_flight()), (vec![5], 2, 0));
     }
 }

@@ -58,7 +58,8 @@ pub use http2::{
 };
 pub use latencies::Latencies;
 pub use run::{
-    DRAIN_TIMEOUT, LoadMode, Plan, ProgressCallback, Summary, run, run_on_connections, run_with_callback,
+    DRAIN_TIMEOUT, LoadMode, Plan, Progress, ProgressCallback, Summary, run, run_on_connections,
+    run_with_callback,
 };
 pub use single_call::call_once;
 pub use socket::{Socket, Target, flush_and_wait};

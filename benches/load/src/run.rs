@@ -56,7 +56,7 @@ pub struct Plan {
 /// The measurements of a run.
 #[derive(Clone, Debug)]
 pub struct Summary {
-    /// The number of operations that completed within `elapsed`, including failed ones.
+    /// The number of operations that succeeded within `elapsed`.
     pub completed: u64,
     /// The number of operations that failed or never received a response.
     pub failures: u64,
@@ -64,17 +64,17 @@ pub struct Summary {
     pub first_failure: Option<String>,
     /// The time from the first request to the end of the run.
     pub elapsed: Duration,
-    /// The number of completed operations, including those that completed after the end of the run. Divide
+    /// The number of successful operations, including those that completed after the end of the run. Divide
     /// the server's CPU time by this number to get the cost of one operation.
     pub operations: u64,
-    /// The latencies of all completed requests.
+    /// The latencies of all successful requests.
     pub latencies: Latencies,
     /// Whether the server sustained the rate of an open loop until the end. Always true for a closed loop.
     pub kept_up: bool,
 }
 
 impl Summary {
-    /// Returns the throughput in operations per second.
+    /// Returns the throughput in successful operations per second.
     pub fn rate(&self) -> f64 {
         self.completed as f64 / self.elapsed.as_secs_f64()
     }
@@ -90,9 +90,18 @@ pub fn run(target: &Target, plan: &Plan) -> io::Result<Summary> {
     run_with_callback(target, plan, &mut |_| ControlFlow::Continue(()))
 }
 
-/// A callback that receives the number of completed requests after each iteration of the run loop. It can end
-/// the run by returning [`ControlFlow::Break`].
-pub type ProgressCallback<'a> = &'a mut dyn FnMut(usize) -> ControlFlow<()>;
+/// The number of responses that a run has received so far.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    /// The number of requests that have succeeded.
+    pub succeeded: u64,
+    /// The number of requests that have failed.
+    pub failed: u64,
+}
+
+/// A callback that is called after each iteration of the run loop. It can end the run by returning
+/// [`ControlFlow::Break`].
+pub type ProgressCallback<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
 /// Runs `plan` against the server at `target`, and reports to `progress`, which can end the run early.
 ///
@@ -160,7 +169,9 @@ impl<C: Connection> Run<'_, C> {
         while Instant::now() < end && !self.has_sent_all() && self.keeps_up() {
             self.send_due();
             self.poll_once(end)?;
-            if progress(self.latencies.len()).is_break() {
+            if progress(Progress { succeeded: self.latencies.len() as u64, failed: self.failures() })
+                .is_break()
+            {
                 break;
             }
         }
@@ -179,11 +190,10 @@ impl<C: Connection> Run<'_, C> {
         } else {
             completed
         };
-        let failures = self.connections.iter().map(|connection| connection.failures().0).sum::<u64>();
         let first_failure = self.connections.iter().find_map(|connection| connection.failures().1);
         Ok(Summary {
             completed: completed as u64,
-            failures: failures + self.in_flight() as u64,
+            failures: self.failures() + self.in_flight() as u64,
             first_failure: first_failure.map(str::to_owned),
             elapsed,
             operations: self.latencies.len() as u64,
@@ -194,6 +204,10 @@ impl<C: Connection> Run<'_, C> {
 
     fn has_sent_all(&self) -> bool {
         self.plan.requests.is_some_and(|requests| self.sent >= requests)
+    }
+
+    fn failures(&self) -> u64 {
+        self.connections.iter().map(|connection| connection.failures().0).sum()
     }
 
     fn in_flight(&self) -> usize {
@@ -215,7 +229,9 @@ impl<C: Connection> Run<'_, C> {
             }
             LoadMode::OpenLoop { rate } => {
                 let count = self.connections.len() as u64;
-                while self.due_at(rate) <= now && !self.has_sent_all() {
+                // A late iteration must not send requests that were due after the end of the run.
+                let end = self.start + self.plan.duration;
+                while self.due_at(rate) <= now && self.due_at(rate) < end && !self.has_sent_all() {
                     let index = (self.sent % count) as usize;
                     if !self.connections[index].can_send() {
                         return;
@@ -269,5 +285,33 @@ impl<C: Connection> Run<'_, C> {
             LoadMode::ClosedLoop { .. } => end,
         };
         next.saturating_duration_since(Instant::now()).min(EPOLL_TIMEOUT_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::workload::Method;
+
+    #[test]
+    fn an_open_loop_that_is_late_sends_no_more_than_its_plan() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 1 };
+        let (mode, duration) = (LoadMode::OpenLoop { rate: 10.0 }, Duration::from_secs(1));
+        let mut run = Run {
+            plan: &Plan { workload, connections: 1, mode, duration, requests: None, seed: 0 },
+            connections: vec![
+                UnaryConnection::open(&listener.local_addr().unwrap().into(), &workload).unwrap(),
+            ],
+            poller: Poller::new().unwrap(),
+            keys: KeyGenerator::InOrder(0),
+            sent: 0,
+            latencies: Latencies::default(),
+            start: Instant::now() - 2 * duration,
+        };
+        run.send_due();
+        assert_eq!(run.sent, 10);
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::http2::{Http2Connection, TrailerChecker, frame_header, kind};
 use super::socket::{Target, flush_and_wait};
-use super::workload::first_header_block;
+use super::workload::{first_header_block, token_header};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -20,7 +20,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// seconds.
 pub fn call_once(target: &Target, path: &str, message: &[u8]) -> io::Result<()> {
     let mut http2 = Http2Connection::open(target)?;
-    let block = first_header_block(path);
+    let block = [first_header_block(path), token_header(target.token.as_deref())].concat();
     let output = &mut http2.socket.output;
     output.extend_from_slice(&frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, 1));
     output.extend_from_slice(&block);

@@ -12,13 +12,15 @@ use net::tls::verifier::AllowedNames;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 
-/// The address of a server and the TLS settings for connecting to it.
+/// The address of a server, and the TLS settings and the token for calling it.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// The server's client address.
     pub address: SocketAddr,
     /// The TLS client and the name that the server's certificate must contain, or `None` for plaintext.
     pub tls: Option<(Client, String)>,
+    /// The authentication token that unary calls carry, if any.
+    pub token: Option<String>,
 }
 
 impl Target {
@@ -50,7 +52,7 @@ impl Target {
 
 impl From<SocketAddr> for Target {
     fn from(address: SocketAddr) -> Target {
-        Target { address, tls: None }
+        Target { address, tls: None, token: None }
     }
 }
 

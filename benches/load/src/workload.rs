@@ -119,6 +119,20 @@ pub fn header_block_for_path(path: &str) -> Vec<u8> {
     block
 }
 
+/// Returns the HPACK field that carries `token`, or nothing if there is no token. The field is a literal without
+/// indexing, so it can follow any of the header blocks above.
+pub(super) fn token_header(token: Option<&str>) -> Vec<u8> {
+    let Some(token) = token else { return Vec::new() };
+    let mut field = b"\0\x05token".to_vec();
+    // A length of 127 or more continues as a varint (RFC 7541 §5.1).
+    field.push(token.len().min(127) as u8);
+    if let Some(rest) = token.len().checked_sub(127) {
+        push_varint(&mut field, rest);
+    }
+    field.extend_from_slice(token.as_bytes());
+    field
+}
+
 /// The encoded frames of one request, with the positions of the stream ID, the key and the value.
 #[derive(Clone, Debug)]
 pub(super) struct Template {
@@ -133,8 +147,10 @@ pub(super) struct Template {
 impl Template {
     /// Builds the template for the first request on a connection if `first` is set, and otherwise for later
     /// requests.
-    pub fn new(workload: &Workload, first: bool) -> Template {
-        let block = if first { first_header_block(workload.path()) } else { INDEXED_HEADER_BLOCK.to_vec() };
+    pub fn new(workload: &Workload, first: bool, token: Option<&str>) -> Template {
+        let mut block =
+            if first { first_header_block(workload.path()) } else { INDEXED_HEADER_BLOCK.to_vec() };
+        block.extend(token_header(token));
         // The placeholder is not valid text, so it occurs only at the positions of the key.
         let placeholder = [0xff; KEY_LEN];
         let message = workload.message(&placeholder);
@@ -292,6 +308,15 @@ mod tests {
     }
 
     #[test]
+    fn tokens_of_any_length_decode() {
+        for len in [1, 126, 127, 128, 1000] {
+            let token = "t".repeat(len);
+            let fields = Decoder::new().decode(&token_header(Some(&token))).unwrap();
+            assert_eq!(fields, [(b"token".to_vec(), token.into_bytes())]);
+        }
+    }
+
+    #[test]
     fn keys_are_hexadecimal_and_distinct() {
         assert_eq!(&hex(0xabc), b"0000000000000abc");
         assert_eq!(&hex(u64::MAX), b"ffffffffffffffff");
@@ -302,7 +327,7 @@ mod tests {
     #[test]
     fn template_fills_in_the_stream_id_and_the_key() {
         let workload = Workload { method: Method::Get, prefix: "below/", keys: 1, value_len: 0 };
-        let template = Template::new(&workload, false);
+        let template = Template::new(&workload, false, None);
         let mut bytes = Vec::new();
         template.write(&mut bytes, 7, &key_bytes(0x12));
         let text = bytes.windows(KEY_LEN).any(|window| window == key_bytes(0x12));
@@ -315,7 +340,7 @@ mod tests {
     fn requests_differ_in_their_whole_value_and_in_nothing_else() {
         for (method, value_len) in [(Method::Put, 256), (Method::Txn, 40_000), (Method::Get, 256)] {
             let workload = Workload { method, prefix: "", keys: 1, value_len };
-            let template = Template::new(&workload, false);
+            let template = Template::new(&workload, false, None);
             let mut bytes = Vec::new();
             template.write(&mut bytes, 3, &key_bytes(1));
             let frames = template.frame_offsets[1..]
@@ -334,7 +359,7 @@ mod tests {
     #[test]
     fn large_txn_spans_several_frames_and_contains_its_key_twice() {
         let workload = Workload { method: Method::Txn, prefix: "", keys: 1, value_len: 40_000 };
-        let template = Template::new(&workload, false);
+        let template = Template::new(&workload, false, None);
         let flags = template.frame_offsets[1..].iter().map(|offset| template.bytes[offset + 4]);
         assert_eq!(flags.collect::<Vec<_>>(), [0, 0, kind::END_STREAM]);
         assert_eq!(template.key_offsets.len(), 2);

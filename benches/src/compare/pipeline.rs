@@ -85,15 +85,17 @@ impl<C: Codec> Connection for Pipeline<C> {
         let mut taken = 0;
         while let Some((len, result)) = self.codec.parse_response(&self.input[taken..self.filled]) {
             taken += len;
-            if let Err(failure) = result {
-                self.failures += 1;
-                self.first_failure.get_or_insert(failure);
-            }
             let due = self
                 .due
                 .pop_front()
                 .ok_or_else(|| io::Error::other("received a response although no request was in flight"))?;
-            due.into_iter().for_each(&mut *done);
+            match result {
+                Ok(_) => due.into_iter().for_each(&mut *done),
+                Err(failure) => {
+                    self.failures += 1;
+                    self.first_failure.get_or_insert(failure);
+                }
+            }
         }
         self.input.copy_within(taken..self.filled, 0);
         self.filled -= taken;
