@@ -125,7 +125,7 @@ impl RequestError {
     }
 
     /// Returns a sentence that says what to try.
-    pub(crate) fn advice(&self) -> Option<&'static str> {
+    fn advice(&self) -> Option<&'static str> {
         let error = self.error.cause();
         let message = error.to_string();
         if let Some((_, advice)) = ADVICE.iter().find(|(part, _)| message.contains(part)) {
@@ -151,8 +151,8 @@ impl RequestError {
                 _ => message.contains("remote error").then_some(closed),
             },
             client::Error::Timeout(_) => Some(
-                "Run `kontiki status` to check the members, or allow more time with --dial-timeout and \
-                 --command-timeout.",
+                "The member may be down, overloaded or without a quorum. To wait longer, raise --dial-timeout \
+                 and --command-timeout.",
             ),
             _ if error.is_response_too_large() => Some("Allow larger responses with --max-recv-bytes."),
             client::Error::Http(_) => Some(closed),

@@ -189,9 +189,13 @@ enum Command {
 
     /// Measure the throughput and latency of a running Kontiki or etcd server.
     ///
-    /// The benchmark first writes all its keys under the prefix kontiki-bench/, as fast as the
-    /// server allows. It then sends requests for random keys, prints the results, and deletes the
-    /// keys. The exit status is 1 if a request failed or the server could not sustain the rate.
+    /// The benchmark says what it will write, sends requests for random keys under the prefix
+    /// kontiki-bench/ to the first endpoint that works, and prints the results. It deletes the keys
+    /// afterwards, also after Ctrl-C, but their history stays until the next compaction.
+    ///
+    /// It does not start if an alarm is active, if the prefix has keys, or if its writes would come
+    /// close to the quota. Without --rate, it stops early instead. The exit status is 1 if a request
+    /// failed or the server could not sustain the rate.
     #[command(verbatim_doc_comment, after_help = bench::EXAMPLES)]
     Bench(bench::BenchArgs),
 

@@ -20,7 +20,8 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 15] = [
+const CI_DEFAULT_BACKEND: [&str; 16] = [
+    "commands",
     "flags",
     "data-dir",
     "import",
@@ -153,6 +154,7 @@ fn nightly_checks() -> Vec<Step> {
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));
     steps.push(process(&["damage"]));
     steps.push(process(&["import", "--full"]));
+    steps.push(process(&["commands", "--full"]));
     // Five is the lowest count that includes a cluster of five voters and a learner.
     steps.push(process(&["switch", "--count", "5"]));
     steps.push(script("borrowed/envtest/switch.sh", &[SERVER]));

@@ -96,9 +96,11 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<ExitCode, CommandError> {
     })
 }
 
-/// Returns whether the member refuses the watch, for example because the user has lost a permission.
+/// Returns whether another attempt would fail in the same way, for example because the user has lost a permission.
 fn is_permanent(failure: &RequestError) -> bool {
-    failure.is_rejection() || matches!(failure.error.cause(), client::Error::WatchCancelled(_))
+    failure.is_rejection()
+        || failure.error.is_response_too_large()
+        || matches!(failure.error.cause(), client::Error::WatchCancelled(_))
 }
 
 fn print(response: &WatchResponse, format: Format, lines: &mut Lines) -> io::Result<()> {

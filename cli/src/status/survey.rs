@@ -37,7 +37,7 @@ pub(crate) struct MemberReport {
 pub(crate) enum NoStatus {
     #[error("it has been added to the cluster, but has not started yet")]
     NotStarted,
-    #[error("{0}")]
+    #[error("{}", .0.summary())]
     Failed(Arc<RequestError>),
     #[error(
         "its client URL {0} leads to another member from here; add a URL that leads to it to --endpoints"

@@ -13,10 +13,10 @@ use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::{Binary, StartError};
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
-    CheckResult, bootstrap, cgroup, cluster, copies, damage, data_dir, flags, floods, foreign_peers, h2spec,
-    hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks, lost_member, memory, metrics,
-    no_io_uring, peer_latency, ports, power, race, reclaim, reopen, resource_limits, snapshot, soak, stall,
-    start, status, switch_outage, terminal, tls, top, watch,
+    CheckResult, bootstrap, cgroup, cluster, commands, copies, damage, data_dir, flags, floods,
+    foreign_peers, h2spec, hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks,
+    lost_member, memory, metrics, no_io_uring, peer_latency, ports, power, race, reclaim, reopen,
+    resource_limits, snapshot, soak, stall, start, status, switch_outage, terminal, tls, top, watch,
 };
 
 /// The exit code for an invalid command line or a missing server, which is also the one that clap uses.
@@ -123,6 +123,8 @@ enum Check {
     Cgroup,
     /// Three members stay linearizable through crashes, partitions and disk faults
     Cluster,
+    /// The client commands and the benchmark work against Kontiki and etcd
+    Commands,
     /// A copy of the data directory taken under load is usable
     Copies,
     /// A member with a damaged file serves, repairs itself or exits with advice (Kontiki only)
@@ -355,6 +357,8 @@ fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResul
         Check::Hostile => hostile::run(subject),
         Check::Kill9 => kill9::run(subject, args.count_or(5, 200), args.seed),
         Check::Kubernetes => kubernetes::run(subject, targets),
+        Check::Commands if args.full => commands::run(subject, &[Binary::etcd()?, Binary::etcd_3_6()?]),
+        Check::Commands => commands::run(subject, &[Binary::etcd()?]),
         Check::Metrics => metrics::run(subject),
         Check::LeaderTransfer => leader_transfer::run(subject),
         Check::Import => import::run(subject, &args.etcds()?, args.count_or(4, 200), args.seed),

@@ -18,6 +18,7 @@
 pub mod bootstrap;
 pub mod cgroup;
 pub mod cluster;
+pub mod commands;
 pub mod copies;
 pub mod damage;
 pub mod data_dir;

@@ -1,0 +1,54 @@
+//! Checks that `kontiki bench` leaves a server with a small quota as it found it, apart from history.
+
+use rustix::process::Signal;
+
+use crate::harness::server::{Binary, Server};
+use crate::process::{Failure, HANG_TIMEOUT, ensure};
+
+use super::{Tools, ensure_equal, eventually};
+
+pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
+    let server = Server::start(binary, &["--quota-backend-bytes=8388608"])?;
+    let shell = tools.with(format!("--endpoints {}", server.client()));
+    let no_keys_are_left = || shell.kontiki("get '' --prefix --count-only")?.prints("0\n");
+
+    shell.kontiki("bench put --rate 100000")?.fails_with("raise --quota-backend-bytes")?;
+    shell.kontiki("bench get")?.fails_with("raise --quota-backend-bytes")?;
+    ensure_equal("the revision after the refusals", shell.revision()?, 1)?;
+
+    // A slow machine may not sustain even this rate, so the exit status is not checked.
+    shell.kontiki("bench put --rate 10 --seconds 1")?.mentions("at most 10 writes")?;
+    let writes = shell.revision()? - 1;
+    ensure(writes <= 11, || format!("10 puts and their deletion took {writes} revisions"))?;
+    no_keys_are_left()?;
+
+    let mut bench = shell.spawn("bench get --rate 10 --keys 5000")?;
+    bench.wait_for_line("Writing the keys:", HANG_TIMEOUT);
+    bench.signal(Signal::INT)?;
+    let status = bench.wait(HANG_TIMEOUT)?.and_then(|status| status.code());
+    let output = bench.lines().join("\n");
+    ensure(status == Some(1) && output.contains("interrupted"), || {
+        format!("after Ctrl-C: {status:?}: {output}")
+    })?;
+    no_keys_are_left()?;
+
+    // Values of a little more than half a page waste the most space in etcd.
+    for value_size in [2100, 256] {
+        let line = format!("bench put --seconds 3600 --value-size {value_size}");
+        shell.kontiki(&line)?.succeeds()?.mentions("to stay below the quota")?;
+        no_keys_are_left()?;
+        shell.kontiki("status")?.succeeds()?;
+        shell.etcdctl(&format!("compaction --physical {}", shell.revision()?))?;
+        shell.etcdctl("defrag")?;
+    }
+
+    shell.kontiki("put kontiki-bench/mine v")?.succeeds()?;
+    shell.kontiki("bench put")?.fails_with("already has 1 key")?;
+    shell.kontiki("del kontiki-bench/mine")?.mentions("Deleted 1 key")?;
+
+    let full = Server::start(binary, &["--quota-backend-bytes=1"])?;
+    let shell = tools.with(format!("--endpoints {}", full.client()));
+    shell.kontiki("put k v")?.fails_with("NOSPACE")?;
+    eventually(|| shell.kontiki("status")?.fails_with("Member m0 has raised the NOSPACE alarm"))?;
+    shell.kontiki("bench put")?.fails_with("NOSPACE alarm is active").map(drop)
+}

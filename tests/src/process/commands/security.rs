@@ -1,0 +1,100 @@
+//! Checks the commands with TLS and authentication, and the advice that they give for each common mistake.
+
+use std::fs;
+use std::net::SocketAddr;
+
+use crate::harness::certificates::CertificateAuthority;
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use crate::harness::scratch::{Scratch, free_ports};
+use crate::harness::server::{Binary, Server, Site};
+use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+
+use super::{Outcome, Shell, Tools};
+
+/// Enables authentication, with the users `root` and `reader`, who may only read. Both have the password `pw`.
+pub(super) fn enable_auth(shell: &Shell<'_>) -> Result<(), Failure> {
+    [
+        "user add root:pw",
+        "user grant-role root root",
+        "user add reader:pw",
+        "role add reader",
+        "role grant-permission reader read k --prefix",
+        "user grant-role reader reader",
+        "auth enable",
+    ]
+    .iter()
+    .try_for_each(|line| shell.etcdctl(line).map(drop))
+}
+
+/// Logs in as `reader`, and returns the token.
+pub(super) fn reader_token(address: SocketAddr) -> Result<String, Failure> {
+    let request = AuthenticateRequest { name: "reader".into(), password: "pw".into() };
+    let response: AuthenticateResponse =
+        expect_ok(Client::open(address)?.call("/etcdserverpb.Auth/Authenticate", &request))?;
+    Ok(response.token)
+}
+
+pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
+    let (scratch, authority) = (Scratch::new("commands-tls")?, CertificateAuthority::new("test CA"));
+    let ca = scratch.path().join("ca.crt");
+    fs::write(&ca, authority.pem())?;
+    let own = authority.issue("server", &["127.0.0.1"]).write(scratch.path(), "server")?;
+    let client = authority.issue("nobody", &[]).write(scratch.path(), "client")?;
+    let (site, [port]) = (Site::new("commands")?, free_ports()?);
+    let (plain, secure) = (site.client(), format!("127.0.0.1:{port}"));
+    let flags = [
+        format!("--listen-client-urls=http://{plain},https://{secure}"),
+        format!("--cert-file={}", own.certificate.display()),
+        format!("--key-file={}", own.key.display()),
+        format!("--trusted-ca-file={}", ca.display()),
+        "--client-cert-auth".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
+    ];
+    let server =
+        Server::start_at(binary, site, &flags.each_ref().map(String::as_str)).map_err(|(error, _)| error)?;
+    for address in [plain.to_string(), secure.clone()] {
+        let is_serving = |line: &String| line.contains("serving client traffic") && line.contains(&address);
+        wait_until(HANG_TIMEOUT, || server.log().iter().any(is_serving));
+    }
+
+    let trust = format!("--cacert {}", ca.display());
+    let identity = format!("--cert {} --key {}", client.certificate.display(), client.key.display());
+    let tls = format!("--endpoints {secure} {trust} {identity}");
+    // A user is accepted while authentication is still disabled.
+    tools.with(format!("{tls} --user root:pw")).kontiki("put k v")?.succeeds()?;
+    enable_auth(&tools.with(format!("--endpoints {plain}")))?;
+    for (flags, advice) in [
+        (format!("--endpoints {secure}"), "use an https:// endpoint"),
+        (format!("--endpoints https://{plain}"), "Try an http:// endpoint"),
+        (format!("--endpoints https://{secure}"), "with --cacert"),
+        (format!("--endpoints localhost:{port} {trust}"), "the server's certificate lists"),
+        (format!("--endpoints {secure} {trust}"), "--cert and --key"),
+        (format!("--endpoints {plain}"), "Give a user with --user"),
+        (format!("{tls} --user root:wrong"), "Check the name and the password"),
+        (format!("{tls} --user reader:pw"), "grant the permission"),
+    ] {
+        let outcome = tools.with(flags).kontiki("put k other")?.fails_with(advice)?;
+        outcome.require(
+            |outcome| !outcome.stderr.contains("may not have been"),
+            "know that nothing was written",
+        )?;
+    }
+
+    let reader = tools.with(format!("{tls} --user reader --password pw"));
+    reader.kontiki("get k")?.prints("k\nv\n")?;
+    reader.kontiki("du k")?.succeeds()?;
+    reader.kontiki("status")?.succeeds()?.mentions("leader")?;
+    reader.kontiki("watch other")?.fails_with("permission denied")?;
+    let watch = reader.spawn("watch k --rev 1")?;
+    ensure(watch.wait_for_line("PUT", HANG_TIMEOUT), || format!("the watch printed {:?}", watch.lines()))?;
+
+    let mut command = tools.with("").command(&tools.kontiki.path, "get k");
+    command.env("ETCDCTL_ENDPOINTS", plain.to_string()).env("ETCDCTL_AUTH_JWT_TOKEN", reader_token(plain)?);
+    Outcome::new("get k, with variables", command.output()?).prints("k\nv\n")?;
+
+    let root = tools.with(format!("{tls} --user root:pw"));
+    root.kontiki("bench get --keys 10 --seconds 1 --connections 2")?.succeeds()?.mentions("Throughput")?;
+    let denied = reader.kontiki("bench put")?.fails_with("permission denied")?;
+    denied.require(|outcome| outcome.stdout.is_empty(), "report no throughput").map(drop)
+}
