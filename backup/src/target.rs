@@ -141,9 +141,24 @@ impl Target {
         objects.try_collect().await.map_err(self.failure("list", folder))
     }
 
+    /// Lists the folders of the chains. Others, such as `lost+found`, may be unreadable or very large.
+    async fn list_chains(&self) -> Result<BTreeMap<String, u64>, Error> {
+        let root =
+            self.store.list_with_delimiter(Some(&self.prefix)).await.map_err(self.failure("list", ""))?;
+        let mut listing = BTreeMap::new();
+        for folder in
+            root.common_prefixes.iter().filter_map(Path::filename).filter(|name| name.starts_with("chain-"))
+        {
+            listing.extend(
+                self.list(folder).await?.into_iter().map(|(file, size)| (format!("{folder}/{file}"), size)),
+            );
+        }
+        Ok(listing)
+    }
+
     /// Returns all chains, from the oldest to the newest.
     pub(crate) async fn chains(&self) -> Result<Vec<Chain>, Error> {
-        let mut listing = self.list("").await?;
+        let mut listing = self.list_chains().await?;
         let chains = catalog::chains(listing.clone());
         if chains.iter().all(|chain| chain.unbroken_runs().count() <= 1) {
             return Ok(chains);
@@ -151,7 +166,7 @@ impl Target {
         // A listing may miss a segment that is created meanwhile and yet include the next one. A second listing
         // has all segments up to the last one of the first.
         let last = chains.iter().filter_map(|chain| chain.segments.last()).map(SegmentName::path).max();
-        listing.extend(self.list("").await?.into_iter().filter(|(path, _)| Some(path) < last.as_ref()));
+        listing.extend(self.list_chains().await?.into_iter().filter(|(path, _)| Some(path) < last.as_ref()));
         Ok(catalog::chains(listing))
     }
 

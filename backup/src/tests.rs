@@ -269,3 +269,13 @@ fn objects_are_never_overwritten_and_only_partial_ones_are_cleaned_up() {
     assert_eq!(files.map(|file| file.exists()), [false, false, true]);
     assert_eq!(backup.problems(), [""; 0]);
 }
+
+#[test]
+fn folder_that_is_not_a_chain_is_never_entered() {
+    let backup = Backup::new();
+    let other = backup.dir.path().join("lost+found");
+    fs::create_dir(&other).unwrap();
+    // Listing this link fails even for root, whom permissions do not stop.
+    std::os::unix::fs::symlink(&other, other.join("loop")).unwrap();
+    assert_eq!(backup.ranges(), [(2, 10)]);
+}
