@@ -20,13 +20,14 @@ const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 const CI_EACH_BACKEND: [&str; 7] = ["ports", "kubernetes", "hostile", "kill9", "copies", "power", "race"];
 
 /// Process checks that CI runs once, on the default I/O backend.
-const CI_DEFAULT_BACKEND: [&str; 16] = [
+const CI_DEFAULT_BACKEND: [&str; 17] = [
     "commands",
     "flags",
     "data-dir",
     "import",
     "leader-transfer",
     "snapshot",
+    "backup",
     "no-io-uring",
     "bootstrap",
     "lost-member",
@@ -153,6 +154,7 @@ fn nightly_checks() -> Vec<Step> {
     steps
         .extend(BACKENDS.map(|backend| process(&["cluster", "--only", CLUSTER_FAULTS, "--driver", backend])));
     steps.push(process(&["damage"]));
+    steps.extend([process(&["backup", "--s3"]), process(&["backup", "--full", "--from-etcd"])]);
     steps.push(process(&["import", "--full"]));
     steps.push(process(&["commands", "--full"]));
     // Five is the lowest count that includes a cluster of five voters and a learner.

@@ -13,7 +13,7 @@ use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::{Binary, StartError};
 use kontiki_tests::process::targets::Targets;
 use kontiki_tests::process::{
-    CheckResult, bootstrap, cgroup, cluster, commands, copies, damage, data_dir, flags, floods,
+    CheckResult, backup, bootstrap, cgroup, cluster, commands, copies, damage, data_dir, flags, floods,
     foreign_peers, h2spec, hostile, import, kill9, kubernetes, leader_transfer, leases, lists, locks,
     lost_member, memory, metrics, no_io_uring, peer_latency, ports, power, race, reclaim, reopen,
     resource_limits, snapshot, soak, stall, start, status, switch_outage, terminal, tls, top, watch,
@@ -97,6 +97,14 @@ struct Args {
     #[arg(long, value_name = "PATH", required_if_eq("check", "upgrade"))]
     from: Option<PathBuf>,
 
+    /// For backup: run the large version, with a MinIO server as the target
+    #[arg(long)]
+    s3: bool,
+
+    /// For backup: back up a cluster of etcd instead of the subject
+    #[arg(long)]
+    from_etcd: bool,
+
     /// For soak: the number of requests per second
     #[arg(long, value_name = "N", default_value_t = 500)]
     rate: u64,
@@ -117,6 +125,8 @@ struct Args {
 /// The available checks. The comment on each variant is its description in `--help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Check {
+    /// A continuous backup survives faults, and restores the source at any revision (Kontiki only)
+    Backup,
     /// New members form a cluster, and exit if they must not join one
     Bootstrap,
     /// A data set four times the memory limit is served correctly
@@ -258,7 +268,8 @@ fn main() -> ExitCode {
     let name = value_name(args.check);
     if matches!(
         args.check,
-        Check::Damage
+        Check::Backup
+            | Check::Damage
             | Check::Floods
             | Check::Metrics
             | Check::ResourceLimits
@@ -292,6 +303,14 @@ fn main() -> ExitCode {
         // On success this call replaces the process and does not return.
         let error = network::enter(&[&["--entered".to_owned()], &arguments[..]].concat());
         println!("{name}: cannot create network namespaces, so network faults are skipped: {error}");
+    }
+
+    if args.check == Check::Backup && (args.full || args.s3) && !args.entered {
+        let error = network::enter(&[&["--entered".to_owned()], &arguments[..]].concat());
+        println!(
+            "{name}: cannot create the namespaces for a full file system; run the check as root: {error}"
+        );
+        return ExitCode::FAILURE;
     }
 
     let started = Instant::now();
@@ -331,6 +350,10 @@ fn run_helper(arguments: &[String]) -> Option<ExitCode> {
 
 fn run_check(args: &Args, subject: &Binary, targets: &mut Targets) -> CheckResult {
     match args.check {
+        Check::Backup => {
+            let (is_large, uses_s3, is_source_etcd) = (args.entered, args.s3, args.from_etcd);
+            backup::run(subject, backup::Options { is_large, uses_s3, is_source_etcd, seed: args.seed })
+        }
         Check::Bootstrap => bootstrap::run(subject),
         Check::Cgroup => cgroup::run(subject, args.scale(cgroup::Size::DEFAULT, cgroup::Size::FULL)),
         Check::Cluster => {

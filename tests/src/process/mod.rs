@@ -15,6 +15,7 @@
 //! and `model` computes the store that those writes imply. [`memory`] measures and limits a server's memory,
 //! `latency` computes percentiles, and `range_reader` decodes large responses incrementally.
 
+pub mod backup;
 pub mod bootstrap;
 pub mod cgroup;
 pub mod cluster;
