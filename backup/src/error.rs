@@ -109,7 +109,7 @@ impl Error {
 }
 
 /// Appends the causes that the message of `error` leaves out, such as `Connection refused`.
-fn with_causes(error: &object_store::Error) -> String {
+pub(crate) fn with_causes(error: &object_store::Error) -> String {
     let mut message = error.to_string();
     for cause in std::iter::successors(std::error::Error::source(error), |&cause| cause.source()) {
         let cause = cause.to_string();

@@ -28,6 +28,9 @@ pub struct Rebuilt {
     pub revision: i64,
     /// When the backup received that revision, in a segment or as a snapshot.
     pub time: Time,
+    /// A point with which another restore from this chain gets the same file. It is the revision, unless that would
+    /// start from a later snapshot, which may have other users, leases or history.
+    pub same_point: RestorePoint,
     /// Complete sentences about ways in which the result may differ from what the operator expects.
     pub warnings: Vec<String>,
 }
@@ -94,7 +97,11 @@ pub async fn rebuild(
         ));
     }
     let Reached { revision, time, .. } = reached;
-    Ok(Rebuilt { chain: chain.number, revision, time, warnings })
+    let is_too_late =
+        |snapshot: &SnapshotName| snapshot.revision <= revision && !point.includes_snapshot(snapshot);
+    let same_point =
+        if chain.snapshots.iter().any(is_too_late) { point } else { RestorePoint::Revision(revision) };
+    Ok(Rebuilt { chain: chain.number, revision, time, same_point, warnings })
 }
 
 /// Returns the last revision of `chain`, or `None` if the segment that tells it is damaged.

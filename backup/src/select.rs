@@ -25,6 +25,10 @@ impl RestorePoint {
         }
     }
 
+    pub(crate) fn includes_snapshot(self, snapshot: &SnapshotName) -> bool {
+        self.includes(snapshot.revision, snapshot.time)
+    }
+
     pub(crate) fn includes_change(self, change: &Change) -> bool {
         self.includes(change.revision(), Time(change.received_ms))
     }
@@ -50,7 +54,7 @@ pub(crate) fn candidates<'a>(
     let mut found = Vec::new();
     for (index, chain) in chains.iter().enumerate().filter(|(_, chain)| is_allowed(chain)) {
         let mut snapshots = chain.snapshots.clone();
-        snapshots.retain(|snapshot| point.includes(snapshot.revision, snapshot.time));
+        snapshots.retain(|snapshot| point.includes_snapshot(snapshot));
         snapshots.reverse();
         let Some(best) = snapshots.first() else { continue };
         let end = ends.get(index).copied().flatten().map(|end| end.max(best.revision));

@@ -19,7 +19,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
 use crate::catalog::{self, Chain, SegmentName, SnapshotName};
-use crate::error::Error;
+use crate::error::{Error, with_causes};
 use crate::segment::Segment;
 use crate::spool::{Spool, unblock};
 
@@ -87,7 +87,7 @@ impl Target {
         if ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].into_iter().any(is_plain) {
             builder = builder.with_allow_http(true);
         }
-        let s3 = builder.build().map_err(|error| invalid(&error))?;
+        let s3 = builder.build().map_err(|error| invalid(&with_causes(&error)))?;
         let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
         Ok(Target { url: name, store: Arc::new(s3.clone()), prefix, kind: Kind::S3(s3) })
     }

@@ -279,3 +279,12 @@ fn folder_that_is_not_a_chain_is_never_entered() {
     std::os::unix::fs::symlink(&other, other.join("loop")).unwrap();
     assert_eq!(backup.ranges(), [(2, 10)]);
 }
+
+#[test]
+fn other_members_are_told_the_time_if_the_revision_has_a_later_snapshot() {
+    let backup = Backup::new();
+    let same_point = |time| backup.restore(RestorePoint::Time(Time(time))).unwrap().0.same_point;
+    assert_eq!(same_point(5999), RestorePoint::Revision(5));
+    assert_eq!(same_point(6499), RestorePoint::Time(Time(6499)));
+    assert_eq!(same_point(6500), RestorePoint::Revision(6));
+}

@@ -67,9 +67,13 @@ pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
     eprintln!("Writing the data directory...");
     print(member.restore(&file, Path::new(&args.from), false)?.trim_end())?;
     if args.to_revision.is_none() {
-        let Rebuilt { chain, revision, .. } = rebuilt;
+        let flag = match rebuilt.same_point {
+            RestorePoint::Time(time) => format!("--to-time {time}"),
+            _ => format!("--to-revision {}", rebuilt.revision),
+        };
         print(format_args!(
-            "To restore the same state on other members, use --chain {chain} --to-revision {revision}."
+            "To restore the same state on other members, use --chain {} {flag}.",
+            rebuilt.chain
         ))?;
     }
     Ok(())
@@ -100,7 +104,7 @@ fn rebuild(args: &RestoreArgs, file: &File) -> Result<Rebuilt, BackupError> {
     let target = Target::open(&args.from)?;
     let rebuilt =
         client::block_on(::backup::rebuild(&target, point, args.chain, file, &mut show_progress()))?;
-    let Rebuilt { chain, revision, time, warnings } = &rebuilt;
+    let Rebuilt { chain, revision, time, warnings, .. } = &rebuilt;
     print(format_args!("Chose revision {revision} of chain {chain}, which the backup received at {time}."))?;
     for warning in warnings {
         eprintln!("warning: {warning}");
