@@ -163,6 +163,7 @@ fn nightly_checks() -> Vec<Step> {
     steps.push(script("clients/run.sh", &[SERVER, "go", "etcdctl"]));
     steps.push(script("upgrade/run.sh", &[SERVER]));
     steps.push(Step::cargo(["xtask", "dist", "--check"]));
+    steps.push(built("xtask", &["tour"]));
     steps.extend(suite_matrix());
     steps.extend(DEPLOY_CHECKS.map(|check| script("deploy/run.sh", &[check]).env("KONTIKI_BIN", SERVER)));
     let simulator = ["run", "--quiet", "--package", "kontiki-sim", "--features", "seeded-bugs", "--"];

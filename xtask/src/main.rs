@@ -8,6 +8,7 @@ mod dist;
 mod power_cut;
 mod step;
 mod tidy;
+mod tour;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -50,6 +51,8 @@ enum Command {
     Process(Forwarded),
     /// Cut the power of a virtual machine while the server writes to ext4, XFS and btrfs. Needs Debian
     PowerCut(power_cut::Options),
+    /// Follow the README's quick start and docs/tour.md in a clean clone. Needs OpenSSL and iproute2
+    Tour(tour::Options),
     /// Run another project's test suite against Kontiki. Needs Go
     Borrowed {
         /// The suite to run
@@ -116,6 +119,7 @@ fn main() -> ExitCode {
                     && power_cut::run(&options, &root().join("target/release/kontiki"))
             }
         },
+        Command::Tour(options) => tour::run(&options),
         Command::Borrowed { suite, options } => run_suite(suite, &options),
         Command::Bench(Forwarded { args }) => {
             let release = ["--release"];
