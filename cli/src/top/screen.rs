@@ -93,8 +93,9 @@ pub(super) fn render(cluster: &ClusterUsage, measure: Measure, lines_max: usize)
 }
 
 fn client_row(client: &ClientUsage, measure: Measure) -> Vec<String> {
-    // A client that only receives watch events makes no requests.
-    let measure = if client.rates.of(measure) > 0.0 { measure } else { Measure::Bytes };
+    // A client that only receives watch events makes no requests for its prefix.
+    let main_rates = client.prefixes.first().map_or(&client.rates, |row| &row.rates);
+    let measure = if main_rates.of(measure) > 0.0 { measure } else { Measure::Bytes };
     let share = |part: &Rates| part.of(measure) / client.rates.of(measure);
     let with_share = |text: String, part: &Rates| match share(part) {
         share if share < WHOLE_SHARE_MIN => format!("{text} ({:.0}%)", 100.0 * share),

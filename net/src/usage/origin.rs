@@ -67,8 +67,13 @@ impl KeyHead {
     /// Each part ends with a slash, and a slash at the start of the key is not a part. What follows the last slash
     /// is never included, so the prefix of a key without a slash is empty. With a depth of 2, the prefix of
     /// `/registry/pods/default/web` is `/registry/pods/`, and that of `jobs/17` is `jobs/`.
+    ///
+    /// A range over the whole store starts at the key `\0`, whose prefix is `*`.
     pub fn prefix(&self, depth: usize) -> Option<KeyHead> {
         let key = self.as_bytes();
+        if key == b"\0" && depth > 0 {
+            return Some(KeyHead { bytes: [b'*'; KEY_HEAD_BYTES_MAX], len: 1 });
+        }
         let slashes_max = depth.saturating_add(usize::from(*key.first().filter(|_| depth > 0)? == b'/'));
         let slashes = (1..=self.len).zip(key).filter(|(_, byte)| **byte == b'/');
         Some(KeyHead { len: slashes.take(slashes_max).last().map_or(0, |(end, _)| end), ..*self })
@@ -136,6 +141,8 @@ mod tests {
             (b"name", 2, Some("")),
             (b"\xff/name", 2, Some("\\xff/")),
             (long.as_bytes(), 2, Some("/a/")),
+            (b"\0", 2, Some("*")),
+            (b"\0", 0, None),
             (b"", 2, None),
             (b"/registry/pods/", 0, None),
         ] {
