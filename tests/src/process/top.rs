@@ -43,6 +43,10 @@ pub fn run(binary: &Binary, etcd: &Binary) -> CheckResult {
 
 fn finds_the_load_on_another_member(binary: &Binary) -> Result<(), Failure> {
     let scratch = Scratch::new("top")?;
+    let mut binary = binary.clone();
+    // Durability is not checked here, and a busy disk could cause an election, during which a put fails.
+    binary.flags.push("--unsafe-no-fsync".into());
+    let binary = &binary;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let leader = cluster.wait_leader()?;
     let (asked, stopped) = (cluster.clients()[(leader + 1) % 3], (leader + 2) % 3);

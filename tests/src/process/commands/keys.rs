@@ -9,7 +9,7 @@ use crate::harness::requests::{op, put, txn};
 use crate::harness::server::{Binary, Process, Server};
 use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok};
 
-use super::{Outcome, Shell, Tools, ensure_equal};
+use super::{Outcome, Shell, Tools, ensure_equal, eventually};
 
 pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
     let server = Server::start(binary, &[])?;
@@ -110,9 +110,12 @@ fn check_json(shell: &Shell<'_>) -> Result<(), Failure> {
         shell.kontiki("put j 1")?.succeeds()?;
         ensure_equal(line, without_numbers(found), without_numbers(shell.etcdctl(line)?.json()?))?;
     }
-    let [found, expected] = [shell.kontiki("status -w json")?, shell.etcdctl("endpoint status -w json")?]
-        .map(|outcome| outcome.json().map(|mut members| without_numbers(members[0]["Status"].take())));
-    ensure_equal("the JSON of status", found?, expected?)?;
+    // etcd sets its storage version in the background, so that field may appear between the two commands.
+    eventually(|| {
+        let [found, expected] = [shell.kontiki("status -w json")?, shell.etcdctl("endpoint status -w json")?]
+            .map(|outcome| outcome.json().map(|mut members| without_numbers(members[0]["Status"].take())));
+        ensure_equal("the JSON of status", found?, expected?)
+    })?;
 
     let line = format!("watch j --rev {start} --prev-kv -w json");
     let etcdctl = Binary::at("etcdctl", &shell.tools.etcdctl, "it comes with etcd")?;

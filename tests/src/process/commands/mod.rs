@@ -154,7 +154,7 @@ impl Outcome {
 }
 
 /// Repeats `attempt` until it passes. If it never does, the failure of a last attempt is returned.
-fn eventually(attempt: impl Fn() -> Result<Outcome, Failure>) -> Result<(), Failure> {
+fn eventually<T>(attempt: impl Fn() -> Result<T, Failure>) -> Result<(), Failure> {
     match wait_until(HANG_TIMEOUT, || attempt().is_ok()) {
         Some(_) => Ok(()),
         None => attempt().map(drop),

@@ -14,12 +14,14 @@ use crate::harness::certificates::{self, CertificateAuthority};
 use crate::harness::client::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;
+use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::scratch::{Scratch, free_ports};
 use crate::harness::secure::HttpsConn;
 use crate::harness::server::{Binary, Server, Site};
 use crate::harness::tunnel::Tunnel;
 use crate::harness::wire::{Conn, Request};
 
+use super::reopen::call_auth;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, require_kontiki, wait_until};
 
 /// The text that is used as a value, as a password and as a secret flag. No report may contain it.
@@ -37,6 +39,8 @@ pub fn run(binary: &Binary) -> CheckResult {
     require_kontiki(binary, "status")?;
     let mut binary = binary.clone();
     binary.flags.extend(["--bcrypt-cost=4".to_owned(), format!("--initial-cluster-token={SECRET}")]);
+    // Durability is not checked here, and a busy disk could cause an election, during which a login fails.
+    binary.flags.push("--unsafe-no-fsync".to_owned());
     only_root_sees_the_report(&binary)?;
     members_report_without_a_quorum(&binary)?;
     bundle_works_with_etcd(&binary)?;
@@ -88,15 +92,15 @@ fn ensure_no_secret(what: &str, text: &str) -> Result<(), Failure> {
 
 /// Enables authentication with the users `root` and `ann`, who has no role. Both have the password [`SECRET`].
 fn enable_auth(address: SocketAddr) -> Result<(), Failure> {
-    let etcdctl = Binary::at("etcdctl", &Binary::etcd()?.path.with_file_name("etcdctl"), "build etcd first")?;
-    let endpoint = format!("--endpoints={address}");
-    for command in [&format!("user add root:{SECRET}"), &format!("user add ann:{SECRET}"), "auth enable"] {
-        let args: Vec<&str> =
-            [&endpoint, "--command-timeout=30s"].into_iter().chain(command.split(' ')).collect();
-        let result = etcdctl.run(&args, HANG_TIMEOUT)?;
-        ensure(result.status.success(), || format!("etcdctl {command}: {:?}", result.output))?;
+    let mut client = Client::open(address)?;
+    for name in ["root", "ann"] {
+        let user =
+            pb::AuthUserAddRequest { name: name.into(), password: SECRET.into(), ..Default::default() };
+        call_auth(&mut client, "UserAdd", &user)?;
     }
-    Ok(())
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    call_auth(&mut client, "UserGrantRole", &grant)?;
+    call_auth(&mut client, "AuthEnable", &pb::AuthEnableRequest {})
 }
 
 fn login(address: SocketAddr, user: &str) -> Result<String, Failure> {
