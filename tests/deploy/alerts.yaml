@@ -256,5 +256,5 @@ tests:
         exp_alerts:
           - exp_labels: {job: kontiki-backup, severity: warning}
             exp_annotations:
-              summary: kontiki-backup has not saved a full snapshot for three hours.
+              summary: kontiki-backup has not saved a full snapshot for at least three hours.
               runbook: docs/guides/monitoring.md#when-a-backup-alert-fires

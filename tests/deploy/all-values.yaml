@@ -22,6 +22,7 @@ backup:
   url: s3://bucket/prefix
   envSecret: bucket
   serviceAccountName: backup
+  snapshotInterval: 1d2h30m
   extraArgs: [--command-timeout=10s]
 restore:
   extraArgs: [--mark-compacted]

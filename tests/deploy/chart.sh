@@ -78,6 +78,7 @@ check_versions() {
 check_manifests() {
   validate
   validate --values tests/deploy/all-values.yaml
+  grep -qF '3 * 95400' "$scratch/rendered" || fail "the snapshot alert does not follow backup.snapshotInterval"
   validate --set tls.source=certManager,monitoring.enabled=true
   validate --set=tls.source=existingSecrets --set=tls.existingSecrets.{server=a,peer=b,client=c}
   validate --values tests/deploy/all-values.yaml --set=restore.{running=true,token=a,time=2026-01-31T12:00:00Z}

@@ -141,11 +141,11 @@ groups:
           summary: "{{ $labels.job }} is not running, or Prometheus cannot reach it."
           runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
 
-      # The threshold is three times the default of --snapshot-interval.
+      # The threshold is three times the default of --snapshot-interval. The Helm chart adjusts it.
       - alert: KontikiBackupSnapshotOverdue
         expr: time() - max by (job) (kontiki_backup_last_snapshot_timestamp_seconds{job="kontiki-backup"}) > 3 * 3600
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has not saved a full snapshot for three hours."
+          summary: "{{ $labels.job }} has not saved a full snapshot for at least three hours."
           runbook: docs/guides/monitoring.md#when-a-backup-alert-fires

@@ -24,7 +24,14 @@ spec:
 {{- end }}
 {{- /* The Prometheus Operator names the job of a PodMonitor NAMESPACE/NAME. */}}
 {{- $job := printf "job=\"%s/%s" .Release.Namespace (include "kontiki.name" .) }}
-{{- $rules := .Files.Get "monitoring/alerts.yaml" | replace "job=\"kontiki" $job | fromYaml }}
+{{- /* A snapshot is overdue after three intervals, but not before three hours. */}}
+{{- $seconds := 0 }}
+{{- range regexFindAll "[0-9]+[a-z]+" .Values.backup.snapshotInterval -1 }}
+{{- $unit := get (dict "ms" 0 "s" 1 "m" 60 "h" 3600 "d" 86400) (regexFind "[a-z]+" .) }}
+{{- $seconds = add $seconds (mul (atoi (regexFind "[0-9]+" .)) $unit) }}
+{{- end }}
+{{- $overdue := printf "3 * %d" (max 3600 $seconds) }}
+{{- $rules := .Files.Get "monitoring/alerts.yaml" | replace "job=\"kontiki" $job | replace "3 * 3600" $overdue | fromYaml }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
