@@ -119,6 +119,10 @@ pub fn header_block_for_path(path: &str) -> Vec<u8> {
     block
 }
 
+/// The HPACK field that names this program in `kontiki top`, as a literal without indexing. Only the first request
+/// on a connection needs it.
+const USER_AGENT_HEADER: &[u8] = b"\0\x0auser-agent\x0dkontiki-bench";
+
 /// Returns the HPACK field that carries `token`, or nothing if there is no token. The field is a literal without
 /// indexing, so it can follow any of the header blocks above.
 pub(super) fn token_header(token: Option<&str>) -> Vec<u8> {
@@ -148,8 +152,10 @@ impl Template {
     /// Builds the template for the first request on a connection if `first` is set, and otherwise for later
     /// requests.
     pub fn new(workload: &Workload, first: bool, token: Option<&str>) -> Template {
-        let mut block =
-            if first { first_header_block(workload.path()) } else { INDEXED_HEADER_BLOCK.to_vec() };
+        let mut block = match first {
+            true => [&first_header_block(workload.path()), USER_AGENT_HEADER].concat(),
+            false => INDEXED_HEADER_BLOCK.to_vec(),
+        };
         block.extend(token_header(token));
         // The placeholder is not valid text, so it occurs only at the positions of the key.
         let placeholder = [0xff; KEY_LEN];
@@ -305,6 +311,15 @@ mod tests {
                 field("te", "trailers"),
             ]
         );
+    }
+
+    #[test]
+    fn the_first_request_names_the_program() {
+        let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 256 };
+        let Template { bytes, frame_offsets, .. } = Template::new(&workload, true, None);
+        let block = &bytes[frame_header(0, kind::HEADERS, 0, 0).len()..frame_offsets[1]];
+        let fields = Decoder::new().decode(block).unwrap();
+        assert_eq!(fields.last(), Some(&(b"user-agent".to_vec(), b"kontiki-bench".to_vec())));
     }
 
     #[test]
