@@ -4,7 +4,8 @@ use std::fmt;
 use std::io;
 
 use client::{Client, Code, Connection, Endpoint};
-use net::pb::etcdserverpb::{StatusRequest, StatusResponse};
+use net::gocompat::url::Url;
+use net::pb::etcdserverpb::{Member, StatusRequest, StatusResponse};
 
 use crate::connection::ConnectionError;
 use crate::output::printable;
@@ -226,6 +227,43 @@ pub(crate) async fn connect(client: &Client) -> Result<Connection, CommandError>
     fallback.ok_or(CommandError::Request(errors))
 }
 
+/// The reason why none of the client URLs that a member advertises can be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoClientUrl {
+    #[error("it has been added to the cluster, but has not started yet")]
+    NotStarted,
+    #[error("its client URLs would expose the credentials without TLS; add a URL for it to --endpoints")]
+    NotSecure,
+}
+
+/// Returns the advertised client URLs of `member` to which `client` may connect. There is at least one.
+///
+/// A user who has given an endpoint with TLS expects the password or the token to be encrypted, and a URL that
+/// a member has chosen must not undo that. Unix sockets come last, because they are rarely on this host.
+pub(crate) fn advertised_endpoints(client: &Client, member: &Member) -> Result<Vec<Endpoint>, NoClientUrl> {
+    let urls = member.client_ur_ls.iter().filter_map(|url| Url::parse(url).ok());
+    let mut endpoints: Vec<_> = urls.map(|url| Endpoint::from(&url)).collect();
+    if endpoints.is_empty() {
+        return Err(NoClientUrl::NotStarted);
+    }
+    let has_secret = client.credentials.is_some() || client.token.is_some();
+    if has_secret && client.endpoints.iter().any(|endpoint| endpoint.is_secure) {
+        endpoints.retain(|endpoint| endpoint.is_secure || client.endpoints.contains(endpoint));
+    }
+    endpoints.sort_by_key(|endpoint| endpoint.is_unix);
+    if endpoints.is_empty() { Err(NoClientUrl::NotSecure) } else { Ok(endpoints) }
+}
+
+/// Explains why a member that serves gRPC at an endpoint has failed an HTTP request there.
+pub(crate) fn http_failure(error: &client::Error) -> String {
+    match error {
+        client::Error::Http(_) => {
+            format!("{error}; with --listen-client-http-urls, a member serves no HTTP on its client URLs")
+        }
+        _ => error.to_string(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -246,6 +284,32 @@ mod tests {
             "no endpoint can be used:\n  http://a:1: connection refused\n  https://b:2: connection refused\n\
              Check that the server is running, and that --endpoints has its client URL."
         );
+    }
+
+    #[test]
+    fn advertised_urls_do_not_expose_credentials() {
+        let chosen = |given: &str, credentials, token, advertised: &str| {
+            let endpoints = given.split(',').map(|url| Endpoint::parse(url, false)).collect();
+            let client = Client { credentials, token, ..Client::new(endpoints) };
+            let client_ur_ls = advertised.split_terminator(',').map(str::to_owned).collect();
+            let endpoints = advertised_endpoints(&client, &Member { client_ur_ls, ..Member::default() })?;
+            Ok(endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
+        };
+        let password = client::Credentials { user: "u".into(), password: "p".into() };
+        for (password, token) in [(Some(password), None), (None, Some(client::AuthToken("t".into())))] {
+            for (given, advertised, expected) in [
+                ("https://a:1", "http://b:1,https://b:2", Ok("https://b:2")),
+                ("https://a:1", "http://b:1,unix://b:2", Err(NoClientUrl::NotSecure)),
+                ("http://a:1,https://a:2", "http://b:1", Err(NoClientUrl::NotSecure)),
+                ("https://a:1,http://b:1", "http://b:1", Ok("http://b:1")),
+                ("http://a:1", "unix://b:2,http://u:hunter2@b:1", Ok("http://b:1,unix://b:2")),
+                ("https://a:1", "", Err(NoClientUrl::NotStarted)),
+            ] {
+                let found = chosen(given, password.clone(), token.clone(), advertised);
+                assert_eq!(found, expected.map(str::to_owned), "{given} and {advertised}");
+            }
+        }
+        assert_eq!(chosen("https://a:1", None, None, "http://b:1"), Ok("http://b:1".to_owned()));
     }
 
     #[test]

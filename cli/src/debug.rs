@@ -15,14 +15,14 @@ use client::{Client, Connection, Endpoint, block_on};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::join_all;
-use net::gocompat::url::Url;
 use net::http::status::{CONFIG_PATH, DATA_PATH};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 use server::telemetry::logging::redact_urls;
 
+use crate::cluster::{advertised_endpoints, http_failure};
 use crate::connection::{ConnectionArgs, ConnectionError};
-use crate::output::{print_line, printable, size};
+use crate::output::{note, print_line, printable, size};
 
 pub(crate) const EXAMPLES: &str = "\
 Example:
@@ -113,7 +113,7 @@ pub(crate) fn run(Command::Bundle(args): Command) -> Result<ExitCode, BundleErro
     // The archive is complete, whether or not anything reads the listing.
     let _ = print_line(format_args!("Wrote {}:\n\n{listing}", path.display()));
     if !has_answer {
-        eprintln!("error: no member answered, so the bundle describes only this host; check --endpoints");
+        note("error: no member answered, so the bundle describes only this host; check --endpoints");
     }
     Ok(if has_answer { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -126,20 +126,20 @@ async fn collect_cluster(client: &Client) -> Vec<Part> {
     let lists = || collected.iter().map(|one| one.members.clone());
     let members =
         lists().find(Result::is_ok).or_else(|| lists().next()).unwrap_or_else(|| Err("no endpoints".into()));
-    let others = members.iter().flatten().filter_map(|member| {
-        let urls = member.client_ur_ls.iter().filter_map(|url| Url::parse(url).ok());
-        let mut endpoints: Vec<_> = urls.map(|url| Endpoint::from(&url)).collect();
-        // Another member's Unix socket is rarely on this host.
-        endpoints.sort_by_key(|endpoint| endpoint.is_unix);
-        let is_tried =
-            |one: &Collected| one.member_id == Some(member.id) || endpoints.contains(&one.endpoint);
-        endpoints.first().filter(|_| !collected.iter().any(is_tried)).cloned()
-    });
-    let others = collect_all(others.collect()).await;
-    collected.extend(others);
+    let (mut others, mut parts) = (Vec::new(), Vec::new());
+    let has_answered = |member: &Member| collected.iter().any(|one| one.member_id == Some(member.id));
+    for member in members.iter().flatten().filter(|member| !has_answered(member)) {
+        match advertised_endpoints(client, member) {
+            Ok(endpoints) if collected.iter().any(|one| endpoints.contains(&one.endpoint)) => {}
+            Ok(endpoints) => others.extend(endpoints.into_iter().next()),
+            Err(reason) => parts
+                .push(Part { path: format!("member {:x}", member.id), contents: Err(reason.to_string()) }),
+        }
+    }
+    collected.extend(collect_all(others).await);
 
     let list = members.map(|members| pretty(&members.iter().map(member_json).collect()));
-    let mut parts = vec![Part { path: "members.json".into(), contents: list }];
+    parts.insert(0, Part { path: "members.json".into(), contents: list });
     for (number, one) in (1..).zip(collected) {
         let dir = format!("member-{number}-{}", file_name(&one.endpoint));
         parts.extend(one.parts.into_iter().map(|part| Part { path: format!("{dir}/{}", part.path), ..part }));
@@ -158,6 +158,7 @@ async fn collect(client: &Client, endpoint: Endpoint) -> Collected {
             Ok(response) => {
                 Err(format!("HTTP {}: {}", response.status, String::from_utf8_lossy(&response.body).trim()))
             }
+            Err(error) if connection.is_ok() => Err(http_failure(&error)),
             Err(error) => Err(error.to_string()),
         };
         Part { path: name.to_owned(), contents }

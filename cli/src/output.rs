@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use comfy_table::{CellAlignment, Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
+use server::telemetry::logging::redact_urls;
 
 /// The time between two lines of progress when standard error is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,6 +31,20 @@ pub(crate) enum Format {
 /// Writes `text` and a newline to standard output. Unlike `println!`, it returns an error if the reader has gone.
 pub(crate) fn print_line(text: impl std::fmt::Display) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{text}")
+}
+
+/// Prints a line to standard error, without the credentials of any URL in it. Unlike `eprintln!`, it does not panic
+/// if the reader has gone, which would stop a command in the middle of its work.
+pub(crate) fn note(line: impl std::fmt::Display) {
+    let _ = writeln!(io::stderr(), "{}", redact_urls(&line.to_string()));
+}
+
+/// Prints the report of a command whose exit status is a verdict. Returns false if the report has been lost for
+/// another reason than that its reader has gone.
+pub(crate) fn print_report(text: impl std::fmt::Display) -> bool {
+    let result = write!(io::stdout().lock(), "{text}").and_then(|()| io::stdout().flush());
+    let error = result.err().filter(|error| error.kind() != io::ErrorKind::BrokenPipe);
+    error.inspect(|error| note(format_args!("error: cannot write the output: {error}"))).is_none()
 }
 
 /// Formats a table without borders. The columns whose indexes are in `numeric` are aligned to the right.
@@ -100,7 +115,7 @@ impl Progress {
         self.bar.set_length(total);
         self.bar.set_position(done);
         if !io::stderr().is_terminal() && self.reported_at.elapsed() >= PROGRESS_LINE_INTERVAL {
-            eprintln!("{}: {:.0}%", self.label, 100.0 * done as f64 / total.max(1) as f64);
+            note(format_args!("{}: {:.0}%", self.label, 100.0 * done as f64 / total.max(1) as f64));
             self.reported_at = Instant::now();
         }
     }

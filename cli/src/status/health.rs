@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::survey::{MemberReport, NoStatus, Survey};
+use crate::cluster::NoClientUrl;
 use crate::output::printable;
 
 /// The entry in the `errors` of a status with which a member says that it has no leader.
@@ -52,7 +53,7 @@ impl MemberReport {
             Ok(status) if status.leader == self.member.id => "leader",
             Ok(status) if status.is_learner => "learner",
             Ok(_) => "follower",
-            Err(NoStatus::NotStarted) => "unstarted",
+            Err(NoStatus::NoUrl(NoClientUrl::NotStarted)) => "unstarted",
             Err(_) => "unreachable",
         }
     }
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn a_learner_does_not_count_towards_the_quorum() {
         let mut survey = healthy();
-        survey.members[0].status = Err(NoStatus::NoSecureUrl);
+        survey.members[0].status = Err(NoStatus::NoUrl(NoClientUrl::NotSecure));
         assert_eq!(survey.problems().len(), 1);
         survey.members[2].member.is_learner = true;
         assert_eq!(survey.problems()[0], "A quorum needs 2 of the 2 voting members, but 1 responded.");

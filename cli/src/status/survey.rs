@@ -9,7 +9,7 @@ use futures_util::future::{join, join_all};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusResponse};
 use serde::Deserialize;
 
-use crate::cluster::{self, CommandError, RequestError};
+use crate::cluster::{self, CommandError, NoClientUrl, RequestError};
 
 /// What the members of one cluster say about themselves.
 #[derive(Debug, Default)]
@@ -35,16 +35,14 @@ pub(crate) struct MemberReport {
 /// The reason why the status of a member is unknown.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum NoStatus {
-    #[error("it has been added to the cluster, but has not started yet")]
-    NotStarted,
+    #[error(transparent)]
+    NoUrl(NoClientUrl),
     #[error("{}", .0.summary())]
     Failed(Arc<RequestError>),
     #[error(
         "its client URL {0} leads to another member from here; add a URL that leads to it to --endpoints"
     )]
     OtherMember(Endpoint),
-    #[error("its client URLs would expose the credentials without TLS; add a URL for it to --endpoints")]
-    NoSecureUrl,
 }
 
 /// What one of the given endpoints knows about its cluster.
@@ -75,9 +73,11 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     let (contacts, foreign): (Vec<_>, Vec<_>) =
         contacts.into_iter().partition(|c| c.cluster_id == cluster_id);
     // A token is valid on all members, including learners and members without a leader, which issue none.
-    let client = Client { token: contacts[0].token.clone(), ..client.clone() };
+    let token = contacts[0].token.clone();
+    // A login that returns no token shows that authentication is disabled, so no member needs the password.
+    let credentials = client.credentials.clone().filter(|_| token.is_some());
+    let client = Client { token, credentials, ..client.clone() };
     let known = Known {
-        must_use_tls: client.token.is_some() && client.endpoints.iter().all(|endpoint| endpoint.is_secure),
         unreachable: failures
             .into_iter()
             .filter(|failure| !failure.is_from_server())
@@ -115,8 +115,6 @@ struct Known {
     contacts: Vec<Contact>,
     /// The endpoints that did not respond. They are not waited for a second time.
     unreachable: Vec<Arc<RequestError>>,
-    /// Whether the user has sent credentials only over TLS, which an advertised URL must not undo.
-    must_use_tls: bool,
 }
 
 impl Known {
@@ -124,14 +122,16 @@ impl Known {
     /// host, and otherwise at each of those URLs in turn.
     async fn ask(&self, member: &Member) -> MemberReport {
         let given = self.contacts.iter().find(|contact| contact.member_id == member.id);
-        let endpoints: Vec<Endpoint> = match given {
-            Some(contact) => vec![contact.endpoint.clone()],
-            None => member.client_ur_ls.iter().map(|url| Endpoint::parse(url, false)).collect(),
+        let endpoints = match given {
+            Some(contact) => Ok(vec![contact.endpoint.clone()]),
+            None => cluster::advertised_endpoints(&self.client, member),
         };
-        let status = Err(if endpoints.is_empty() { NoStatus::NotStarted } else { NoStatus::NoSecureUrl });
+        // The first attempt replaces this status, if there is an endpoint.
+        let status =
+            Err(NoStatus::NoUrl(endpoints.as_ref().err().copied().unwrap_or(NoClientUrl::NotStarted)));
         let mut report =
             MemberReport { member: member.clone(), endpoint: None, status, kontiki_version: None };
-        for endpoint in endpoints.into_iter().filter(|endpoint| endpoint.is_secure || !self.must_use_tls) {
+        for endpoint in endpoints.unwrap_or_default() {
             (report.status, report.kontiki_version) =
                 match self.unreachable.iter().find(|failure| failure.endpoint == endpoint) {
                     Some(failure) => (Err(NoStatus::Failed(failure.clone())), None),

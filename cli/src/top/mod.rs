@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::cluster::{CommandError, RequestError};
+use crate::cluster::{CommandError, http_failure};
 use crate::connection::ConnectionArgs;
 use crate::output::{Format, OutputArgs, print_line, printable};
 use crate::status::{MemberReport, NoStatus, Survey, survey};
@@ -191,8 +191,9 @@ async fn fetch(
         (Ok(_), None) => unreachable!("a member that has responded has an endpoint"),
     };
     let response = client.http(endpoint, DATA_PATH, token, None).await;
-    let response =
-        response.map_err(|error| FetchError::Unreachable(RequestError::new(endpoint, error).summary()))?;
+    let response = response.map_err(|error| {
+        FetchError::Unreachable(printable(format!("{endpoint}: {}", http_failure(&error)).as_bytes()))
+    })?;
     match response.status {
         200 => serde_json::from_slice::<StatusReport>(&response.body)
             .map(|report| report.usage)

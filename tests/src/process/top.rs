@@ -16,7 +16,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::requests::get;
-use crate::harness::scratch::Scratch;
+use crate::harness::scratch::{Scratch, free_ports};
 use crate::harness::server::{Binary, Server};
 
 const KEY: &str = "/busy/app/secret-part/secret-name";
@@ -36,6 +36,9 @@ pub fn run(binary: &Binary, etcd: &Binary) -> CheckResult {
         names_the_user(binary, executors)?;
     }
     hides_prefixes(binary)?;
+    let [http_port] = free_ports()?;
+    let split = Server::start(binary, &[&format!("--listen-client-http-urls=http://127.0.0.1:{http_port}")])?;
+    expect_failure(binary, split.client(), &[], "--listen-client-http-urls")?;
     let etcd = Server::start(etcd, &[])?;
     expect_failure(binary, etcd.client(), &[], "the server does not support `kontiki top`")?;
     Ok("top and the slow request log named the busy client, user and prefix, and no key or value".into())

@@ -41,6 +41,7 @@ pub fn run(subject: &Binary, etcds: &[Binary]) -> CheckResult {
     std::thread::scope(|scope| {
         let threads: Vec<_> =
             std::iter::once(subject).chain(etcds).map(|server| scope.spawn(|| check(server))).collect();
+        security::check_advertised_urls(&tools)?;
         threads.into_iter().try_for_each(|thread| thread.join().expect("a scenario does not panic"))
     })?;
     Ok(format!("the commands work against Kontiki and {} of etcd's releases", etcds.len()))

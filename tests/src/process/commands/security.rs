@@ -5,12 +5,16 @@ use std::net::SocketAddr;
 
 use crate::harness::certificates::CertificateAuthority;
 use crate::harness::client::Client;
+use crate::harness::cluster::Cluster;
+use crate::harness::network::Network;
 use crate::harness::proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use crate::harness::scratch::{Scratch, free_ports};
 use crate::harness::server::{Binary, Server, Site};
-use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
 
-use super::{Outcome, Shell, Tools};
+use super::{Outcome, Shell, Tools, eventually};
+
+const LOGINS_METRIC: &str = r#"grpc_server_started_total{grpc_method="Authenticate""#;
 
 /// Enables authentication, with the users `root` and `reader`, who may only read. Both have the password `pw`.
 pub(super) fn enable_auth(shell: &Shell<'_>) -> Result<(), Failure> {
@@ -97,4 +101,38 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
     root.kontiki("bench get --keys 10 --seconds 1 --connections 2")?.succeeds()?.mentions("Throughput")?;
     let denied = reader.kontiki("bench put")?.fails_with("permission denied")?;
     denied.require(|outcome| outcome.stdout.is_empty(), "report no throughput").map(drop)
+}
+
+/// Checks that a password that is given with a TLS endpoint does not reach a member that advertises no such URL.
+pub(super) fn check_advertised_urls(tools: &Tools) -> Result<(), Failure> {
+    let (scratch, [port]) = (Scratch::new("commands-advertised")?, free_ports()?);
+    let mut binary = tools.kontiki.clone();
+    binary.flags.extend(["--unsafe-no-fsync", "--bcrypt-cost=4"].map(str::to_owned));
+    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 2)?;
+    let (first, second) = (cluster.clients()[0], cluster.clients()[1]);
+    let plain = tools.with(format!("--endpoints {first}"));
+    eventually(|| plain.kontiki("status")?.succeeds())?;
+    binary.flags.push(format!("--listen-client-urls=http://{first},https://127.0.0.1:{port}"));
+    binary.flags.push("--auto-tls".into());
+    cluster.use_binary(binary);
+    cluster.kill(0)?;
+    cluster.launch(0)?;
+    cluster.wait_ready(0)?;
+
+    let secure =
+        tools.with(format!("--endpoints 127.0.0.1:{port} --insecure-skip-tls-verify --user root:pw"));
+    let bundle = |name: &str| {
+        let outcome = secure.kontiki(&format!("debug bundle -o {}", scratch.path().join(name).display()))?;
+        outcome.succeeds()?.mentions("without TLS")
+    };
+    // While authentication is disabled, the other member is asked without the password.
+    eventually(|| secure.kontiki("status")?.succeeds())?;
+    bundle("disabled")?;
+    enable_auth(&plain)?;
+    secure.kontiki("status")?.fails_with("without TLS")?;
+    secure.kontiki("top")?.mentions("without TLS")?;
+    bundle("enabled")?;
+    let metrics = http_get(second, "/metrics")?;
+    let logins = metrics.lines().find(|line| line.starts_with(LOGINS_METRIC));
+    ensure(logins.is_some_and(|line| line.ends_with(" 0")), || format!("a password was exposed: {logins:?}"))
 }
