@@ -33,6 +33,9 @@
 //! assert_eq!(cli::run(["kontiki", "tune", "disk"]), ExitCode::from(2));
 //! ```
 
+// These macros panic if the reader of a pipe has gone. The `output` module has replacements.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 mod backup;
 mod bench;
 mod check_config;
@@ -59,6 +62,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::cluster::CommandError;
+use crate::output::note;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -235,10 +239,10 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
     if let Some(name) =
         args.get(1).and_then(|name| name.to_str()).filter(|name| ETCDCTL_COMMANDS.contains(name))
     {
-        eprintln!(
+        note(format_args!(
             "error: kontiki has no {name} command. etcdctl works with Kontiki: run `etcdctl {name}` with the \
              same arguments."
-        );
+        ));
         return ExitCode::from(2);
     }
     match parse(args) {
@@ -288,7 +292,7 @@ fn report_command_error(error: CommandError) -> ExitCode {
 }
 
 fn report_error(error: impl Display) -> ExitCode {
-    eprintln!("error: {error}");
+    note(format_args!("error: {error}"));
     ExitCode::FAILURE
 }
 

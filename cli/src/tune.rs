@@ -11,6 +11,8 @@ use clap::Subcommand;
 use tuning::check;
 use tuning::disk::{self, Grade};
 
+use crate::output::print_report;
+
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki tune check /var/lib/kontiki
@@ -60,8 +62,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, MeasureError> {
 /// Prints the problems of this host, and returns true if there are none.
 fn check_host(dir: &Path) -> bool {
     let (text, passed) = host_report(dir);
-    print!("{text}");
-    passed
+    print_report(text) && passed
 }
 
 /// Returns the text that lists the problems of this host, and whether there are none.
@@ -83,10 +84,10 @@ fn nearest_existing(dir: &Path) -> &Path {
 
 /// Prints the write latency of the disk under `dir`, and returns true if the disk is fast enough.
 fn measure_disk(dir: PathBuf) -> Result<bool, MeasureError> {
-    println!("Measuring write latency in {} for {} seconds...", dir.display(), DISK_TEST_DURATION.as_secs());
+    let seconds = DISK_TEST_DURATION.as_secs();
+    print_report(format_args!("Measuring write latency in {} for {seconds} seconds...\n", dir.display()));
     let report = disk::measure(&dir, DISK_TEST_DURATION).map_err(|error| MeasureError { dir, error })?;
-    print!("{report}");
-    Ok(report.grade() != Grade::Poor)
+    Ok(print_report(&report) && report.grade() != Grade::Poor)
 }
 
 #[cfg(test)]

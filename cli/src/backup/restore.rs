@@ -12,6 +12,7 @@ use jiff::tz::TimeZone;
 use tempfile::NamedTempFile;
 
 use super::{BackupError, print, show_progress};
+use crate::output::note;
 use crate::utl::restore::NewMemberArgs;
 
 pub(super) const EXAMPLES: &str = "\
@@ -64,7 +65,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
     let member = args.member.check()?;
     let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
     let rebuilt = rebuild(args, &file)?;
-    eprintln!("Writing the data directory...");
+    note("Writing the data directory...");
     print(member.restore(&file, Path::new(&args.from), false)?.trim_end())?;
     if args.to_revision.is_none() {
         let flag = match rebuilt.same_point {
@@ -107,7 +108,7 @@ fn rebuild(args: &RestoreArgs, file: &File) -> Result<Rebuilt, BackupError> {
     let Rebuilt { chain, revision, time, warnings, .. } = &rebuilt;
     print(format_args!("Chose revision {revision} of chain {chain}, which the backup received at {time}."))?;
     for warning in warnings {
-        eprintln!("warning: {warning}");
+        note(format_args!("warning: {warning}"));
     }
     Ok(rebuilt)
 }

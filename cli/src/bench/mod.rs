@@ -29,11 +29,11 @@ use tokio::sync::oneshot;
 use crate::cluster::{self, CommandError};
 use crate::connection::ConnectionArgs;
 use crate::kv::KeyRange;
-use crate::output::{counted, print_line, size};
+use crate::output::{counted, note, print_line, size};
 use crate::status::survey;
 
 use budget::{Footprint, Space};
-use phases::{Schedule, note};
+use phases::Schedule;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -3,12 +3,14 @@
 //! Both block their thread. They end early when a request fails or when the user interrupts the program, but
 //! always wait for the requests in flight, so that no write arrives after the keys have been deleted.
 
-use std::io::{self, Write};
+use std::io;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use load::{LoadMode, Method, Plan, Progress, Summary, Target, Workload, run_with_callback};
+
+use crate::output::note;
 
 /// When the keys are written at a given rate, at most this fraction of a second's writes is in flight.
 const BURSTS_PER_SECOND: u64 = 100;
@@ -100,10 +102,4 @@ fn run(phase: &str, target: &Target, plan: &Plan, should_stop: impl Fn(u64) -> b
         }
         if failed > 0 || should_stop(succeeded) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })
-}
-
-/// Prints a line to standard error. Unlike `eprintln!`, it does not panic if the reader has gone, which would
-/// leave the keys behind.
-pub(super) fn note(line: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "{line}");
 }

@@ -13,7 +13,7 @@ use super::range::RangeArgs;
 use crate::cluster::{CommandError, RequestError};
 use crate::connection::ConnectionArgs;
 use crate::json;
-use crate::output::{Format, OutputArgs};
+use crate::output::{Format, OutputArgs, note};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -67,7 +67,10 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<ExitCode, CommandError> {
             let error = match watcher.next().await {
                 Ok(response) if response.created => {
                     if has_started || io::stderr().is_terminal() {
-                        eprintln!("Watching on {endpoint} from revision {}.", watcher.next_revision());
+                        note(format_args!(
+                            "Watching on {endpoint} from revision {}.",
+                            watcher.next_revision()
+                        ));
                     }
                     (has_started, is_connected) = (true, true);
                     continue;
@@ -82,7 +85,7 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<ExitCode, CommandError> {
                 Err(error) => RequestError::new(&endpoint, error),
             };
             if std::mem::take(&mut is_connected) {
-                eprintln!("The watch was interrupted, and is reconnecting: {}", error.summary());
+                note(format_args!("The watch was interrupted, and is reconnecting: {}", error.summary()));
             }
             errors.push(error);
             if errors.len() == endpoints {

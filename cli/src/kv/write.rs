@@ -15,7 +15,7 @@ use super::range::RangeArgs;
 use crate::cluster::{self, CommandError};
 use crate::connection::ConnectionArgs;
 use crate::json;
-use crate::output::{Format, OutputArgs, counted};
+use crate::output::{Format, OutputArgs, counted, note};
 
 pub(crate) const PUT_EXAMPLES: &str = "\
 Examples:
@@ -98,7 +98,7 @@ pub(crate) fn put(args: PutArgs) -> Result<ExitCode, CommandError> {
 /// Reads standard input to its end. Empty input is an error, because it usually comes from a command that failed.
 fn read_value() -> Result<Vec<u8>, CommandError> {
     if io::stdin().is_terminal() {
-        eprintln!("Type the value, and end it with Ctrl-D.");
+        note("Type the value, and end it with Ctrl-D.");
     }
     let mut value = Vec::new();
     match io::stdin().read_to_end(&mut value).map_err(CommandError::Input)? {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::cluster::{CommandError, RequestError};
 use crate::connection::ConnectionArgs;
 use crate::json;
-use crate::output::{Format, OutputArgs, print_line, printable, size, table};
+use crate::output::{Format, OutputArgs, note, print_line, printable, size, table};
 
 pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 
@@ -49,9 +49,9 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     if problems.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    eprintln!("The cluster is unhealthy:");
+    note("The cluster is unhealthy:");
     for problem in problems {
-        eprintln!("- {}", problem.replace('\n', "\n  "));
+        note(format_args!("- {}", problem.replace('\n', "\n  ")));
     }
     Ok(ExitCode::FAILURE)
 }

@@ -13,6 +13,7 @@ use engine::offline::export::{ExportError, ExportOptions, Exported, export};
 use server::datadir::DataDirError;
 
 use super::member::{DirArgs, StoppedMember, progress_printer};
+use crate::output::note;
 
 pub(super) const EXAMPLES: &str = "\
 Example:
@@ -76,7 +77,7 @@ pub(super) fn run(args: &ExportArgs) -> Result<String, ExportToolError> {
 
     let Exported { revision, bytes, last_entry, applied_entries, uncommitted_entries, .. } = exported;
     for warning in &exported.warnings {
-        eprintln!("warning: {warning}");
+        note(format_args!("warning: {warning}"));
     }
     let mut report = format!(
         "Exported revision {revision} to {} ({bytes} bytes), up to entry {} of term {}.\n\

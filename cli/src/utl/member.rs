@@ -11,6 +11,8 @@ use engine::offline::StageProgress;
 use engine::replica;
 use server::datadir::{DataDir, DataDirError, LOCK_WAIT};
 
+use crate::output::note;
+
 /// The minimum time between two progress messages of one stage.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -62,9 +64,9 @@ pub(super) fn progress_printer() -> impl FnMut(StageProgress) {
     let (mut last_stage, mut printed_at) = ("", Instant::now());
     move |StageProgress { stage, done, total }| {
         if stage != last_stage {
-            eprintln!("{stage}...");
+            note(format_args!("{stage}..."));
         } else if total > 0 && printed_at.elapsed() >= PROGRESS_INTERVAL {
-            eprintln!("{stage}: {}%", u128::from(done) * 100 / u128::from(total));
+            note(format_args!("{stage}: {}%", u128::from(done) * 100 / u128::from(total)));
         } else {
             return;
         }

@@ -13,6 +13,8 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
+use crate::output::print_report;
+
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki utl verify /var/lib/kontiki/data
@@ -120,6 +122,5 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
         Command::Rollback(dirs) => import::roll_back(&dirs)?.into(),
         Command::DeleteEtcdFiles(dirs) => import::delete_etcd_files(&dirs)?.into(),
     };
-    print!("{}", report.text);
-    Ok(if report.is_damaged { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if print_report(&report.text) && !report.is_damaged { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

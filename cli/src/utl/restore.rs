@@ -19,6 +19,8 @@ use server::config::flags::{Invocation, StartupError};
 use server::config::{self, Config, HostInfo, Loaded};
 use server::datadir::{DataDir, DataDirError, Identity, member_dir};
 
+use crate::output::note;
+
 pub(super) const EXAMPLES: &str = "\
 Examples:
   Restore a single-member cluster:
@@ -139,7 +141,7 @@ impl NewMember {
         let database = Database::open(&read_at, len, skip_hash_check)?;
         let plan = RestorePlan::new(&database, bump_revision)?;
         for warning in plan.warnings() {
-            eprintln!("warning: {warning}");
+            note(format_args!("warning: {warning}"));
         }
 
         let target = RestoreTarget {

@@ -121,6 +121,8 @@ fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
         ),
         ("--auth-token=jwt,priv-key=DIR/absent.key,sign-method=RS256", "--auth-token=jwt"),
         ("--initial-cluster=other=http://127.0.0.1:1", "local name"),
+        ("--initial-cluster=m0=http://u:hunter2@127.0.0.1:1", "[redacted]@127.0.0.1:1"),
+        ("--listen-client-urls=http://u:hunter2@no-port", "[redacted]@no-port"),
         ("--data-dir=DIR/foreign", "foreign"),
         ("--log-outputs=DIR/absent/log", "absent/log"),
     ];
@@ -134,6 +136,9 @@ fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
                 )
             },
         )?;
+        ensure(!text.contains("hunter2") && !log.contains("hunter2"), || {
+            format!("a password is revealed:\n{text}\n{log}")
+        })?;
     }
     Ok(invalid.len())
 }

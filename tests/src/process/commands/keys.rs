@@ -28,6 +28,21 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
             .kontiki(line)?
             .fails_with("Check that the server is running")?;
     }
+    check_closed_pipes(&shell)
+}
+
+/// Checks that a command keeps its exit status if nothing reads its output or its errors.
+fn check_closed_pipes(shell: &Shell<'_>) -> Result<(), Failure> {
+    for (line, expected) in [("get a", 0), ("get a --rev 2", 1), ("watch a --rev 2", 1), ("member list", 2)] {
+        let (_, pipe) = std::io::pipe()?;
+        let mut command = shell.command(&shell.tools.kontiki.path, line);
+        let status = command.stdout(pipe.try_clone()?).stderr(pipe).status()?;
+        ensure_equal(
+            &format!("the exit status of `{line}` with a closed pipe"),
+            status.code(),
+            Some(expected),
+        )?;
+    }
     Ok(())
 }
 
