@@ -6,7 +6,7 @@
 use super::kv::KvMethod;
 use super::route::{self, Method};
 use crate::grpc::MethodId;
-use crate::pb::wire::Fields;
+use crate::pb::wire::{Fields, LEN};
 
 /// Returns the first key in a request, or the name of its lock or election. For a range, this is the start of the
 /// range. Returns `None` if the request has no key or is malformed.
@@ -33,14 +33,25 @@ pub fn find(method: MethodId, message: &[u8]) -> Option<&[u8]> {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn field(message: &[u8], wanted: i32) -> Option<&[u8]> {
     first_field(message, |number| number == wanted).map(|(_, contents)| contents)
 }
 
 /// Returns the number and the contents of the first length-delimited field that `is_wanted` accepts.
-#[inline]
+#[inline(always)]
 fn first_field(message: &[u8], is_wanted: impl Fn(i32) -> bool) -> Option<(i32, &[u8])> {
+    // Encoders write fields in order, so a key usually comes first, with one byte each for its tag and length.
+    match *message {
+        [tag @ 0..0x80, len @ 0..0x80, ref rest @ ..] if tag & 7 == LEN && is_wanted(i32::from(tag >> 3)) => {
+            Some((i32::from(tag >> 3), rest.get(..usize::from(len))?))
+        }
+        _ => search_fields(message, is_wanted),
+    }
+}
+
+#[inline(never)]
+fn search_fields(message: &[u8], is_wanted: impl Fn(i32) -> bool) -> Option<(i32, &[u8])> {
     let mut fields = Fields::new(message, "");
     loop {
         let tag = fields.next_tag().ok()??;
@@ -96,10 +107,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_input_does_not_panic(message in prop::collection::vec(prop_oneof![0..32u8, any::<u8>()], 0..40)) {
+        fn arbitrary_input_gives_the_result_of_a_full_search(message in prop::collection::vec(prop_oneof![0..32u8, any::<u8>()], 0..40)) {
             for row in 0..route::ROUTES.len() {
                 find(MethodId(row as u16), &message);
             }
+            let is_wanted = |number| (1..=3).contains(&number);
+            prop_assert_eq!(first_field(&message, is_wanted), search_fields(&message, is_wanted));
         }
     }
 }
