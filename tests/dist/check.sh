@@ -117,6 +117,7 @@ for package in "$dist"/*.deb; do
   "${emulator[@]}" "$binary" --version | tee version
   grep -Eq '^Git SHA: [0-9a-f]{8}' version || fail "the $arch binary does not know its commit"
   grep -q "^OS/Arch: linux/$arch$" version || fail "the $arch binary is for another architecture"
+  grep -q '^From .*rustls' "${binary%/*}/THIRD-PARTY-NOTICES" || fail "the $arch tarball lacks the licences"
 
   tag=$(sed -n 's/^etcd Version: //p' version)-kontiki.$version
   skopeo --override-arch "$arch" --insecure-policy copy --quiet \

@@ -59,6 +59,10 @@ fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error
     tree.add_file("usr/share/doc/kontiki/changelog.gz", gzip(changelog.as_bytes())?);
     tree.add_file("usr/share/doc/kontiki/NEWS.gz", gzip(&read("CHANGELOG.md")?)?);
     tree.add_file("usr/share/doc/kontiki/copyright", read("tuning/host/debian/copyright")?);
+    tree.add_file(
+        format!("usr/share/doc/kontiki/{}.gz", super::notices::FILE_NAME),
+        gzip(program.notices.as_bytes())?,
+    );
     tree.add_file("usr/share/doc/kontiki/examples/sysctl.conf", read("tuning/host/sysctl.conf")?);
     tree.add_file("usr/share/lintian/overrides/kontiki", read("tuning/host/debian/lintian-overrides")?);
     Ok(tree)

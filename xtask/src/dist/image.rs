@@ -91,6 +91,7 @@ fn server_layer(program: &Program) -> Result<FileTree, Error> {
     tree.add_executable("usr/local/bin/kontiki", program.binary.clone());
     tree.add_symlink("usr/local/bin/etcd", "kontiki");
     tree.add_file("usr/share/doc/kontiki/LICENSE", read("LICENSE")?);
+    tree.add_file(format!("usr/share/doc/kontiki/{}", super::notices::FILE_NAME), program.notices.clone());
     Ok(tree)
 }
 

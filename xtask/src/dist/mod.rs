@@ -8,6 +8,7 @@
 mod archive;
 mod deb;
 mod image;
+mod notices;
 mod program;
 
 use std::path::{Path, PathBuf};
@@ -114,6 +115,7 @@ fn tarball(program: &Program, time: u64) -> Result<NamedFile, Error> {
     for file in ["LICENSE", "CHANGELOG.md"] {
         tree.add_file(format!("{name}/{file}"), read(file)?);
     }
+    tree.add_file(format!("{name}/{}", notices::FILE_NAME), program.notices.clone());
     for file in ["kontiki.service", "kontiki.env", "seccomp.json", "sysctl.conf"] {
         tree.add_file(format!("{name}/{file}"), read(format!("tuning/host/{file}"))?);
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use clap::ValueEnum;
 
-use super::{Error, NamedFile, empty_dir, output, read, read_dir, run_step};
+use super::{Error, NamedFile, empty_dir, notices, output, read, read_dir, run_step};
 use crate::root;
 use crate::step::Step;
 
@@ -125,6 +125,8 @@ pub struct Program {
     pub manual: Vec<NamedFile>,
     /// The completion scripts, with paths relative to `/usr/share`.
     pub completions: Vec<NamedFile>,
+    /// The licences of the libraries in the binary.
+    pub notices: String,
 }
 
 impl Program {
@@ -162,6 +164,7 @@ impl Program {
             versions: Versions::parse(&output(kontiki().arg("--version"))?)?,
             manual: read_dir(&manual_dir)?,
             completions,
+            notices: notices::collect(&target)?,
         })
     }
 }
