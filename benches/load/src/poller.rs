@@ -10,7 +10,7 @@ use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::thread::set_current_timer_slack;
 
-use super::socket::Socket;
+use super::socket::{Socket, ignore_interruption};
 
 /// The maximum number of events that one wait returns.
 const EVENTS_MAX: usize = 1024;
@@ -64,11 +64,11 @@ impl Poller {
     pub fn wait(&mut self, limit: Duration) -> io::Result<impl Iterator<Item = usize>> {
         let mut timeout = Timespec::try_from(limit).map_err(io::Error::other)?;
         if !limit.is_zero() && limit < EPOLL_TIMEOUT_MIN {
-            poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&timeout))?;
+            ignore_interruption(poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&timeout)))?;
             timeout = Timespec::default();
         }
         self.events.clear();
-        epoll::wait(&self.epoll, spare_capacity(&mut self.events), Some(&timeout))?;
+        ignore_interruption(epoll::wait(&self.epoll, spare_capacity(&mut self.events), Some(&timeout)))?;
         let is_readable = |event: &&Event| {
             let flags = event.flags;
             flags.intersects(EventFlags::IN | EventFlags::HUP | EventFlags::ERR)

@@ -171,6 +171,16 @@ fn read_some(from: &mut impl Read, bytes: &mut [u8]) -> io::Result<usize> {
     }
 }
 
+/// Treats a wait that was interrupted as one that ended early without events.
+///
+/// A signal handler interrupts a wait. `epoll_wait` is also interrupted when the process is stopped and continued.
+pub(super) fn ignore_interruption<T>(result: rustix::io::Result<T>) -> io::Result<()> {
+    match result {
+        Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Flushes `sockets` and waits for at most `limit` until one of them is ready. Returns, for each socket,
 /// whether it is readable or closed.
 ///
@@ -190,7 +200,7 @@ pub fn flush_and_wait<'a>(
     };
     let mut fds = sockets.iter().map(poll_fd).collect::<Vec<_>>();
     let timeout = Timespec::try_from(limit).map_err(io::Error::other)?;
-    poll(&mut fds, Some(&timeout))?;
+    ignore_interruption(poll(&mut fds, Some(&timeout)))?;
     let readable = PollFlags::IN | PollFlags::HUP | PollFlags::ERR;
     Ok(fds.iter().map(|fd| fd.revents().intersects(readable)).collect())
 }
