@@ -31,7 +31,7 @@ mod time;
 pub use error::Error;
 pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
 pub use rebuild::{Rebuilt, rebuild};
-pub use run::{Level, RunOptions, run};
+pub use run::{Level, ReadTls, RunOptions, run};
 pub use select::RestorePoint;
 pub use target::Target;
 pub use time::Time;

@@ -141,7 +141,8 @@ impl ConnectionArgs {
         })
     }
 
-    fn tls(&self) -> Result<TlsConfig, ConnectionError> {
+    /// Reads the TLS files.
+    pub(crate) fn tls(&self) -> Result<TlsConfig, ConnectionError> {
         let (protocol, _) = Protocol::new(&TlsOptions::default()).map_err(ConnectionError::Tls)?;
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Some(

@@ -12,13 +12,12 @@ use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use client::Client;
+use client::{Client, TlsConfig};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use self::member::Member;
 pub use self::monitor::Level;
 use self::monitor::Monitor;
 use self::session::{Session, SessionError};
@@ -48,8 +47,13 @@ pub struct RunOptions {
     pub listen_metrics: Option<SocketAddr>,
 }
 
+/// Reads the certificates, the key and the CAs of a client from their files.
+pub type ReadTls<'a> = &'a dyn Fn() -> Result<TlsConfig, Box<dyn std::error::Error>>;
+
 /// Backs up the cluster of `client` to `target` until the process receives SIGTERM or SIGINT. This function blocks,
 /// and has a runtime of its own. Failures of the cluster and the target are passed to `log` and retried.
+///
+/// The process may outlive its certificate, so each new connection takes its TLS settings from `read_tls`.
 ///
 /// # Errors
 ///
@@ -57,6 +61,7 @@ pub struct RunOptions {
 /// written after the signal.
 pub fn run(
     client: &Client,
+    read_tls: ReadTls<'_>,
     target: &Target,
     options: RunOptions,
     log: &dyn Fn(Level, &str),
@@ -67,8 +72,9 @@ pub fn run(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(client::Error::Runtime)?;
     let (stopping, monitor, attempts) = (watch::Sender::new(false), Monitor::new(log), Cell::new(0));
-    let result =
-        runtime.block_on(supervise(&Context { client, target, options, monitor, stopping, attempts }));
+    let client = RefCell::new(client.clone());
+    let context = Context { client, read_tls, target, options, monitor, stopping, attempts };
+    let result = runtime.block_on(supervise(&context));
     // A thread may still be hashing a snapshot, or waiting for a file system that does not respond.
     runtime.shutdown_background();
     result
@@ -128,8 +134,8 @@ async fn write_chains(context: &Context<'_>) {
 /// Continues the newest chain if the cluster has its history, and otherwise begins a new one. `previous` is the
 /// reason why this process stopped writing its last chain.
 async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Start, Error> {
-    let Context { client, target, monitor, .. } = context;
-    let member = Member::connect(client, context.next_endpoint()).await?;
+    let Context { target, monitor, .. } = context;
+    let (client, member) = &context.connect().await?;
     let newest = target.chains().await?.pop().unwrap_or_default();
     let last = match newest.segments.last() {
         Some(&name) => Some(target.segment(name).await),
@@ -172,10 +178,11 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
     }
     let number = newest.number + 1;
     let recorder = RefCell::new(Recorder::begin(number, &cluster));
-    let session = Session::open(client, member, cluster, &recorder).await.map_err(|error| match error {
-        SessionError::Failed(error) => error,
-        SessionError::Broken(cause) => client::Error::WatchCancelled(cause.to_string()),
-    })?;
+    let session =
+        Session::open(client, member.clone(), cluster, &recorder).await.map_err(|error| match error {
+            SessionError::Failed(error) => error,
+            SessionError::Broken(cause) => client::Error::WatchCancelled(cause.to_string()),
+        })?;
     if let Some(reason) = reason {
         monitor.errors.inc();
         monitor.log(Level::Warn, format_args!("chain {} cannot be continued: {reason}", newest.number));

@@ -8,16 +8,16 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use client::{Client, Endpoint};
+use client::Client;
 use futures_util::future::join_all;
 use net::http::status::BackupReport;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::RunOptions;
 use super::member::Member;
 use super::monitor::{Level, Monitor};
 use super::session::{POLL_INTERVAL, Session, SessionError};
+use super::{ReadTls, RunOptions};
 use crate::catalog::SnapshotName;
 use crate::error::Error;
 use crate::recorder::{Break, Recorder};
@@ -64,11 +64,14 @@ const FOLLOWING: &str = "following the cluster";
 const WRITING: &str = "writing changes";
 const SNAPSHOTTING: &str = "taking a snapshot";
 const UPLOADING: &str = "writing a snapshot";
+const READING_TLS: &str = "reading the TLS files";
 const EXPIRING: &str = "deleting old backups";
 
 /// The state that lasts as long as the process.
 pub(super) struct Context<'a> {
-    pub client: &'a Client,
+    /// The client with the last TLS settings that were valid.
+    pub client: RefCell<Client>,
+    pub read_tls: ReadTls<'a>,
     pub target: &'a Target,
     pub options: RunOptions,
     pub monitor: Monitor<'a>,
@@ -79,8 +82,27 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
-    pub fn next_endpoint(&self) -> &Endpoint {
-        &self.client.endpoints[self.attempts.replace(self.attempts.get() + 1) % self.client.endpoints.len()]
+    /// Returns a client for new connections, with the certificates that are in the files now. The previous ones stay
+    /// in use while the files are invalid, for example between the renewal of a certificate and that of its key.
+    fn current_client(&self) -> Client {
+        let mut client = self.client.borrow_mut();
+        if client.endpoints.iter().any(|endpoint| endpoint.is_secure) {
+            match (self.read_tls)() {
+                Ok(tls) => {
+                    client.tls = Some(tls);
+                    self.monitor.succeeded(READING_TLS);
+                }
+                Err(error) => self.monitor.failed(READING_TLS, error),
+            }
+        }
+        client.clone()
+    }
+
+    /// Connects to the next endpoint. Also returns the client for further connections to it.
+    pub async fn connect(&self) -> Result<(Client, Member), client::Error> {
+        let (client, attempt) = (self.current_client(), self.attempts.replace(self.attempts.get() + 1));
+        let member = Member::connect(&client, &client.endpoints[attempt % client.endpoints.len()]).await?;
+        Ok((client, member))
     }
 
     pub async fn stopped(&self) {
@@ -175,7 +197,7 @@ pub(super) async fn write(context: &Context<'_>, Start { recorder, session, snap
 impl Writer<'_> {
     /// Records revisions from one member after another, until the cluster no longer continues the chain.
     async fn record(&self, first: Session) -> Break {
-        let Context { client, monitor, .. } = self.context;
+        let Context { monitor, .. } = self.context;
         let (mut next, mut backoff) = (Ok(first), Backoff::up_to(RETRY_INTERVAL_MAX));
         loop {
             let error = match next {
@@ -195,9 +217,9 @@ impl Writer<'_> {
             }
             backoff.pause().await;
             next = async {
-                let member = Member::connect(client, self.context.next_endpoint()).await?;
+                let (client, member) = self.context.connect().await?;
                 let cluster = member.observe().await?;
-                Session::open(client, member, cluster, &self.recorder).await
+                Session::open(&client, member, cluster, &self.recorder).await
             }
             .await;
         }
@@ -304,7 +326,7 @@ impl Writer<'_> {
 
     /// Sends the metrics to the status page of each endpoint. Failures are ignored, because etcd has no such page.
     async fn report_to_members(&self) -> Infallible {
-        let Context { client, target, monitor, .. } = self.context;
+        let Context { target, monitor, .. } = self.context;
         while monitor.last_success.get() == 0.0 {
             sleep(POLL_INTERVAL).await;
         }
@@ -317,6 +339,7 @@ impl Writer<'_> {
             };
             let json = Bytes::from(serde_json::to_vec(&report).expect("a report can be serialized"));
             let token = self.member.borrow().as_ref().and_then(Member::token);
+            let client = self.context.current_client();
             let post =
                 |endpoint| client.http(endpoint, "/status/backup", token.as_deref(), Some(json.clone()));
             join_all(client.endpoints.iter().map(post)).await;

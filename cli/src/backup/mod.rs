@@ -120,7 +120,8 @@ fn back_up(args: &RunArgs) -> Result<(), BackupError> {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let RunArgs { snapshot_interval, retain, listen_metrics, .. } = *args;
     let (client, target) = (args.connection.client()?, Target::create(&args.to)?);
-    Ok(::backup::run(&client, &target, RunOptions { snapshot_interval, retain, listen_metrics }, &log)?)
+    let options = RunOptions { snapshot_interval, retain, listen_metrics };
+    Ok(::backup::run(&client, &|| Ok(args.connection.tls()?), &target, options, &log)?)
 }
 
 /// Writes a line to standard error: as text on a terminal, and otherwise as JSON with the keys of the server's log.

@@ -19,9 +19,6 @@ spec:
     metadata:
       labels:
         {{- include "kontiki.selector" (list . "backup") | nindent 8 }}
-      annotations:
-        # The process reads its certificate only when it starts, so each upgrade restarts it.
-        kontiki/release-revision: {{ quote .Release.Revision }}
     spec:
       {{- include "kontiki.pod" (list . "") | nindent 6 }}
       {{- with .Values.backup.serviceAccountName }}

@@ -5,7 +5,7 @@
 //! the cost of many handshakes. `websockets` covers watches over WebSockets.
 //!
 //! The expected log messages are those of etcd 3.6.16. etcd passes the check too, except for the rotation of
-//! the CA and the WebSockets.
+//! the CA, the WebSockets and the backup.
 
 mod handshakes;
 mod rejections;
@@ -29,8 +29,8 @@ use crate::harness::wire::Request;
 use super::targets::Targets;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
-/// Runs all TLS scenarios. `full` uses more connections, and `is_etcd` skips the rotation of the CA and
-/// the WebSockets.
+/// Runs all TLS scenarios. `full` uses more connections, and `is_etcd` skips the rotation of the CA,
+/// the WebSockets and the backup.
 ///
 /// # Errors
 ///
@@ -43,6 +43,7 @@ pub fn run(binary: &Binary, full: bool, is_etcd: bool, targets: &mut Targets) ->
     summaries.push(auto_tls(binary)?);
     if !is_etcd {
         summaries.push(websockets::serve_watches(binary)?);
+        summaries.push(backup_loads_renewed_files(binary)?);
     }
     summaries.push(shares_a_wildcard_port(binary)?);
     summaries.push(self_signed_p521(binary)?);
@@ -121,6 +122,36 @@ fn expect_success(output: Output) -> Result<String, Failure> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     ensure(output.status.success(), || format!("etcdctl: {}", text(&output.stderr)))?;
     Ok(text(&output.stdout))
+}
+
+/// Starts `kontiki backup run` with an expired certificate and another CA. It must survive files that are
+/// half written, and connect once they have been renewed.
+fn backup_loads_renewed_files(binary: &Binary) -> Result<String, Failure> {
+    let fixture = Fixture::start(binary, |dir, _| {
+        vec!["--client-cert-auth".into(), format!("--trusted-ca-file={}", dir.join("ca.crt").display())]
+    })?;
+    let (dir, ca) = (fixture.dir.path(), fixture.path("backup-ca.crt"));
+    let CertFiles { certificate, key } = fixture.authority.issue_expired("root").write(dir, "backup")?;
+    std::fs::write(&ca, CertificateAuthority::new("previous").pem())?;
+    let mut args = vec!["backup".into(), "run".into(), format!("--endpoints={}", fixture.tls_address)];
+    for (flag, path) in
+        [("to", &fixture.path("target")), ("cacert", &ca), ("cert", &certificate), ("key", &key)]
+    {
+        args.push(format!("--{flag}={}", path.display()));
+    }
+    let backup = binary.spawn(args)?;
+    let wait_for = |text: &str| {
+        ensure(backup.wait_for_line(text, HANG_TIMEOUT), || {
+            format!("the backup did not log {text:?}:\n{}", backup.lines().join("\n"))
+        })
+    };
+    wait_for("starting the backup failed")?;
+    std::fs::write(&key, "")?;
+    wait_for("reading the TLS files failed")?;
+    fixture.client.write(dir, "backup")?;
+    std::fs::write(&ca, fixture.authority.pem())?;
+    wait_for("saved a snapshot")?;
+    Ok("a backup loaded renewed certificates".into())
 }
 
 /// Checks a wildcard port that is listed with both schemes. It serves both, still requires a certificate from
