@@ -37,6 +37,11 @@ pub(crate) enum Break {
          {recorded}. The revisions between that and the next snapshot cannot be restored"
     )]
     Compacted { recorded: i64, compacted: i64 },
+    #[error(
+        "the cluster has compacted its history while the backup was catching up from revision {recorded}. \
+         The revisions between that and the next snapshot cannot be restored"
+    )]
+    Overtaken { recorded: i64 },
     #[error("the watch delivered revision {found} after revision {recorded}")]
     Skipped { recorded: i64, found: i64 },
 }
@@ -103,6 +108,11 @@ impl Recorder {
     /// Returns the time before which every acknowledged write has been recorded.
     pub fn complete(&self) -> Time {
         self.complete
+    }
+
+    /// Returns whether the cluster has been observed at a revision that has not been recorded yet.
+    pub fn is_behind(&self) -> bool {
+        !self.ahead.is_empty()
     }
 
     /// Returns the approximate memory of the revisions that are not in a segment yet.

@@ -22,6 +22,9 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The amount of a snapshot that is collected for one write to the temporary file.
 const SPOOL_WRITE_BYTES: usize = 1 << 20;
 
+/// The error of a read before the compaction revision.
+pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+
 /// A connection to one member. It never reconnects, so all its responses come from one process and one history.
 /// Clones share the connection and its token.
 #[derive(Clone)]
@@ -61,12 +64,25 @@ impl Member {
         response.map_err(|error| error.at(&self.endpoint))
     }
 
+    /// Makes the cheapest linearizable read at `revision`, where 0 means the current one.
+    async fn read_at(&self, revision: i64) -> Result<pb::RangeResponse, client::Error> {
+        let key = Bytes::from_static(b"\0");
+        let request = pb::RangeRequest { key, revision, count_only: true, ..Default::default() };
+        self.call("/etcdserverpb.KV/Range", request).await
+    }
+
+    /// Returns whether the cluster has compacted its history at a later revision than `revision`.
+    pub async fn is_compacted(&self, revision: i64) -> Result<bool, client::Error> {
+        match self.read_at(revision).await {
+            Err(error) if error.server_message() == Some(COMPACTED) => Ok(true),
+            result => result.map(|_| false),
+        }
+    }
+
     /// Reads the revision of the cluster linearizably. The member has applied that revision afterwards.
     pub async fn observe(&self) -> Result<Observation, client::Error> {
         let time = Time::now().minus(Duration::from_millis(1));
-        let request =
-            pb::RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..Default::default() };
-        let range: pb::RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
+        let range = self.read_at(0).await?;
         let status: pb::StatusResponse =
             self.call("/etcdserverpb.Maintenance/Status", pb::StatusRequest {}).await?;
         let pb::ResponseHeader { cluster_id, revision, .. } = range.header.unwrap_or_default();

@@ -118,6 +118,7 @@ impl Session {
         let record = async {
             let mut leases = LeaseCache { ttls: HashMap::new(), since: Instant::now() };
             loop {
+                self.check_batch_is_whole(recorder).await?;
                 leases.fill_in(&member, &mut self.batch).await?;
                 self.batch.drain(..).try_for_each(|change| recorder.borrow_mut().push(change))?;
                 while recorder.borrow().queued_bytes() >= QUEUE_BYTES_MAX {
@@ -136,6 +137,18 @@ impl Session {
             result = record => result,
         };
         error
+    }
+
+    /// Fails if a compaction may have removed events from the batch before the member read them.
+    ///
+    /// A compaction exactly at the next revision of a watch does not cancel it, but leaves only the last event of
+    /// each key in that revision. This affects only a watch that is behind, so the others are spared the request.
+    async fn check_batch_is_whole(&self, recorder: &RefCell<Recorder>) -> Result<(), SessionError> {
+        let (recorded, is_behind) = (recorder.borrow().revision(), recorder.borrow().is_behind());
+        if is_behind && !self.batch.is_empty() && self.member.is_compacted(recorded).await? {
+            return Err(Break::Overtaken { recorded }.into());
+        }
+        Ok(())
     }
 
     /// Waits for a response, and also takes those that have arrived with it.
@@ -193,5 +206,93 @@ impl LeaseCache {
                 named(change).into_iter().filter_map(|id| Some((id, self.ttls[&id]?))).collect();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use client::{Endpoint, block_on};
+    use http_body_util::{BodyExt, StreamBody};
+    use hyper::body::{Body, Frame, Incoming};
+    use hyper::server::conn::http2;
+    use hyper::service::service_fn;
+    use hyper::{Request, Response};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use net::pb::etcdserverpb::RangeRequest;
+    use tokio::net::TcpListener;
+
+    use super::super::member::COMPACTED;
+    use super::*;
+    use crate::recorder::tests::cluster;
+    use crate::segment::tests::put;
+
+    /// Responds like a member that delivers the revisions 2 to 5, and has compacted at `compacted` meanwhile.
+    async fn respond(
+        request: Request<Incoming>,
+        compacted: i64,
+    ) -> hyper::http::Result<Response<impl Body<Data = Bytes, Error = Infallible>>> {
+        let is_watch = request.uri().path().ends_with("/Watch");
+        let mut response = Response::builder();
+        let mut messages = Vec::new();
+        if is_watch {
+            let events =
+                |revision| WatchResponse { events: vec![put(revision, "key", 0)], ..Default::default() };
+            messages.extend((2..=5).map(|revision| events(revision).encode_to_vec()));
+        } else {
+            let body = request.into_body().collect().await.unwrap().to_bytes();
+            if (1..compacted).contains(&RangeRequest::decode(&body[5..]).unwrap().revision) {
+                response = response.header("grpc-status", "11").header("grpc-message", COMPACTED);
+            } else {
+                messages.push(Vec::new());
+            }
+        }
+        let frame = |message: Vec<u8>| {
+            Ok(Frame::data([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()))
+        };
+        let trailers = hyper::HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+        let end = match is_watch {
+            true => stream::pending().boxed(),
+            false => stream::iter([Ok(Frame::trailers(trailers))]).boxed(),
+        };
+        response.body(StreamBody::new(stream::iter(messages).map(frame).chain(end)))
+    }
+
+    /// Continues a chain that ends at revision 3. Returns its new end, and the reason if it breaks.
+    async fn catch_up(compacted: i64) -> Result<(i64, Option<Break>), client::Error> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let endpoint = Endpoint::parse(&listener.local_addr()?.to_string(), false);
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let service = service_fn(move |request| respond(request, compacted));
+                tokio::spawn(
+                    http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), service),
+                );
+            }
+        });
+        let client = Client { request_timeout: Duration::from_secs(600), ..Client::new(Vec::new()) };
+        let recorder = RefCell::new(Recorder::begin(1, &cluster(3, 0)));
+        let member = Member::connect(&client, &endpoint).await?;
+        let session = Session::open(&client, member, cluster(5, 0), &recorder).await.unwrap();
+        let caught_up = async {
+            while recorder.borrow().revision() < 5 {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let cause = tokio::select! {
+            () = caught_up => None,
+            error = session.follow(&recorder) => match error {
+                SessionError::Broken(cause) => Some(cause),
+                SessionError::Failed(error) => return Err(error),
+            },
+        };
+        Ok((recorder.borrow().revision(), cause))
+    }
+
+    #[test]
+    fn revision_that_was_compacted_while_the_watch_was_behind_is_not_recorded() {
+        assert_eq!(block_on(catch_up(3)).unwrap(), (5, None));
+        assert_eq!(block_on(catch_up(4)).unwrap(), (3, Some(Break::Overtaken { recorded: 3 })));
     }
 }
