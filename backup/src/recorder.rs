@@ -55,8 +55,6 @@ pub(crate) struct Recorder {
     next_sequence: u64,
     queue: VecDeque<Change>,
     queued_bytes: usize,
-    /// The latest time in a change. It keeps the times in order if the clock is set back.
-    latest: Time,
     /// The recorder has every write that was acknowledged before this time.
     complete: Time,
     /// The observations of revisions that the watch has not delivered yet.
@@ -84,7 +82,6 @@ impl Recorder {
             next_sequence: position.sequence + 1,
             queue: VecDeque::new(),
             queued_bytes: 0,
-            latest: Time(position.written_ms),
             complete: Time(position.complete_ms),
             ahead: VecDeque::new(),
             sealed: position,
@@ -160,8 +157,7 @@ impl Recorder {
         if change.revision() != self.revision() + 1 {
             return Err(Break::Skipped { recorded: self.revision(), found: change.revision() });
         }
-        self.latest = self.latest.max(Time(change.received_ms));
-        (change.received_ms, change.absent_ms) = (self.latest.0, self.complete.0);
+        change.absent_ms = self.complete.0;
         self.queued_bytes += memory_bytes(&change);
         self.queue.push_back(change);
         self.advance_complete();
@@ -352,8 +348,8 @@ pub(crate) mod tests {
         assert_eq!(summary, [(1, 5), (2, 15), (3, 25), (3, 25)]);
         assert!(segments.windows(2).all(|pair| pair[1].continues(&pair[0].end)));
         assert_eq!(
-            segments[2].changes[0].received_ms, 20,
-            "a clock that was set back must not reorder times"
+            segments[2].changes[0].received_ms, 7,
+            "a clock that was ahead must not affect later times"
         );
         assert_eq!(recorder.queued_bytes(), 0);
     }

@@ -8,10 +8,15 @@ const SNAPSHOTS_MIN: usize = 2;
 
 /// Returns the paths of the objects that no restore to `window_start` or a later time needs.
 ///
+/// No snapshot from between `window_start` and `now` expires, even if a later one has an earlier time because the clock
+/// was wrong.
+///
 /// Snapshots come first. If the paths are deleted in order, every remaining snapshot has its segments at all times.
-pub(crate) fn expired(chains: &[Chain], window_start: Time) -> Vec<String> {
+pub(crate) fn expired(chains: &[Chain], window_start: Time, now: Time) -> Vec<String> {
     let snapshots: Vec<&SnapshotName> = chains.iter().flat_map(|chain| &chain.snapshots).collect();
-    let Some(needed) = snapshots.iter().rposition(|snapshot| snapshot.time <= window_start) else {
+    let is_outside = |snapshot: &&&SnapshotName| snapshot.time <= window_start || snapshot.time > now;
+    let before_window = &snapshots[..snapshots.iter().take_while(is_outside).count()];
+    let Some(needed) = before_window.iter().rposition(|snapshot| snapshot.time <= window_start) else {
         return Vec::new();
     };
     let (older, kept) = snapshots.split_at(needed.min(snapshots.len().saturating_sub(SNAPSHOTS_MIN)));
@@ -43,7 +48,7 @@ mod tests {
 
     fn after_retention(window_start: i64) -> Vec<Chain> {
         let mut chains = example();
-        let expired = expired(&chains, Time(window_start));
+        let expired = expired(&chains, Time(window_start), Time(i64::MAX));
         for chain in &mut chains {
             chain.snapshots.retain(|snapshot| !expired.contains(&snapshot.path()));
             chain.segments.retain(|segment| !expired.contains(&segment.path()));
@@ -72,6 +77,16 @@ mod tests {
         assert_eq!(counts(99), [(2, 5), (0, 2), (4, 6), (0, 1)]);
         assert_eq!(counts(250), [(1, 2), (0, 2), (4, 6), (0, 1)]);
         assert_eq!(counts(i64::MAX), [(0, 0), (0, 0), (2, 3), (0, 1)]);
-        assert_eq!(expired(&[chain(1, &[], &[0, 5])], Time(i64::MAX)), [""; 0]);
+        assert_eq!(expired(&[chain(1, &[], &[0, 5])], Time(i64::MAX), Time(i64::MAX)), [""; 0]);
+    }
+
+    #[test]
+    fn snapshot_with_a_wrong_time_neither_expires_the_window_nor_stops_the_retention() {
+        let count = |times: [i64; 6]| {
+            let snapshots: Vec<_> = (1..).zip(times).collect();
+            expired(&[chain(1, &snapshots, &[])], Time(250), Time(700)).len()
+        };
+        assert_eq!(count([100, 200, 300, 400, 1, 600]), 1);
+        assert_eq!(count([100, 9999, 200, 300, 400, 600]), 2);
     }
 }

@@ -55,6 +55,10 @@ pub(crate) fn candidates<'a>(
     for (index, chain) in chains.iter().enumerate().filter(|(_, chain)| is_allowed(chain)) {
         let mut snapshots = chain.snapshots.clone();
         snapshots.retain(|snapshot| point.includes_snapshot(snapshot));
+        if matches!(point, RestorePoint::Time(_)) {
+            // A snapshot that was taken while the clock was far behind seems to be before every time.
+            snapshots.sort_by_key(|snapshot| snapshot.time);
+        }
         snapshots.reverse();
         let Some(best) = snapshots.first() else { continue };
         let end = ends.get(index).copied().flatten().map(|end| end.max(best.revision));
@@ -64,7 +68,10 @@ pub(crate) fn candidates<'a>(
     }
     match point {
         RestorePoint::Latest => found.pop().ok_or(Error::NoSnapshot),
-        RestorePoint::Time(requested) => found.pop().ok_or(Error::TimeNotCovered { requested, earliest }),
+        RestorePoint::Time(requested) => {
+            let closest = found.into_iter().max_by_key(|(_, snapshots)| snapshots[0].time);
+            closest.ok_or(Error::TimeNotCovered { requested, earliest })
+        }
         RestorePoint::Revision(revision) if found.len() > 1 => Err(Error::AmbiguousRevision {
             revision,
             chains: found.iter().map(|(chain, _)| chain.number).collect(),
@@ -99,6 +106,13 @@ mod tests {
         assert_eq!(at(499).unwrap(), (3, vec![400]));
         assert_eq!(choose(RestorePoint::Latest, None).unwrap(), (3, vec![500, 400]));
         assert_eq!(choose(RestorePoint::Latest, Some(2)).unwrap(), (2, vec![300]));
+    }
+
+    #[test]
+    fn later_snapshot_from_a_clock_that_was_behind_is_not_chosen_for_a_time() {
+        let chains = [chain(1, &[(5, 100), (25, 200), (35, 1)], &[]), chain(2, &[(50, 2)], &[])];
+        let (_, snapshots) = candidates(&chains, RestorePoint::Time(Time(150)), None, &[]).unwrap();
+        assert_eq!(snapshots[0].revision, 5);
     }
 
     #[test]

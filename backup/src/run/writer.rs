@@ -277,7 +277,9 @@ impl Writer<'_> {
                     0 => started.elapsed() >= HEARTBEAT_INTERVAL && now_complete != complete,
                     _ => started.elapsed() >= SEGMENT_INTERVAL || queued >= SEGMENT_BYTES,
                 };
-                self.publish(if queued == 0 { now_complete } else { complete });
+                if queued == 0 {
+                    self.publish(now_complete);
+                }
                 if is_due {
                     break;
                 }
@@ -320,7 +322,7 @@ impl Writer<'_> {
     fn publish(&self, complete: Time) {
         let (Some(snapshot), monitor) = (self.snapshot.get(), &self.context.monitor) else { return };
         monitor.last_snapshot.set(snapshot.time.seconds());
-        monitor.last_success.set(monitor.last_success.get().max(complete.seconds()));
+        monitor.last_success.set(complete.seconds());
         monitor.revision.set(*self.written.borrow());
     }
 
@@ -443,7 +445,8 @@ impl Writer<'_> {
                         );
                         self.snapshot.set(None);
                     }
-                    target.delete(&retention::expired(&chains, Time::now().minus(options.retain))).await
+                    let now = Time::now();
+                    target.delete(&retention::expired(&chains, now.minus(options.retain), now)).await
                 }
                 Err(error) => Err(error),
             };
