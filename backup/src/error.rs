@@ -38,7 +38,7 @@ pub enum Error {
         reason: String,
     },
     /// A request to the cluster failed.
-    #[error(transparent)]
+    #[error("{0}{advice}", advice = advice(.0))]
     Cluster(#[from] client::Error),
     /// A member sent a snapshot that is not valid.
     #[error("the member sent an invalid snapshot: {0}")]
@@ -49,6 +49,9 @@ pub enum Error {
         dir = std::env::temp_dir().display()
     )]
     TemporaryFile(io::Error),
+    /// The file that was passed to [`rebuild`](crate::rebuild()) could not be written.
+    #[error("cannot write the restored snapshot: {0}")]
+    Output(io::Error),
     /// Another process is writing to the target.
     #[error(
         "another backup process is writing to chain {0} of this target. This one waits until the other stops. \
@@ -105,6 +108,16 @@ impl Error {
     /// Returns whether an object that was listed no longer exists.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Error::Target { error, .. } if matches!(**error, object_store::Error::NotFound { .. }))
+    }
+}
+
+/// Returns what to do about an error that no retry will resolve, or nothing.
+fn advice(error: &client::Error) -> &'static str {
+    match error.server_message() {
+        Some("etcdserver: permission denied" | "etcdserver: user name is empty") => {
+            ". The backup needs a user with the root role; give one with --user or --cert"
+        }
+        _ => "",
     }
 }
 

@@ -44,7 +44,7 @@ pub struct Rebuilt {
 /// # Errors
 ///
 /// Fails if the backup does not contain `point` or contains it in several histories, if a segment that is needed is
-/// damaged or missing, if all usable snapshots are damaged, or if the target or a temporary file fails.
+/// damaged or missing, if all usable snapshots are damaged, or if the target, `file` or a temporary file fails.
 pub async fn rebuild(
     target: &Target,
     point: RestorePoint,
@@ -89,7 +89,7 @@ pub async fn rebuild(
         )),
         _ => {}
     }
-    let unknown_leases = merger.finish().map_err(Error::TemporaryFile)?;
+    let unknown_leases = merger.finish().map_err(Error::Output)?;
     if unknown_leases > 0 {
         warnings.push(format!(
             "The TTL of {unknown_leases} leases is unknown, because they ended before the backup could look them \
@@ -128,7 +128,7 @@ async fn copy_snapshot<'a>(
     });
     merger.map_err(|error| match error {
         MergeError::Read(error) => snapshot_error(target, name, error),
-        MergeError::Write(error) => Error::TemporaryFile(error),
+        MergeError::Write(error) => Error::Output(error),
     })
 }
 
@@ -199,7 +199,7 @@ async fn replay(
             if !point.includes_change(change) {
                 return Ok(Reached { complete: Time(change.absent_ms), ..reached });
             }
-            merger.add(change).map_err(Error::TemporaryFile)?;
+            merger.add(change).map_err(Error::Output)?;
             (reached.revision, reached.time) = (change.revision(), Time(change.received_ms));
         }
         reached.complete = Time(segment.end.complete_ms);

@@ -240,6 +240,13 @@ fn damaged_or_missing_segment_affects_only_the_restores_that_need_it() {
 }
 
 #[test]
+fn failure_of_the_output_is_not_blamed_on_the_temporary_directory() {
+    let (backup, read_only) = (Backup::new(), File::open("/dev/null").unwrap());
+    let result = block_on(rebuild(&backup.target, RestorePoint::Latest, None, &read_only, &mut |_, _, _| {}));
+    assert!(matches!(result, Err(Error::Output(_))), "{result:?}");
+}
+
+#[test]
 fn segment_of_another_history_is_never_applied() {
     let backup = Backup::new();
     let name = backup.chain.segments[5];

@@ -212,7 +212,7 @@ impl Writer<'_> {
                 Err(error) => error,
             };
             match error {
-                SessionError::Failed(error) => monitor.failed(FOLLOWING, error),
+                SessionError::Failed(error) => monitor.failed(FOLLOWING, Error::Cluster(error)),
                 SessionError::Broken(cause) => return cause,
             }
             backoff.pause().await;

@@ -9,7 +9,6 @@ use clap::{Args, value_parser};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use tempfile::NamedTempFile;
 
 use super::{BackupError, print, show_progress};
 use crate::output::note;
@@ -64,7 +63,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
     }
     let member = args.member.check()?;
     let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
-    let rebuilt = rebuild(args, &file)?;
+    let rebuilt = rebuild(args, &file, |error| Error::TemporaryFile(error).into())?;
     note("Writing the data directory...");
     print(member.restore(&file, Path::new(&args.from), false)?.trim_end())?;
     if args.to_revision.is_none() {
@@ -86,16 +85,23 @@ fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<(), BackupError> {
         return Err(failure(io::ErrorKind::AlreadyExists.into()));
     }
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let file = NamedTempFile::new_in(dir).map_err(failure)?;
-    let Rebuilt { revision, .. } = rebuild(args, file.as_file())?;
+    // If the command is interrupted, the file remains. It holds all values, so its name must not hide it.
+    let mut prefix = path.file_name().unwrap_or_default().to_owned();
+    prefix.push(".part-");
+    let file = tempfile::Builder::new().prefix(&prefix).tempfile_in(dir).map_err(failure)?;
+    let Rebuilt { revision, .. } = rebuild(args, file.as_file(), failure)?;
     file.as_file().sync_all().map_err(failure)?;
     file.persist_noclobber(path).map_err(|error| failure(error.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failure)?;
     print(format_args!("Saved revision {revision} as {}.", path.display()))
 }
 
-/// Writes the chosen state to `file` as a snapshot, and says what was chosen.
-fn rebuild(args: &RestoreArgs, file: &File) -> Result<Rebuilt, BackupError> {
+/// Writes the chosen state to `file` as a snapshot, and says what was chosen. `failure` describes an error of `file`.
+fn rebuild(
+    args: &RestoreArgs,
+    file: &File,
+    failure: impl Fn(io::Error) -> BackupError,
+) -> Result<Rebuilt, BackupError> {
     let point = match (args.to_revision, args.to_time) {
         (Some(revision), _) => RestorePoint::Revision(revision),
         (None, Some(time)) if time > Time::now() => return Err(BackupError::FutureTime(time)),
@@ -103,8 +109,11 @@ fn rebuild(args: &RestoreArgs, file: &File) -> Result<Rebuilt, BackupError> {
         (None, None) => RestorePoint::Latest,
     };
     let target = Target::open(&args.from)?;
-    let rebuilt =
-        client::block_on(::backup::rebuild(&target, point, args.chain, file, &mut show_progress()))?;
+    let rebuilt = client::block_on(::backup::rebuild(&target, point, args.chain, file, &mut show_progress()));
+    let rebuilt = rebuilt.map_err(|error| match error {
+        Error::Output(error) => failure(error),
+        error => error.into(),
+    })?;
     let Rebuilt { chain, revision, time, warnings, .. } = &rebuilt;
     print(format_args!("Chose revision {revision} of chain {chain}, which the backup received at {time}."))?;
     for warning in warnings {
