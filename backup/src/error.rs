@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use engine::snapshot::bbolt::read;
 
+use crate::s3;
 use crate::time::Time;
 
 /// The reason why a backup operation failed. Each message includes its causes.
@@ -20,7 +21,7 @@ pub enum Error {
         reason: String,
     },
     /// An operation on the target failed.
-    #[error("cannot {action} {object}: {}", with_causes(.error))]
+    #[error("cannot {action} {object}: {}", s3::explain(with_causes(.error)))]
     Target {
         /// A verb, such as `write`.
         action: &'static str,
@@ -105,6 +106,15 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the cluster or the target has rejected the settings, so that only the operator can help.
+    pub(crate) fn is_mistake(&self) -> bool {
+        match self {
+            Error::Cluster(error) => !advice(error).is_empty(),
+            Error::Target { error, .. } => s3::is_mistake(&with_causes(error)),
+            _ => false,
+        }
+    }
+
     /// Returns whether an object that was listed no longer exists.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Error::Target { error, .. } if matches!(**error, object_store::Error::NotFound { .. }))
@@ -117,6 +127,13 @@ fn advice(error: &client::Error) -> &'static str {
         Some("etcdserver: permission denied" | "etcdserver: user name is empty") => {
             ". The backup needs a user with the root role; give one with --user or --cert"
         }
+        Some("etcdserver: authentication failed, invalid user ID or password") => {
+            ". Check --user and --password"
+        }
+        Some("auth: authentication failed, password was given for no password user") => {
+            ". Give the certificate of this user with --cert, and leave out --user"
+        }
+        Some("etcdserver: user name not found") => ". Check the common name of --cert, or give --user",
         _ => "",
     }
 }

@@ -20,6 +20,7 @@ mod rebuild;
 mod recorder;
 mod retention;
 mod run;
+mod s3;
 mod segment;
 mod select;
 mod spool;

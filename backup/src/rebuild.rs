@@ -24,6 +24,8 @@ const UNCERTAINTY_MAX: Duration = Duration::from_secs(5);
 pub struct Rebuilt {
     /// The number of the chain that was used.
     pub chain: u32,
+    /// The ID of the cluster that the chain records, or `None` if its last segment cannot be read.
+    pub cluster_id: Option<u64>,
     /// The revision of the file.
     pub revision: i64,
     /// When the backup received that revision, in a segment or as a snapshot.
@@ -101,7 +103,11 @@ pub async fn rebuild(
         |snapshot: &SnapshotName| snapshot.revision <= revision && !point.includes_snapshot(snapshot);
     let same_point =
         if chain.snapshots.iter().any(is_too_late) { point } else { RestorePoint::Revision(revision) };
-    Ok(Rebuilt { chain: chain.number, revision, time, same_point, warnings })
+    let cluster_id = match chain.segments.last() {
+        Some(&last) => target.segment(last).await.ok().map(|segment| segment.end.cluster_id),
+        None => None,
+    };
+    Ok(Rebuilt { chain: chain.number, cluster_id, revision, time, same_point, warnings })
 }
 
 /// Returns the last revision of `chain`, or `None` if the segment that tells it is damaged.

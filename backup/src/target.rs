@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::AmazonS3;
 use object_store::local::LocalFileSystem;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
@@ -82,12 +82,9 @@ impl Target {
         // The default is to retry for three minutes, during which nothing would be logged.
         let retry =
             RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
-        let is_plain = |name| std::env::var(name).is_ok_and(|endpoint| endpoint.starts_with("http://"));
-        if ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].into_iter().any(is_plain) {
-            builder = builder.with_allow_http(true);
-        }
-        let s3 = builder.build().map_err(|error| invalid(&with_causes(&error)))?;
+        let builder =
+            crate::s3::configure(bucket, prefix, std::env::vars_os()).map_err(|error| invalid(&error))?;
+        let s3 = builder.with_retry(retry).build().map_err(|error| invalid(&with_causes(&error)))?;
         let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
         Ok(Target { url: name, store: Arc::new(s3.clone()), prefix, kind: Kind::S3(s3) })
     }

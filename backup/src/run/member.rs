@@ -97,6 +97,13 @@ impl Member {
         Ok(AuthState { revision: status.auth_revision, is_enabled: status.enabled })
     }
 
+    /// Fails unless the user has the root role or authentication is off. A snapshot needs the same permission, but
+    /// is much more work.
+    pub async fn check_root_role(&self) -> Result<(), client::Error> {
+        let roles = self.call("/etcdserverpb.Auth/RoleList", pb::AuthRoleListRequest {}).await;
+        roles.map(|_: pb::AuthRoleListResponse| ())
+    }
+
     /// Returns the granted TTL of a lease in seconds, or `None` if the lease no longer exists.
     pub async fn lease_ttl(&self, id: i64) -> Result<Option<i64>, client::Error> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };

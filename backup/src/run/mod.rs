@@ -58,7 +58,8 @@ pub type ReadTls<'a> = &'a dyn Fn() -> Result<TlsConfig, Box<dyn std::error::Err
 /// # Errors
 ///
 /// Fails if the client has no endpoints, if the metrics address cannot be bound, or if the last changes cannot be
-/// written after the signal.
+/// written after the signal. Until the backup has started once, it also fails if the cluster or the target rejects
+/// the credentials, or if the bucket does not exist.
 pub fn run(
     client: &Client,
     read_tls: ReadTls<'_>,
@@ -99,29 +100,33 @@ async fn supervise(context: &Context<'_>) -> Result<(), Error> {
         Some(())
     };
     tokio::select! {
-        () = write_chains(context) => Ok(()),
+        result = write_chains(context) => result,
         () = stop => Err(Error::NotFlushed(STOP_TIMEOUT)),
         Some(()) = serve_metrics => unreachable!("the metrics are served until the future is dropped"),
     }
 }
 
 /// Writes one chain after another until the process is asked to stop.
-async fn write_chains(context: &Context<'_>) {
+///
+/// A mistake in the settings ends the process only before its first start, when somebody is likely to be watching.
+/// Later, the same error means that the cluster or the target has changed, and may change back.
+async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
     let mut previous = None;
     loop {
         let start = async {
             loop {
                 match find_start(context, previous.as_ref()).await {
-                    Ok(start) => break start,
+                    Ok(start) => break Ok(start),
+                    Err(error) if previous.is_none() && error.is_mistake() => break Err(error),
                     Err(error) => context.monitor.failed(STARTING, error),
                 }
                 sleep(START_RETRY_INTERVAL).await;
             }
         };
-        let start = tokio::select! { start = start => start, () = context.stopped() => return };
+        let start = tokio::select! { start = start => start?, () = context.stopped() => return Ok(()) };
         context.monitor.succeeded(STARTING);
         match writer::write(context, start).await {
-            End::Stopped => return,
+            End::Stopped => return Ok(()),
             End::Displaced(chain) => {
                 context.monitor.failed(STARTING, Error::OtherWriter(chain));
                 previous = Some(End::Displaced(chain));
@@ -136,6 +141,9 @@ async fn write_chains(context: &Context<'_>) {
 async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Start, Error> {
     let Context { target, monitor, .. } = context;
     let (client, member) = &context.connect().await?;
+    if previous.is_none() {
+        member.check_root_role().await?;
+    }
     let newest = target.chains().await?.pop().unwrap_or_default();
     let last = match newest.segments.last() {
         Some(&name) => Some(target.segment(name).await),

@@ -21,9 +21,11 @@ pub(crate) struct InspectArgs {
 
 pub(super) fn list(args: &InspectArgs) -> Result<(), BackupError> {
     let chains = client::block_on(::backup::list(&Target::open(&args.from)?))?;
+    if chains.is_empty() {
+        return Err(BackupError::NoBackup(args.from.clone()));
+    }
     match args.output.format {
         Format::Json => print(json!({ "chains": chains })),
-        Format::Table if chains.is_empty() => print(format_args!("{} holds no backup.", args.from)),
         Format::Table => print(tables(&chains)),
     }
 }

@@ -35,8 +35,9 @@ pub(crate) enum Command {
     /// Back up a running Kontiki or etcd cluster until the command is stopped.
     ///
     /// The command saves a snapshot at intervals and after each change of users or roles. In
-    /// between, it writes the changes to keys every two seconds. It retries after any failure,
-    /// and continues where it stopped when it is restarted. With authentication, it needs the
+    /// between, it writes the changes to keys every two seconds. It exits at the start if its
+    /// credentials are rejected or the bucket does not exist, and retries after any other failure.
+    /// It continues where it stopped when it is restarted. With authentication, it needs the
     /// root role. The settings for S3 come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
     /// AWS_REGION and AWS_ENDPOINT_URL. TMPDIR needs room for one snapshot.
     #[command(verbatim_doc_comment, after_help = RUN_EXAMPLES)]
@@ -100,6 +101,8 @@ pub(crate) enum BackupError {
     Restore(#[from] RestoreError),
     #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
     FutureTime(Time),
+    #[error("{0} holds no backup. Check the URL, or start `kontiki backup run`")]
+    NoBackup(String),
     #[error("cannot create {0}: {1}")]
     CreateFile(PathBuf, io::Error),
     #[error("cannot write the output: {0}")]

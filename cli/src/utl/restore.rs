@@ -86,14 +86,18 @@ pub(crate) struct NewMemberArgs {
     mark_compacted: bool,
 }
 
-/// The reason why a restore failed. The first three messages are copied from `etcdutl`.
+/// The reason why a restore failed. The first three messages begin with the text of `etcdutl`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
-    #[error("--mark-compacted required if --revision-bump > 0")]
+    #[error(
+        "--mark-compacted required if --revision-bump > 0. Pass --bump-revision and --mark-compacted together"
+    )]
     UnpairedBump,
-    #[error("data-dir {0:?} not empty or could not be read")]
+    #[error(
+        "data-dir {0:?} not empty or could not be read. A restore never overwrites data, so move it aside"
+    )]
     DataDirInUse(PathBuf),
-    #[error("wal-dir {0:?} exists")]
+    #[error("wal-dir {0:?} exists. A restore never overwrites data, so move it aside")]
     WalDirExists(PathBuf),
     /// The server's flag parser rejected a value with the given message.
     #[error("{0}")]
@@ -127,6 +131,11 @@ pub(crate) struct NewMember {
 }
 
 impl NewMember {
+    /// Returns the ID that the restored cluster will have.
+    pub(crate) fn cluster_id(&self) -> u64 {
+        self.identity.cluster_id
+    }
+
     /// Creates the member's directories from the snapshot in `file`, and returns the report to print. `name`
     /// describes the file. After a failure, the directories are removed again.
     pub(crate) fn restore(
@@ -296,7 +305,10 @@ mod tests {
             assert_eq!(parse(args).unwrap_err(), kind, "{args}");
         }
         for args in ["a --bump-revision=9", "a --mark-compacted"] {
-            assert_eq!(restore_error(args), "--mark-compacted required if --revision-bump > 0");
+            assert_eq!(
+                restore_error(args),
+                "--mark-compacted required if --revision-bump > 0. Pass --bump-revision and --mark-compacted together"
+            );
         }
     }
 
@@ -328,11 +340,12 @@ mod tests {
         let restore = |flag: &str| restore_error(&format!("no.db --data-dir={dir}/data {flag}"));
         let error = restore("--name=m1");
         assert!(error.starts_with("cannot read no.db: "), "{error}");
-        assert_eq!(restore(&format!("--wal-dir={dir}")), format!("wal-dir {dir:?} exists"));
+        let advice = "A restore never overwrites data, so move it aside";
+        assert_eq!(restore(&format!("--wal-dir={dir}")), format!("wal-dir {dir:?} exists. {advice}"));
         let error = restore("--initial-cluster=m2=http://localhost:2380");
         assert_eq!(error, "couldn't find local name \"default\" in the initial cluster configuration");
         fs::create_dir_all(parent.path().join("data/member")).unwrap();
-        let expected = format!("data-dir \"{dir}/data\" not empty or could not be read");
+        let expected = format!("data-dir \"{dir}/data\" not empty or could not be read. {advice}");
         assert_eq!(restore("--name=m1"), expected);
     }
 }

@@ -3,6 +3,7 @@
 //! The workload records the source's `HashKV` at random revisions. After each fault, the backup must catch up and
 //! pass `backup verify`. At the end, members are restored at some of those revisions, and must have the same hashes.
 
+mod mistakes;
 mod storage;
 mod workload;
 
@@ -31,6 +32,9 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The flag for frequent snapshots, so that restores start from many different ones.
 const FREQUENT: &str = "--snapshot-interval=3s";
+
+/// A part of the warning about a restore that gives the cluster its old ID.
+const SAME_ID: &str = "which the cluster in the backup has too";
 
 /// The variant of the check.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +72,12 @@ pub fn run(subject: &Binary, options: Options) -> CheckResult {
         storage,
         workload,
     };
+
+    mistakes::end_the_first_start(&check.tool, &source, &check.storage)?;
+    let (succeeded, output) = check.try_command("list", &[])?;
+    ensure(!succeeded && output.contains("holds no backup"), || {
+        format!("the list of an empty target: {output}")
+    })?;
 
     let mut backup = check.start_backup(&[FREQUENT])?;
     backup.wait_for_revision(1)?;
@@ -289,7 +299,9 @@ impl Check {
     /// Restores a single member with `flag`, and checks that it has the hash of `sample`.
     fn restore_and_compare(&self, sample: Sample, flag: &str) -> Result<Server, Failure> {
         let site = Site::new("backup-restored")?;
-        self.command("restore", &[flag, &format!("--data-dir={}", site.data_dir().display())])?;
+        let output =
+            self.command("restore", &[flag, &format!("--data-dir={}", site.data_dir().display())])?;
+        ensure(!output.contains(SAME_ID), || format!("a restore with a new ID has warned: {output}"))?;
         let server = Server::start_at(&self.server, site, &[]).map_err(|(error, _)| error)?;
         let mut client = Client::open(server.client())?;
         if expect_ok(client.hash_kv(0))?.compact_revision < sample.compact_revision {
@@ -394,7 +406,8 @@ impl Check {
                 self.command("restore", &[&point, "--snapshot-file", &file])?;
                 etcdutl(&[&["snapshot", "restore", &file], &flags[..]].concat())?;
             } else {
-                self.command("restore", &[&[point.as_str()], &flags[..]].concat())?;
+                let output = self.command("restore", &[&[point.as_str()], &flags[..]].concat())?;
+                ensure(output.contains(SAME_ID), || format!("a restore reused the ID silently: {output}"))?;
             }
         }
         (0..count).try_for_each(|index| self.cluster.launch(index))?;

@@ -1,0 +1,70 @@
+//! Checks that `kontiki backup run` exits at its start if no retry could succeed.
+
+use super::PROGRESS_TIMEOUT;
+use super::storage::Storage;
+use crate::harness::client::Client;
+use crate::harness::proto::authpb::Permission;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::server::{Binary, Server};
+use crate::process::reopen::call_auth;
+use crate::process::{Failure, ensure};
+
+/// Runs `tool` with one wrong setting after another, against a member of `source` that has authentication.
+pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Storage) -> Result<(), Failure> {
+    let server = Server::start(source, &["--bcrypt-cost=4"])?;
+    enable_auth(&mut Client::open(server.client())?)?;
+    let (url, endpoint) = (storage.url(), server.client().to_string());
+    let args = ["backup", "run", "--endpoints", &endpoint, "--command-timeout=30s"];
+    let expect_exit = |tool: &Binary, user: &str, url: &str, text: &str| {
+        let result = tool.run(&[&args[..], &["--user", user, "--to", url]].concat(), PROGRESS_TIMEOUT)?;
+        let output = result.output.join("\n");
+        ensure(result.status.code() == Some(1) && output.contains(text), || {
+            format!("a backup that should fail with {text:?} ended with {}: {output}", result.status)
+        })
+    };
+    let with_variable = |variable: &str| {
+        let mut tool = tool.clone();
+        tool.launcher.extend(["env".into(), variable.into()]);
+        tool
+    };
+    expect_exit(tool, "root:wrong", &url, "Check --user and --password")?;
+    expect_exit(tool, "reader:secret", &url, "needs a user with the root role")?;
+    let invalid = with_variable("AWS_ENDPOINT_URL=ftp://localhost");
+    expect_exit(&invalid, "root:secret", "s3://bucket", "AWS_ENDPOINT_URL must be")?;
+    if url.starts_with("s3://") {
+        expect_exit(tool, "root:secret", "s3://absent", ": NoSuchBucket: ")?;
+        expect_exit(
+            &with_variable("AWS_ACCESS_KEY_ID=wrong"),
+            "root:secret",
+            &url,
+            ": InvalidAccessKeyId: ",
+        )?;
+        let wrong_secret = with_variable("AWS_SECRET_ACCESS_KEY=wrong");
+        expect_exit(&wrong_secret, "root:secret", &url, ": SignatureDoesNotMatch: ")?;
+    }
+
+    // A cluster that cannot be reached may still come up. Nothing listens on port 1.
+    let process = tool.spawn(["backup", "run", "--endpoints=127.0.0.1:1", "--to", &url])?;
+    ensure(process.wait_for_line("will be retried", PROGRESS_TIMEOUT), || {
+        format!("a backup did not wait for its cluster: {:?}", process.lines())
+    })
+}
+
+/// Enables authentication with the users `root` and `reader`, who may read all keys but may not take a snapshot.
+fn enable_auth(client: &mut Client) -> Result<(), Failure> {
+    call_auth(client, "RoleAdd", &pb::AuthRoleAddRequest { name: "reader".into() })?;
+    let all = Permission { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
+    let grant = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(all) };
+    call_auth(client, "RoleGrantPermission", &grant)?;
+    for name in ["root", "reader"] {
+        let user =
+            pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+        call_auth(client, "UserAdd", &user)?;
+        call_auth(
+            client,
+            "UserGrantRole",
+            &pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() },
+        )?;
+    }
+    call_auth(client, "AuthEnable", &pb::AuthEnableRequest {})
+}
