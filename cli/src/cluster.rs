@@ -230,7 +230,7 @@ pub(crate) async fn connect(client: &Client) -> Result<Connection, CommandError>
 /// The reason why none of the client URLs that a member advertises can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoClientUrl {
-    #[error("it has been added to the cluster, but has not started yet")]
+    #[error("it has been added to the cluster, but has not started yet or cannot join; read its log")]
     NotStarted,
     #[error("its client URLs would expose the credentials without TLS; add a URL for it to --endpoints")]
     NotSecure,

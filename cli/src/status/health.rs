@@ -155,6 +155,13 @@ mod tests {
     }
 
     #[test]
+    fn an_unstarted_member_may_also_be_one_that_its_peers_reject() {
+        let mut survey = healthy();
+        survey.members[2].status = Err(NoStatus::NoUrl(NoClientUrl::NotStarted));
+        assert!(survey.problems()[0].ends_with("has not started yet or cannot join; read its log"));
+    }
+
+    #[test]
     fn a_learner_does_not_count_towards_the_quorum() {
         let mut survey = healthy();
         survey.members[0].status = Err(NoStatus::NoUrl(NoClientUrl::NotSecure));
