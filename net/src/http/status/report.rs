@@ -39,6 +39,7 @@ pub struct StatusReport {
     /// The durations of the ranges and read-only transactions that this member has served.
     pub reads: HistogramReport,
     /// The durations of the other requests in `etcd_server_request_duration_seconds`, which are mostly writes.
+    /// Logins and other requests that hash a password are left out.
     pub writes: HistogramReport,
     /// The number of `reads` and `writes` that failed.
     pub failed_requests: u64,

@@ -10,6 +10,10 @@ use super::series::OptionalGauge;
 /// The values of the label `type` in `etcd_server_request_duration_seconds` that stand for reads of keys.
 const READ_TYPES: [&str; 2] = ["Range", "ReadonlyTxn"];
 
+/// The values of that label for requests that hash a password. They are slow on purpose, and a few of them would
+/// dominate the mean latency of writes.
+const PASSWORD_TYPES: [&str; 3] = ["Authenticate", "AuthUserAdd", "AuthUserChangePassword"];
+
 /// The metrics of the status report, as of each thread's latest flush.
 #[derive(Debug, Default)]
 pub(crate) struct MetricsSummary {
@@ -43,7 +47,11 @@ impl Metrics {
             ..MetricsSummary::default()
         };
         for requests in series(&self.request_duration) {
-            let is_read = READ_TYPES.contains(&label(&requests, "type"));
+            let kind = label(&requests, "type");
+            if PASSWORD_TYPES.contains(&kind) {
+                continue;
+            }
+            let is_read = READ_TYPES.contains(&kind);
             add(if is_read { &mut summary.reads } else { &mut summary.writes }, &requests);
             if label(&requests, "success") == "false" {
                 summary.failed_requests += requests.get_histogram().get_sample_count();
@@ -76,16 +84,23 @@ fn add(total: &mut HistogramReport, series: &Metric) {
 
 #[cfg(test)]
 mod tests {
-    use engine::request_type::RequestType::{Put, Range, ReadonlyTxn};
+    use engine::request_type::RequestType::{
+        AuthUserAdd, AuthUserChangePassword, Authenticate, Put, Range, ReadonlyTxn,
+    };
 
     use super::*;
 
     #[test]
-    fn requests_are_summed_into_reads_and_writes() {
+    fn requests_are_summed_into_reads_and_writes_unless_they_hash_a_password() {
         let metrics = Metrics::default();
-        for (success, kind, seconds) in
-            [("true", Range, 0.001), ("false", ReadonlyTxn, 0.002), ("true", Put, 9.0)]
-        {
+        for (success, kind, seconds) in [
+            ("true", Range, 0.001),
+            ("false", ReadonlyTxn, 0.002),
+            ("true", Put, 9.0),
+            ("false", Authenticate, 0.5),
+            ("true", AuthUserAdd, 0.5),
+            ("true", AuthUserChangePassword, 0.5),
+        ] {
             metrics.request_duration.with_label_values(&[success, &format!("{kind:?}")]).observe(seconds);
         }
         let summary = metrics.summary();
