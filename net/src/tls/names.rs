@@ -46,7 +46,11 @@ impl CertNames {
 
     /// Checks that one of the alternative names matches `host`, like Go's `Certificate.VerifyHostname`. A
     /// wildcard stands for exactly one label, and the common name is ignored.
-    pub(super) fn check_host(&self, host: &ServerName<'_>) -> Result<(), Rejection> {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::Host`] if no name matches.
+    pub fn check_host(&self, host: &ServerName<'_>) -> Result<(), Rejection> {
         let is_valid = match host {
             ServerName::IpAddress(address) => self.addresses.contains(&IpAddr::from(*address)),
             ServerName::DnsName(name) => self.dns.iter().any(|pattern| matches(pattern, name.as_ref())),

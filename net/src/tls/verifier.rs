@@ -32,7 +32,12 @@ pub enum AllowedNames {
 }
 
 impl AllowedNames {
-    pub(super) fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), CertError> {
+    /// Checks the names in `certificate`, but not its chain.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate has none of the allowed names.
+    pub fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), CertError> {
         let allowed = match self {
             AllowedNames::Any => true,
             AllowedNames::CommonNames(names) => names.contains(&CertNames::of(certificate).common_name),

@@ -5,7 +5,10 @@ use std::io;
 use std::path::Path;
 
 use net::gocompat::url::Scheme;
+use net::tls::names::CertNames;
 use rustix::fs::{Access, access};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
 
 use super::error::RunError;
 use super::listeners::resolve;
@@ -45,6 +48,7 @@ fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
     for tls in [&config.peer_tls, &config.client_tls].into_iter().filter(|tls| tls.self_signed.is_none()) {
         load_tls(config, tls, "read the TLS files", log)?;
     }
+    warn_about_names(config, log);
     load_jwt(config)?;
     let (clients, peers) = (&config.listen_client_urls, &config.listen_peer_urls);
     for url in
@@ -61,6 +65,39 @@ fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
         check_writable(dir, usize::MAX)?;
     }
     Ok(state)
+}
+
+/// Warns if clients or peers are likely to reject the names in the member's certificates. These are not errors,
+/// because a proxy may present another certificate, and the other members may allow other names.
+fn warn_about_names(config: &Config, log: &Logger) {
+    let peer = &config.peer_tls;
+    for (file, urls) in [
+        (&config.client_tls.cert_file, &config.advertise_client_urls),
+        (&peer.cert_file, &config.initial_advertise_peer_urls),
+    ] {
+        let Ok(certificate) = CertificateDer::from_pem_file(file) else { continue };
+        let names = CertNames::of(&certificate);
+        for url in urls.iter().filter(|url| url.scheme() == Scheme::Https) {
+            if let Ok(host) = ServerName::try_from(url.host())
+                && let Err(error) = names.check_host(&host)
+            {
+                log.warn(
+                    "the certificate does not cover an advertised URL; add the host to its alternative names",
+                    &[("file", file), ("error", &error.to_string())],
+                );
+            }
+        }
+    }
+    let file = if peer.client_cert_file.is_empty() { &peer.cert_file } else { &peer.client_cert_file };
+    if let Ok(certificate) = CertificateDer::from_pem_file(file)
+        && let Err(error) = peer.allowed.check(&certificate)
+    {
+        log.warn(
+            "--peer-cert-allowed-cn or --peer-cert-allowed-hostname excludes this member's own certificate, so \
+             members with the same flag will reject it",
+            &[("file", file), ("common-name", &error.names.common_name)],
+        );
+    }
 }
 
 /// Checks that `path` can be written, or could be created together with its parents. At most `created_max`

@@ -109,6 +109,17 @@ fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
     }
     drop(occupied);
 
+    let files =
+        "--cert-file=DIR/a.crt --key-file=DIR/a.key --peer-cert-file=DIR/a.crt --peer-key-file=DIR/a.key";
+    for (host, allowed, warns) in [("localhost", "a", false), ("127.0.0.1", "b", true)] {
+        let flags =
+            format!("{files} --advertise-client-urls=https://{host}:1 --peer-cert-allowed-cn={allowed}");
+        let (code, text) = run(&["check-config"], &format!("{https} {flags}"))?;
+        let found =
+            ["does not cover an advertised URL", "excludes this member"].map(|part| text.contains(part));
+        ensure(code == Some(0) && found == [warns; 2], || format!("check-config {flags} printed:\n{text}"))?;
+    }
+
     let invalid = [
         ("--no-such-flag", "no-such-flag"),
         ("--election-timeout=1", "election-timeout"),

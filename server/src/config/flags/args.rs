@@ -136,6 +136,15 @@ mod tests {
     }
 
     #[test]
+    fn misspelt_flag_gets_a_suggestion_after_the_text_of_etcd() {
+        for line in ["--data-dri=x", "--data_dir x", "-datadir"] {
+            let Outcome::EarlyExit(exit) = read_line(line, &[]) else { panic!("{line} was accepted") };
+            assert!(exit.stderr.starts_with("flag provided but not defined: -data"), "{}", exit.stderr);
+            assert!(exit.stderr.ends_with("\nDid you mean --data-dir?\n"), "{}", exit.stderr);
+        }
+    }
+
+    #[test]
     fn help_flag_is_honoured_unless_an_invalid_flag_precedes_it() {
         assert!(matches!(read_line("--name a -h --nope", &[]), Outcome::Help));
         assert!(matches!(read_line("--nope --help", &[]), Outcome::EarlyExit(exit) if exit.code == 2));

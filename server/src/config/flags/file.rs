@@ -13,6 +13,7 @@ use std::io;
 use net::gocompat::os_error;
 
 use super::error::FileError;
+use super::help::nearest;
 use super::kind::ValueKind;
 use super::outcome::{DeferredLog, StartupError};
 use super::table::{self, Flag, Support};
@@ -69,9 +70,6 @@ const NOT_IN_FILES: &[&str] = &[
     "peer-crl-file",
     "discovery-fallback",
 ];
-
-/// The greatest edit distance at which a known key is suggested for an unknown one.
-const SUGGESTION_DISTANCE_MAX: usize = 2;
 
 /// Reads the configuration file at `path`. Flags that it does not mention keep their defaults.
 pub(super) fn read(
@@ -155,11 +153,7 @@ fn suggest(path: &str) -> Option<&'static str> {
     let name = path.rsplit('.').next()?;
     let of_flag = known_keys().find(|(_, flag)| *flag == name).map(|(key, _)| key);
     let sections = NESTED.iter().filter_map(|(key, _)| Some(key.rsplit_once('.')?.0));
-    let nearest = (known_keys().map(|(key, _)| key).chain(sections))
-        .filter(|key| key.len().abs_diff(path.len()) <= SUGGESTION_DISTANCE_MAX)
-        .map(|key| (strsim::osa_distance(key, &path), key))
-        .filter(|(distance, _)| *distance <= SUGGESTION_DISTANCE_MAX);
-    of_flag.or_else(|| nearest.min().map(|(_, key)| key))
+    of_flag.or_else(|| nearest(&path, known_keys().map(|(key, _)| key).chain(sections)))
 }
 
 fn set(values: &mut FlagValues, flag: &'static Flag, key: &str, value: &Value) -> Result<(), FileError> {

@@ -49,6 +49,23 @@ pub(super) fn usage_error(error: impl Display) -> EarlyExit {
     EarlyExit { stdout: String::new(), stderr: format!("{error}\n{USAGE}"), code: 2 }
 }
 
+/// Returns the documented flag that was probably meant by the unknown flag `name`.
+pub(super) fn suggest_flag(name: &str) -> Option<&'static str> {
+    let flags = documented_sections().flat_map(|(_, flags)| flags);
+    nearest(&name.replace('_', "-"), flags.map(|(flag, _)| flag.name))
+}
+
+/// Returns the name in `known` whose spelling is nearest to `unknown`, if any is near.
+pub(super) fn nearest(unknown: &str, known: impl Iterator<Item = &'static str>) -> Option<&'static str> {
+    /// The greatest edit distance at which a name is suggested.
+    const DISTANCE_MAX: usize = 2;
+    let near = known
+        .filter(|name| name.len().abs_diff(unknown.len()) <= DISTANCE_MAX)
+        .map(|name| (strsim::osa_distance(name, unknown), name))
+        .filter(|(distance, _)| *distance <= DISTANCE_MAX);
+    near.min().map(|(_, name)| name)
+}
+
 /// Returns each section that has documented flags, with those flags and their descriptions.
 fn documented_sections() -> impl Iterator<Item = (&'static str, Vec<(&'static Flag, String)>)> {
     SECTIONS.iter().filter_map(|&(title, flags)| {

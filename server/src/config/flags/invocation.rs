@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::error::UsageError;
 use super::outcome::{EarlyExit, StartupError};
 use super::values::FlagValues;
 use super::{args, environment, file, help, table};
@@ -41,7 +42,15 @@ pub fn read(invocation: &Invocation<'_>) -> Outcome {
         Ok(args::Parsed::Positional(arg)) => {
             return Outcome::Failed(StartupError::verify(Vec::new(), format!("{arg:?} is not a valid flag")));
         }
-        Err(error) => return Outcome::EarlyExit(help::usage_error(error)),
+        Err(error) => {
+            let mut exit = help::usage_error(&error);
+            if let UsageError::UnknownFlag(name) = &error
+                && let Some(flag) = help::suggest_flag(name)
+            {
+                exit.stderr += &format!("\nDid you mean --{flag}?\n");
+            }
+            return Outcome::EarlyExit(exit);
+        }
     }
     if values.bool("version") {
         let stdout = version::text(version_to_print(&values, invocation.env));
