@@ -95,7 +95,7 @@ backup:
   resources:
     requests:
       cpu: 100m
-      memory: 256Mi
+      memory: 512Mi
 
 restore:
   # While this is true, the members and the backup are stopped, and one Job for each member restores the backup.

@@ -16,6 +16,7 @@ const INTRODUCTION: &str = "\
 The program kontiki contains the GNU C Library (LGPL-2.1-or-later, https://sourceware.org/glibc/), Rust's standard
 library (MIT OR Apache-2.0), and the following crates, whose source is at https://crates.io. To link the program
 with another C library, build it from Kontiki's source with `cargo build --release`.
+The container image also contains etcdctl and etcdutl (Apache-2.0, https://github.com/etcd-io/etcd).
 
 ";
 
