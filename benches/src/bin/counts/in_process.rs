@@ -13,6 +13,7 @@ use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
 use engine::replica::{self, Replica, Work, open};
 use engine::sched::Wakeup;
 use load::{INDEXED_HEADER_BLOCK, TrailerChecker, first_header_block};
+use net::api::request_key;
 use net::api::version::EtcdVersion;
 use net::h2::frame::{self, Frame, flag, kind};
 use net::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher};
@@ -117,6 +118,7 @@ impl Member {
             client_memory: Arc::new(ClientMemory::new(512 << 20)),
             jwt: None,
         });
+        dispatcher.call_stats().usage.enable(request_key::find, 2);
         Member { replica, dispatcher, disk, now, allocations: None }
     }
 

@@ -24,6 +24,11 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
 
     let mut bench = shell.spawn("bench get --rate 10 --keys 5000")?;
     bench.wait_for_line("Writing the keys:", HANG_TIMEOUT);
+    // Stopping and continuing a process interrupts its waits, which must not end the run.
+    for signal in [Signal::STOP, Signal::CONT] {
+        bench.signal(signal)?;
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
     bench.signal(Signal::INT)?;
     let status = bench.wait(HANG_TIMEOUT)?.and_then(|status| status.code());
     let output = bench.lines().join("\n");
