@@ -65,7 +65,8 @@ impl<'a> Experiment<'a> {
         let (cell, dir) = (self.cell, self.members.member_dir(self.damaged));
         let older = self.write_recent()?;
         if cell.part == Part::WalUnused {
-            // The member prepares its next segment in the background.
+            // The member prepares its next segment in the background. If the active one has enough room, that
+            // happens only when a checkpoint frees an old segment. The outcome is the same after a checkpoint.
             let is_prepared = |image: Image| files::locate(&image, cell.part).is_some();
             wait_until(WAIT_TIMEOUT, || Image::capture(&dir).is_ok_and(is_prepared));
         }
@@ -87,7 +88,7 @@ impl<'a> Experiment<'a> {
         let image = Image::capture(&dir)?;
         files::check_kinds(&image)?;
         let checkpoint = files::checkpoint_generation(&self.template.images[self.damaged]);
-        if files::checkpoint_generation(&image) != checkpoint {
+        if files::checkpoint_generation(&image) != checkpoint && cell.part != Part::WalUnused {
             return Ok(Verdict::Disturbed("a checkpoint included the recent writes"));
         }
         let Some(location) = files::locate(&image, cell.part) else {

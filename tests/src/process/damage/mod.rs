@@ -87,8 +87,11 @@ pub fn run(binary: &Binary, filter: Option<&str>) -> CheckResult {
 }
 
 /// Runs one cell, and returns the member's error message if it refused to run.
-fn run_cell(binary: &Binary, cell: Cell, template: &Template) -> Result<Option<String>, Failure> {
-    for _ in 0..ATTEMPTS_MAX {
+fn run_cell(binary: &Binary, cell: Cell, shared: &Template) -> Result<Option<String>, Failure> {
+    for attempt in 0..ATTEMPTS_MAX {
+        // The sizes of a template's WAL files depend on timing, and can rule out the state that a cell needs.
+        let fresh = (attempt >= 2).then(|| Template::build(binary, shared.images.len())).transpose()?;
+        let template = fresh.as_ref().unwrap_or(shared);
         let mut members = Members::new(binary, template.images.len())?;
         match Experiment::start(cell, template, &mut members).and_then(Experiment::run) {
             Ok(Verdict::Passed(message)) => return Ok(message),
