@@ -164,16 +164,8 @@ impl Call {
         }
         if let Some(received_at) = self.received_at {
             let Call { method, timings, request_bytes, response_bytes, .. } = *self;
-            let origin = self.origin.clone();
-            stats.on_completed(CompletedCall {
-                method,
-                received_at,
-                timings,
-                request_bytes,
-                response_bytes,
-                origin,
-                code,
-            });
+            let call = CompletedCall { method, received_at, timings, request_bytes, response_bytes, code };
+            stats.on_completed(call, &self.origin);
         }
     }
 

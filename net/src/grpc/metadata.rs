@@ -46,15 +46,16 @@ pub struct Metadata {
     /// Whether requests may be compressed with gzip. If so, responses are compressed too.
     pub(super) gzip: bool,
     pub(super) timeout: Option<Duration>,
-    /// The buffer that the ranges in the other fields refer to.
+    /// The buffer that the ranges in the other fields refer to. Their type is narrow because a busy thread cycles
+    /// through thousands of calls, which should fit in its cache.
     pub(super) text: Vec<u8>,
-    token: Option<Range<usize>>,
-    authorization: Option<Range<usize>>,
-    client_api_version: Option<Range<usize>>,
+    token: Option<Range<u32>>,
+    authorization: Option<Range<u32>>,
+    client_api_version: Option<Range<u32>>,
     /// Set only for a local call. A connection takes its user agent from its first request.
-    user_agent: Option<Range<usize>>,
+    user_agent: Option<Range<u32>>,
     /// The content type of the response, if it is not plain `application/grpc`.
-    content_type: Option<Range<usize>>,
+    content_type: Option<Range<u32>>,
 }
 
 impl Metadata {
@@ -111,22 +112,22 @@ impl Metadata {
     /// Returns the auth token from the `token` header, or else from `authorization`, without any `Bearer `
     /// prefix.
     pub fn auth_token(&self) -> Option<&[u8]> {
-        let token = &self.text[self.token.clone().or(self.authorization.clone())?];
+        let token = self.stored(self.token.as_ref().or(self.authorization.as_ref())?);
         Some(token.strip_prefix(b"Bearer ").unwrap_or(token))
     }
 
     /// Returns the raw `client-api-version` header. The caller must check that it is valid UTF-8.
     pub fn client_api_version(&self) -> Option<&[u8]> {
-        Some(&self.text[self.client_api_version.clone()?])
+        Some(self.stored(self.client_api_version.as_ref()?))
     }
 
     pub(super) fn user_agent(&self) -> Option<Rc<str>> {
-        ClientInfo::name(&self.text[self.user_agent.clone()?])
+        ClientInfo::name(self.stored(self.user_agent.as_ref()?))
     }
 
     pub(super) fn content_type(&self) -> &[u8] {
         match &self.content_type {
-            Some(range) => &self.text[range.clone()],
+            Some(range) => self.stored(range),
             None => CONTENT_TYPE,
         }
     }
@@ -137,10 +138,14 @@ impl Metadata {
         *self = Metadata { text, ..Metadata::default() };
     }
 
-    fn store(&mut self, value: &[u8]) -> Option<Range<usize>> {
+    fn store(&mut self, value: &[u8]) -> Option<Range<u32>> {
         let start = self.text.len();
         self.text.extend_from_slice(value);
-        Some(start..self.text.len())
+        Some(start.try_into().ok()?..self.text.len().try_into().ok()?)
+    }
+
+    fn stored(&self, range: &Range<u32>) -> &[u8] {
+        &self.text[range.start as usize..range.end as usize]
     }
 
     /// Records the content type to use in the response. Returns `false` if `value` is not a gRPC content

@@ -11,7 +11,7 @@ use super::metadata::MethodId;
 use super::status::Code;
 use crate::usage::{CallOrigin, UsageMeter};
 use std::cell::{Cell, RefCell};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The number of gRPC status codes.
 pub const CODE_COUNT: usize = 17;
@@ -60,7 +60,7 @@ pub struct CallTimings {
 }
 
 /// The record of one completed call.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompletedCall {
     /// The method that was called.
     pub method: MethodId,
@@ -72,8 +72,6 @@ pub struct CompletedCall {
     pub request_bytes: usize,
     /// The total length of the response messages.
     pub response_bytes: u64,
-    /// The call's client, user and key.
-    pub origin: CallOrigin,
     /// The final status code.
     pub code: Code,
 }
@@ -89,18 +87,23 @@ pub struct CallStats {
     sent_bytes: Cell<u64>,
     /// The time of the current event-loop iteration, if it has been set.
     now: Cell<Option<Instant>>,
-    /// Whether completed calls are recorded in `completed`.
-    records_completed: Cell<bool>,
+    /// The argument of [`Self::enable_recording`]. Completed calls are recorded only if it is set.
+    origin_age_min: Cell<Option<Duration>>,
     /// Calls completed since the last drain. The list is drained in every iteration, so its length is bounded
     /// by the number of calls in flight.
     completed: RefCell<Vec<CompletedCall>>,
+    /// The origins of some of those calls, each with the index of its call.
+    origins: RefCell<Vec<(usize, CallOrigin)>>,
 }
 
 impl CallStats {
     /// Starts recording completed calls. The caller must then call [`Self::drain_completed`] in every
     /// event-loop iteration.
-    pub fn enable_recording(&self) {
-        self.records_completed.set(true);
+    ///
+    /// The origin of a call that has waited is no longer in the CPU's cache, so it is recorded only if the call is
+    /// at least `origin_age_min` old. That of a call which ends in the iteration of its arrival is always recorded.
+    pub fn enable_recording(&self, origin_age_min: Duration) {
+        self.origin_age_min.set(Some(origin_age_min));
     }
 
     /// Sets the current time, which is used to timestamp calls.
@@ -123,10 +126,17 @@ impl CallStats {
         (self.received_bytes.get(), self.sent_bytes.get())
     }
 
-    /// Passes each recorded call to `each` in order of completion, and then clears the list.
-    pub fn drain_completed(&self, mut each: impl FnMut(&CompletedCall)) {
+    /// Passes each recorded call to `each` in order of completion, with its origin if that was recorded, and then
+    /// clears the list.
+    pub fn drain_completed(&self, mut each: impl FnMut(&CompletedCall, Option<&CallOrigin>)) {
         let mut completed = self.completed.borrow_mut();
-        completed.iter().for_each(&mut each);
+        let mut origins = self.origins.borrow_mut();
+        let mut remaining = origins.iter().peekable();
+        for (index, call) in completed.iter().enumerate() {
+            each(call, remaining.next_if(|(owner, _)| *owner == index).map(|(_, origin)| origin));
+        }
+        origins.clear();
+        origins.shrink_to(COMPLETED_RETAINED_MAX);
         completed.clear();
         completed.shrink_to(COMPLETED_RETAINED_MAX);
     }
@@ -149,10 +159,14 @@ impl CallStats {
         self.update(method, |counts| counts.handled[code as usize] += 1);
     }
 
-    pub(super) fn on_completed(&self, completed: CompletedCall) {
-        if self.records_completed.get() {
-            self.completed.borrow_mut().push(completed);
+    pub(super) fn on_completed(&self, call: CompletedCall, origin: &CallOrigin) {
+        let Some(age_min) = self.origin_age_min.get() else { return };
+        let mut completed = self.completed.borrow_mut();
+        let now = self.now().unwrap_or(call.received_at);
+        if now == call.received_at || call.received_at.checked_add(age_min).is_some_and(|old| now >= old) {
+            self.origins.borrow_mut().push((completed.len(), origin.clone()));
         }
+        completed.push(call);
     }
 
     fn update(&self, method: MethodId, count: impl FnOnce(&mut MethodCounts)) {
@@ -172,27 +186,34 @@ mod tests {
     #[test]
     fn completed_calls_are_recorded_only_when_enabled() {
         let received_at = Instant::now();
-        let stats = CallStats::default();
+        let (stats, origin) = (CallStats::default(), CallOrigin::default());
         let call = |method| CompletedCall {
             method: MethodId(method),
             received_at,
             timings: CallTimings::default(),
             request_bytes: 7,
             response_bytes: 0,
-            origin: CallOrigin::default(),
             code: Code::Ok,
         };
         let drain = |stats: &CallStats| {
             let mut methods = Vec::new();
-            stats.drain_completed(|completed| methods.push(completed.method.0));
+            stats.drain_completed(|completed, _| methods.push(completed.method.0));
             methods
         };
-        stats.on_completed(call(1));
+        stats.on_completed(call(1), &origin);
         assert_eq!(drain(&stats), [] as [u16; 0], "calls must not be recorded before recording is enabled");
-        stats.enable_recording();
-        stats.on_completed(call(2));
-        stats.on_completed(call(3));
+        stats.enable_recording(Duration::from_secs(2));
+        stats.on_completed(call(2), &origin);
+        stats.on_completed(call(3), &origin);
         assert_eq!(drain(&stats), [2, 3]);
         assert_eq!(drain(&stats), [] as [u16; 0]);
+
+        for seconds in 0..4 {
+            stats.advance(received_at + Duration::from_secs(seconds));
+            stats.on_completed(call(1), &origin);
+        }
+        let mut has_origin = Vec::new();
+        stats.drain_completed(|_, origin| has_origin.push(origin.is_some()));
+        assert_eq!(has_origin, [true, false, true, true], "only a call that waited briefly has no origin");
     }
 }

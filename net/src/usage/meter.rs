@@ -27,7 +27,7 @@ const LARGE_EXCHANGE_BYTES_MIN: u64 = 32 << 10;
 /// The period grows by one for each this many small exchanges.
 const EXCHANGES_PER_PERIOD_STEP: u64 = 128;
 /// The longest period. It trades the cost on a busy thread against the sampling error.
-const PERIOD_MAX: u64 = 64;
+const PERIOD_MAX: u64 = 256;
 
 /// Returns the key that a request message of the given method refers to, or `None` if it has none.
 pub type KeyFinder = fn(MethodId, &[u8]) -> Option<&[u8]>;

@@ -29,6 +29,7 @@ use net::api::kv::KvMethod;
 use net::api::route::{Method, ROUTES, RpcKind};
 use net::grpc::Code;
 use net::grpc::stats::CompletedCall;
+use net::usage::CallOrigin;
 
 use super::logging::{Logger, Value};
 
@@ -79,7 +80,7 @@ impl SlowRequestLog {
 
     /// Logs a completed call if it was slow. Returns `true` if it counts as a slow apply, even if the rate
     /// limit suppressed the message.
-    pub fn log(&self, log: &Logger, now: Instant, call: &CompletedCall) -> bool {
+    pub fn log(&self, log: &Logger, now: Instant, call: &CompletedCall, origin: Option<&CallOrigin>) -> bool {
         let took = now.saturating_duration_since(call.received_at);
         if took <= self.thresholds.apply && took <= self.thresholds.unary {
             return false;
@@ -102,9 +103,10 @@ impl SlowRequestLog {
         let (apply_max, request_bytes) = (self.thresholds.apply, call.request_bytes as u64);
         let prefix = if is_range { "read-only range " } else { "" };
         let request = format!("{} size:{}", route.path, call.request_bytes);
-        let remote = call.origin.client.address.map(|address| address.to_string());
-        let user = call.origin.user_name().map(|name| name.to_string());
-        let key_prefix = call.origin.key.prefix(self.key_prefix_depth).map(|prefix| prefix.to_text());
+        let remote = origin.and_then(|origin| origin.client.address).map(|address| address.to_string());
+        let user = origin.and_then(CallOrigin::user_name).map(|name| name.to_string());
+        let key_prefix =
+            origin.and_then(|origin| origin.key.prefix(self.key_prefix_depth)).map(|prefix| prefix.to_text());
         let (text, mut fields): (_, Vec<(&str, &dyn Value)>) = match is_apply {
             true => (
                 "apply request took too long",
@@ -250,7 +252,6 @@ mod tests {
                 timings: stages,
                 request_bytes: 0,
                 response_bytes: 0,
-                origin: Default::default(),
                 code,
             };
             let found = super::stages(&ended, is_range, begun + Duration::from_millis(100));

@@ -57,7 +57,9 @@ impl<S> EventLoop<S> {
     pub fn new(settings: ThreadSettings, store: S) -> EventLoop<S> {
         let dispatcher = Dispatcher::new(settings.dispatcher);
         // Have the dispatcher keep completed calls for `record_completed_calls`.
-        dispatcher.call_stats().enable_recording();
+        // The last iteration of a call also counts toward its duration, so the origin is kept well before it is slow.
+        let SlowThresholds { apply, unary } = settings.slow_thresholds;
+        dispatcher.call_stats().enable_recording(apply.min(unary) / 4);
         dispatcher.call_stats().usage.enable(request_key::find, settings.key_prefix_depth);
         let metrics = ThreadMetrics::new(settings.metrics, settings.has_extensive_metrics);
         let state = LoopState { store, dispatcher };
@@ -106,9 +108,9 @@ impl<S> EventLoop<S> {
         let ThreadContext { state, log, metrics, slow_requests, .. } = &*self.context;
         let now = Instant::now();
         slow_requests.on_iteration(now, now - started_at);
-        state.borrow().dispatcher.call_stats().drain_completed(|call| {
+        state.borrow().dispatcher.call_stats().drain_completed(|call, origin| {
             metrics.on_call_completed(now, call);
-            if slow_requests.log(log, now, call) {
+            if slow_requests.log(log, now, call, origin) {
                 metrics.slow_apply.inc();
             }
         });

@@ -94,7 +94,7 @@ fn calls_on_one_connection_are_attributed_to_their_own_users() {
         let [root, ann] = ["root", "ann"].map(|name| token(&mut node, client, name));
         node.dispatcher.set_client_cert(node.conn(client), &TestCa::new("ca").issue("proxy", &[]).der());
         start_counting(&mut node);
-        node.dispatcher.call_stats().enable_recording();
+        node.dispatcher.call_stats().enable_recording(std::time::Duration::ZERO);
         node.send_with(client, PUT, &[("token", &ann)], &put("a", "1"));
         node.send_with(client, PUT, &[("token", &root)], &put("a", "2"));
         node.send_with(client, RANGE, &[("token", &ann)], &get("forbidden"));
@@ -109,8 +109,8 @@ fn calls_on_one_connection_are_attributed_to_their_own_users() {
             .collect();
         assert_eq!(users, [("ann", 3.0), ("root", 1.0), ("proxy", 1.0)]);
         let mut completed = Vec::new();
-        node.dispatcher.call_stats().drain_completed(|call| {
-            completed.push((call.origin.user_name().unwrap().to_string(), call.response_bytes > 0));
+        node.dispatcher.call_stats().drain_completed(|call, origin| {
+            completed.push((origin.unwrap().user_name().unwrap().to_string(), call.response_bytes > 0));
         });
         completed.sort();
         let expected = [("ann", false), ("ann", true), ("proxy", false), ("root", true)];

@@ -106,6 +106,8 @@ message. Whole keys and values are never logged.
 | `key-prefix` | The [prefix](../guides/monitoring.md#key-prefixes) of the request's first key. | The request has no key, or `--kontiki-key-prefix-depth` is 0. |
 | `response size` | The size of the response in bytes, before compression. | |
 
+The first three fields are also omitted for a request that was fast until the event loop stalled in its last iteration.
+
 `took` is the time from receiving the request until the response has been written to the socket. It is
 divided into the stages below, and the last stage listed is the one in which the request ended. Times are
 measured once per batch of requests.

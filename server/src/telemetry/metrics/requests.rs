@@ -182,15 +182,7 @@ mod tests {
     fn call(name: &str, received_at: Instant, started: Option<Instant>, code: Code) -> CompletedCall {
         let method = MethodId(ROUTES.iter().position(|route| route.path.ends_with(name)).unwrap() as u16);
         let timings = CallTimings { started, ..CallTimings::default() };
-        CompletedCall {
-            method,
-            received_at,
-            timings,
-            request_bytes: 0,
-            response_bytes: 0,
-            origin: Default::default(),
-            code,
-        }
+        CompletedCall { method, received_at, timings, request_bytes: 0, response_bytes: 0, code }
     }
 
     #[test]

@@ -114,7 +114,6 @@ fn successful_maintenance_calls_are_recorded_in_their_own_histograms() {
             timings: CallTimings::default(),
             request_bytes: 0,
             response_bytes: 0,
-            origin: Default::default(),
             code,
         };
         metrics.on_call_completed(received_at + Duration::from_secs(1), &call);
