@@ -94,7 +94,7 @@ fn calls_on_one_connection_are_attributed_to_their_own_users() {
         let [root, ann] = ["root", "ann"].map(|name| token(&mut node, client, name));
         node.dispatcher.set_client_cert(node.conn(client), &TestCa::new("ca").issue("proxy", &[]).der());
         start_counting(&mut node);
-        node.dispatcher.call_stats().enable_recording(std::time::Duration::ZERO);
+        node.dispatcher.call_stats().enable_recording(Duration::ZERO);
         node.send_with(client, PUT, &[("token", &ann)], &put("a", "1"));
         node.send_with(client, PUT, &[("token", &root)], &put("a", "2"));
         node.send_with(client, RANGE, &[("token", &ann)], &get("forbidden"));
