@@ -18,7 +18,7 @@ use crate::time::Time;
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// What `AuthStatus` reports. Every change of users or roles changes one of the fields.
+/// The result of `AuthStatus`. Every change of users or roles changes one of the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AuthState {
     pub revision: u64,

@@ -17,7 +17,7 @@ pub enum Error {
     InvalidTarget {
         /// The URL as it was given.
         url: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// An operation on the target failed.
@@ -35,7 +35,7 @@ pub enum Error {
     Damaged {
         /// The URL of the object.
         object: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// A request to the cluster failed.

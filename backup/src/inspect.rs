@@ -24,7 +24,7 @@ pub struct ChainSummary {
     pub size_bytes: u64,
     /// The snapshots, from the oldest to the newest.
     pub snapshots: Vec<SnapshotSummary>,
-    /// What can be restored. There is no range before the first snapshot, and several if segments are missing.
+    /// The restorable ranges. There is none before the first snapshot, and several if segments are missing.
     pub restorable: Vec<RestorableRange>,
 }
 

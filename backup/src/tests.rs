@@ -282,7 +282,7 @@ fn folder_that_is_not_a_chain_is_never_entered() {
     let backup = Backup::new();
     let other = backup.dir.path().join("lost+found");
     fs::create_dir(&other).unwrap();
-    // Listing this link fails even for root, whom permissions do not stop.
+    // Listing this link fails even for root, unlike a directory without permissions.
     std::os::unix::fs::symlink(&other, other.join("loop")).unwrap();
     assert_eq!(backup.ranges(), [(2, 10)]);
 }

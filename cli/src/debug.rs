@@ -83,7 +83,7 @@ struct Part {
     contents: Result<Vec<u8>, String>,
 }
 
-/// What one endpoint has returned.
+/// The files and errors from one endpoint.
 struct Collected {
     endpoint: Endpoint,
     member_id: Option<u64>,

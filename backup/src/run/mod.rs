@@ -108,7 +108,7 @@ async fn supervise(context: &Context<'_>) -> Result<(), Error> {
 
 /// Writes one chain after another until the process is asked to stop.
 ///
-/// A mistake in the settings ends the process only before its first start, when somebody is likely to be watching.
+/// A mistake in the settings ends the process only before its first start, while the operator is still watching.
 /// Later, the same error means that the cluster or the target has changed, and may change back.
 async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
     let mut previous = None;

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::cluster::{self, CommandError, NoClientUrl, RequestError};
 
-/// What the members of one cluster say about themselves.
+/// The status reports of the members of one cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     /// The members, sorted by name.
@@ -45,7 +45,7 @@ pub(crate) enum NoStatus {
     OtherMember(Endpoint),
 }
 
-/// What one of the given endpoints knows about its cluster.
+/// One given endpoint's view of its cluster.
 struct Contact {
     endpoint: Endpoint,
     cluster_id: u64,
@@ -108,7 +108,7 @@ async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, Reques
     })
 }
 
-/// What the given endpoints have revealed.
+/// The combined responses of the given endpoints.
 struct Known {
     client: Client,
     /// The endpoints that responded. There is at least one.
