@@ -238,7 +238,7 @@ pub(crate) enum NoClientUrl {
 
 /// Returns the advertised client URLs of `member` to which `client` may connect. There is at least one.
 ///
-/// A user who has given an endpoint with TLS expects the password or the token to be encrypted, and a URL that
+/// If a given endpoint uses TLS, the user expects the password or the token to be encrypted, and a URL that
 /// a member has chosen must not undo that. Unix sockets come last, because they are rarely on this host.
 pub(crate) fn advertised_endpoints(client: &Client, member: &Member) -> Result<Vec<Endpoint>, NoClientUrl> {
     let urls = member.client_ur_ls.iter().filter_map(|url| Url::parse(url).ok());

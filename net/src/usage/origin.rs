@@ -10,7 +10,7 @@ const KEY_HEAD_BYTES_MAX: usize = 64;
 /// Length at which user names, certificate names and user agents are cut off, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// What is known about the client of one connection.
+/// The address and names of the client of one connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientInfo {
     /// The client's address, or `None` for a Unix socket.

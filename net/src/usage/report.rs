@@ -1,6 +1,6 @@
 //! The busiest clients and key prefixes, in the form that `/status/data` returns.
 //!
-//! Names and prefixes come from clients and may contain control characters. Whoever displays them must escape them.
+//! Names and prefixes come from clients and may contain control characters. They must be escaped for display.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;

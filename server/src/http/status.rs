@@ -21,7 +21,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::ReplicaStatus;
 use crate::version::{self, EtcdVersion};
 
-/// What the status endpoints know about the member apart from its replica and its metrics. All threads share it.
+/// The data for the status endpoints that is in neither the replica nor the metrics. All threads share it.
 pub(crate) struct StatusSource {
     name: String,
     etcd_version: EtcdVersion,

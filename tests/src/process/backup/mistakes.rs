@@ -50,7 +50,7 @@ pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Stor
     })
 }
 
-/// Enables authentication with the users `root` and `reader`, who may read all keys but may not take a snapshot.
+/// Enables authentication with the users `root` and `reader`. The latter may read keys but not take a snapshot.
 fn enable_auth(client: &mut Client) -> Result<(), Failure> {
     call_auth(client, "RoleAdd", &pb::AuthRoleAddRequest { name: "reader".into() })?;
     let all = Permission { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
