@@ -31,7 +31,7 @@ impl Server {
         let mut process = Command::new(KONTIKI)
             .arg("--data-dir")
             .arg(dir.path().join("data"))
-            .args(["--kontiki-executors=3", "--bcrypt-cost=4", "--listen-client-urls=http://127.0.0.1:0"])
+            .args(["--kontiki-threads=3", "--bcrypt-cost=4", "--listen-client-urls=http://127.0.0.1:0"])
             .args(["--advertise-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"])
             .stderr(Stdio::piped())
             .spawn()

@@ -9,7 +9,7 @@
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 export CGO_ENABLED=0 GOFLAGS=-mod=mod
-newest=v3.7.2
+newest=v3.7.5
 
 build() { # TARGET PACKAGE VERSION
   local target=$1 package=$2 version=$3 work
@@ -45,7 +45,7 @@ build_tools() { # DIRECTORY VERSION
 for name in "$@"; do
   case $name in
     etcd35) build_release etcd35 v3.5.37 ;;
-    etcd36) build_release etcd36 v3.6.16 ;;
+    etcd36) build_release etcd36 v3.6.18 ;;
     etcd37) build_release etcd37 "$newest" ;;
     tools-amd64 | tools-arm64) GOARCH=${name#tools-} build_tools "$name" "$newest" ;;
     # The module of the benchmark tool was last published at this version.

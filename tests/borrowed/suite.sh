@@ -3,7 +3,7 @@
 #   [ONLY=REGEX] run.sh [--threads N] [--auth] [--reference | SUBJECT]
 #
 # SUBJECT is the server program, by default $KONTIKI_BIN or target/release/kontiki. --reference uses etcd 3.6.
-# --threads sets Kontiki's --kontiki-executors. --auth enables authentication and sends the suite's requests as
+# --threads sets Kontiki's --kontiki-threads. --auth enables authentication and sends the suite's requests as
 # an authenticated user. ONLY selects tests, like the flag -run of go test.
 #
 # This file sets the following variables:
@@ -48,7 +48,7 @@ configuration=$side${threads:+-threads-$threads}${SUITE_AUTH:+-auth}
 mkdir -p "$root/target/tmp"
 
 # The suites choose the server's flags themselves, but all of them pass this variable on to it.
-if [ -n "$threads" ]; then export ETCD_KONTIKI_EXECUTORS=$threads; fi
+if [ -n "$threads" ]; then export ETCD_KONTIKI_THREADS=$threads; fi
 
 # Prints a short hash of the contents of the files. A cached test program has the hash of its sources in its path.
 fingerprint() { # FILE...

@@ -31,7 +31,7 @@ serve() {
   chown "$port:$port" "/data/$name"
   setpriv_arguments="--reuid $port --regid $port --clear-groups"
   /usr/bin/setpriv $setpriv_arguments /usr/bin/kontiki --name test --data-dir "/data/$name/data" \
-    --kontiki-driver "$backend" --kontiki-log-mode "$LOG_MODE" \
+    --kontiki-io-backend "$backend" --kontiki-wal-sync "$LOG_MODE" \
     --listen-client-urls "http://10.0.2.15:$port" --advertise-client-urls "http://10.0.2.15:$port" \
     --listen-peer-urls http://127.0.0.1:0 --warning-apply-duration 1h --warning-unary-request-duration 1h
 }

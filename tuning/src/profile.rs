@@ -131,7 +131,7 @@ impl fmt::Display for LogMode {
 }
 
 /// The I/O backend that the server uses for files and sockets. Its `Display` output is the value for
-/// `--kontiki-driver`.
+/// `--kontiki-io-backend`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoBackendKind {
     /// io_uring with direct I/O.

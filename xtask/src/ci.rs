@@ -13,7 +13,7 @@ use crate::tidy;
 /// The server under test. `cargo test` has already built it.
 const SERVER: &str = "target/debug/kontiki";
 
-/// The I/O backends, as values of `--kontiki-driver`.
+/// The I/O backends, as values of `--kontiki-io-backend`.
 const BACKENDS: [&str; 2] = ["io_uring", "epoll"];
 
 /// Process checks that CI runs on each I/O backend.

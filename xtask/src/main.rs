@@ -80,7 +80,7 @@ struct SuiteOptions {
     /// Test etcd 3.6 instead
     #[arg(long, conflicts_with_all = ["server", "threads"])]
     reference: bool,
-    /// The number of server threads, as a value of --kontiki-executors [default: the server's choice]
+    /// The number of server threads, as a value of --kontiki-threads [default: the server's choice]
     #[arg(long, value_name = "N")]
     threads: Option<String>,
     /// Enable authentication, and send the suite's requests as an authenticated user

@@ -39,13 +39,13 @@ fn panic_of_the_io_uring_runtime_selects_epoll_or_is_refused() {
     let log = &start_after("true", &["--kontiki-fail-io-uring"]).unwrap().log;
     assert!(log.contains(FALLBACK) && !log.contains("panicked"), "{log}");
     assert_eq!(log.contains("did not complete a trial run"), has_io_uring(), "{log}");
-    let forced = start_after("true", &["--kontiki-fail-io-uring", "--kontiki-driver=io_uring"]);
-    assert_refused(forced, "--kontiki-driver=io_uring: ");
+    let forced = start_after("true", &["--kontiki-fail-io-uring", "--kontiki-io-backend=io_uring"]);
+    assert_refused(forced, "--kontiki-io-backend=io_uring: ");
 }
 
 #[test]
 fn server_fits_into_an_address_space_limit() {
-    let start = |gib: u64| start_after(&format!("ulimit -v {}", gib << 20), &["--kontiki-executors=8"]);
+    let start = |gib: u64| start_after(&format!("ulimit -v {}", gib << 20), &["--kontiki-threads=8"]);
     assert!(!start(16).unwrap().log.contains("lowered the storage quota"));
     assert!(start(2).unwrap().log.contains("lowered the storage quota"));
     assert_refused(start(1), "LimitAS=");
@@ -53,7 +53,7 @@ fn server_fits_into_an_address_space_limit() {
 
 #[test]
 fn server_fits_into_an_open_file_limit() {
-    let start = |files: u32| start_after(&format!("ulimit -n {files}"), &["--kontiki-executors=32"]);
+    let start = |files: u32| start_after(&format!("ulimit -n {files}"), &["--kontiki-threads=32"]);
     for files in [151, 256, 1024] {
         assert!(start(files).unwrap().log.contains("using fewer executors"), "{files}");
     }
@@ -64,8 +64,8 @@ fn server_fits_into_an_open_file_limit() {
 
 #[test]
 fn selected_log_mode_and_file_system_are_logged() {
-    let log = &start_after("true", &["--kontiki-log-mode=dsync"]).unwrap().log;
+    let log = &start_after("true", &["--kontiki-wal-sync=dsync"]).unwrap().log;
     let is_safe = ["ext4", "xfs"].iter().any(|name| log.contains(&format!(r#""file-system":"{name}""#)));
     assert_eq!(log.contains(r#""log-mode":"dsync""#), is_safe, "{log}");
-    assert_eq!(log.contains("ignoring --kontiki-log-mode=dsync"), !is_safe, "{log}");
+    assert_eq!(log.contains("ignoring --kontiki-wal-sync=dsync"), !is_safe, "{log}");
 }

@@ -38,8 +38,8 @@ fn check(flags: &[&str]) {
 
 #[test]
 fn new_connections_are_refused_during_shutdown() {
-    for backend in ["--kontiki-driver=auto", "--kontiki-driver=epoll"] {
-        for threads in ["--kontiki-executors=1", "--kontiki-executors=3"] {
+    for backend in ["--kontiki-io-backend=auto", "--kontiki-io-backend=epoll"] {
+        for threads in ["--kontiki-threads=1", "--kontiki-threads=3"] {
             check(&[backend, threads]);
         }
     }

@@ -269,13 +269,13 @@ fn build(
             .map(|gate| (*gate, flags::gate_enabled(&gates, gate.name)))
             .collect(),
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),
-        io_backend: match values.text("kontiki-driver") {
+        io_backend: match values.text("kontiki-io-backend") {
             "io_uring" => Some(IoBackendKind::IoUring),
             "epoll" | "portable" => Some(IoBackendKind::Epoll),
             _ => None,
         },
-        executors: Some(values.uint("kontiki-executors") as usize).filter(|count| *count > 0),
-        log_mode: match values.text("kontiki-log-mode") {
+        executors: Some(values.uint("kontiki-threads") as usize).filter(|count| *count > 0),
+        log_mode: match values.text("kontiki-wal-sync") {
             "dsync" => Some(LogMode::Dsync),
             "fdatasync" => Some(LogMode::Fdatasync),
             _ => None,

@@ -427,7 +427,7 @@ fn flag_values_are_converted_to_settings() {
     );
     check("--memory-mlock", |c| c.memory_mlock);
     check("--experimental-memory-mlock", |c| c.memory_mlock);
-    check("--kontiki-log-mode=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
+    check("--kontiki-wal-sync=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
     check("--kontiki-etcd-version=3.7", |c| c.is_gate_enabled("FastLeaseKeepAlive"));
     check("--kontiki-etcd-version=3.6", |c| {
         c.etcd_version.release() == "3.6.16"
@@ -436,9 +436,9 @@ fn flag_values_are_converted_to_settings() {
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
     check("--kontiki-history-cache-bytes=9", |c| c.history_cache_bytes == 9);
     check("--kontiki-client-memory-bytes=9", |c| c.client_memory_bytes == 9);
-    check("--kontiki-driver=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
-    check("--kontiki-driver=portable", |c| c.io_backend == Some(IoBackendKind::Epoll));
-    check("--kontiki-driver=io_uring", |c| c.io_backend == Some(IoBackendKind::IoUring));
+    check("--kontiki-io-backend=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
+    check("--kontiki-io-backend=portable", |c| c.io_backend == Some(IoBackendKind::Epoll));
+    check("--kontiki-io-backend=io_uring", |c| c.io_backend == Some(IoBackendKind::IoUring));
     check("--experimental-snapshot-catchup-entries=9", |c| c.snapshot_catchup_entries == 9);
     check("--heartbeat-interval=10 --election-timeout=105", |c| c.election_ticks() == 10);
     check("--log-outputs=stdout,/a/b,stderr --log-format=console --log-level=DEBUG", |c| {

@@ -42,7 +42,7 @@ pub(super) enum RunError {
     Bind { network: &'static str, address: String, reason: String },
     #[error("cannot use a listening socket: {0}")]
     Listener(io::Error),
-    #[error("--kontiki-driver=io_uring: {0}")]
+    #[error("--kontiki-io-backend=io_uring: {0}")]
     UringUnavailable(String),
     #[error("--kontiki-record-disk={}: {cause}", path.display())]
     RecordDisk { path: PathBuf, cause: Cause },

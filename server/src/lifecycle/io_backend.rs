@@ -1,7 +1,7 @@
 //! Selects the I/O backend, and the way in which the WAL is written with it.
 //!
 //! The server uses io_uring if the host allows it, and otherwise falls back to epoll with a warning that
-//! gives the reason, the cost and the remedy. `--kontiki-driver` forces either backend.
+//! gives the reason, the cost and the remedy. `--kontiki-io-backend` forces either backend.
 
 use std::rc::Rc;
 
@@ -31,7 +31,7 @@ const FALLBACK_COST: &str =
 /// The remedy, for the fallback warning.
 const FALLBACK_REMEDY: &str = "remove the cause given in the reason field (see docs/guides/tuning.md; if io_uring is blocked, \
     use tuning/host/seccomp.json for containers or tuning/host/kontiki.service for systemd), or set \
-    --kontiki-driver=epoll to silence this warning";
+    --kontiki-io-backend=epoll to silence this warning";
 
 /// The I/O backend and the host-specific settings for this process.
 pub(super) struct IoBackend {
@@ -58,7 +58,7 @@ impl IoBackend {
         profile.log_mode = profile::log_mode(&host, profile.io_backend.value, config.log_mode);
         if config.log_mode.is_some_and(|requested| requested != profile.log_mode.value) {
             log.warn(
-                "ignoring --kontiki-log-mode=dsync, which could lose acknowledged writes on this file system",
+                "ignoring --kontiki-wal-sync=dsync, which could lose acknowledged writes on this file system",
                 &[("file-system", &host.file_system.name), ("reason", &profile.log_mode.reason)],
             );
         }

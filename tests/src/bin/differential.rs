@@ -27,7 +27,7 @@ struct Options {
     /// The server under test [default: $KONTIKI_BIN or the newer of target/{release,debug}/kontiki]
     #[arg(long, value_name = "PATH")]
     subject: Option<PathBuf>,
-    /// The number of threads of the subject, as a value of --kontiki-executors [default: the subject's choice]
+    /// The number of threads of the subject, as a value of --kontiki-threads [default: the subject's choice]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     threads: Option<u64>,
     /// Enable authentication on both servers, and send the calls as an ordinary user where etcd allows that
@@ -74,7 +74,7 @@ fn run(options: &Options) -> Result<bool, Box<dyn std::error::Error>> {
     let etcd = if options.etcd_3_6 { Binary::etcd_3_6 } else { Binary::etcd };
     let reference = from_flag("reference", &options.reference).unwrap_or_else(etcd)?;
     let mut subject = from_flag("subject", &options.subject).unwrap_or_else(Binary::subject)?;
-    subject.flags.extend(options.threads.map(|threads| format!("--kontiki-executors={threads}")));
+    subject.flags.extend(options.threads.map(|threads| format!("--kontiki-threads={threads}")));
     subject.flags.extend(options.etcd_3_6.then(|| "--kontiki-etcd-version=3.6".to_owned()));
     let servers = Servers { reference, subject, auth: options.auth, is_etcd_3_6: options.etcd_3_6 };
     let only = options.only.as_deref();

@@ -292,8 +292,8 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    subject.flags.extend(args.cores.map(|cores| format!("--kontiki-executors={cores}")));
-    subject.flags.extend(args.driver.map(|driver| format!("--kontiki-driver={}", value_name(driver))));
+    subject.flags.extend(args.cores.map(|cores| format!("--kontiki-threads={cores}")));
+    subject.flags.extend(args.driver.map(|driver| format!("--kontiki-io-backend={}", value_name(driver))));
 
     if args.check == Check::Cluster && !args.entered {
         if let Err(error) = cluster::prepare() {

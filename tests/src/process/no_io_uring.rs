@@ -41,7 +41,7 @@ const EXIT_TIMEOUT: Duration = HANG_TIMEOUT;
 /// # Errors
 ///
 /// Fails if the warning is missing or incomplete, if a key is lost, or if the restricted server starts
-/// despite `--kontiki-driver=io_uring`.
+/// despite `--kontiki-io-backend=io_uring`.
 pub fn run(binary: &Binary) -> CheckResult {
     for (restriction, expected_text) in RESTRICTIONS {
         let restricted = with_restriction(binary, restriction)?;
@@ -93,16 +93,16 @@ fn check_keys(server: &Server, run_number: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that the server exits with an explanation if `--kontiki-driver=io_uring` forbids the fallback.
+/// Checks that the server exits with an explanation if `--kontiki-io-backend=io_uring` forbids the fallback.
 fn check_fallback_disabled(restricted: &Binary, expected_text: &str) -> Result<(), Failure> {
     let site = Site::new("io-uring-required")?;
     let mut flags = site.flags();
-    flags.push("--kontiki-driver=io_uring".to_owned());
+    flags.push("--kontiki-io-backend=io_uring".to_owned());
     let exit = restricted.run(&flags.iter().map(String::as_str).collect::<Vec<_>>(), EXIT_TIMEOUT)?;
     let is_reported = exit
         .output
         .iter()
-        .any(|line| line.contains("--kontiki-driver=io_uring: ") && line.contains(expected_text));
+        .any(|line| line.contains("--kontiki-io-backend=io_uring: ") && line.contains(expected_text));
     let code = exit.status.code();
     ensure(code == Some(1) && is_reported, || {
         format!("expected exit code 1 and {expected_text:?}, got {code:?}: {:?}", exit.output)

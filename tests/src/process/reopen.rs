@@ -47,7 +47,7 @@ fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
     let scratch = Scratch::new("reopen")?;
     let mut binary = binary.clone();
     binary.flags.extend(SHORT_LOG.map(String::from));
-    binary.flags.push(format!("--kontiki-executors={executors}"));
+    binary.flags.push(format!("--kontiki-threads={executors}"));
     let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
     let leader = cluster.wait_leader()?;
     let follower = (leader + 1) % 3;
@@ -115,7 +115,7 @@ fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<(), Failur
     let scratch = Scratch::new("reopen")?;
     let mut binary = binary.clone();
     binary.flags.extend(SHORT_LOG.map(String::from));
-    binary.flags.extend([format!("--kontiki-executors={executors}"), "--bcrypt-cost=4".into()]);
+    binary.flags.extend([format!("--kontiki-threads={executors}"), "--bcrypt-cost=4".into()]);
     let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
     let leader = cluster.wait_leader()?;
     let follower = (leader + 1) % 3;

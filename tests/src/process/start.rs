@@ -55,7 +55,7 @@ pub fn health(binary: &Binary, backends: &[&str], targets: &mut Targets) -> Chec
     let mut all = Vec::new();
     for backend in backends {
         let mut binary = binary.clone();
-        binary.flags.push(format!("--kontiki-driver={backend}"));
+        binary.flags.push(format!("--kontiki-io-backend={backend}"));
         all.push(format!("{backend}: {}", health(&binary, &[], targets)?));
     }
     Ok(all.join("; "))

@@ -77,7 +77,7 @@ fn finds_the_load_on_another_member(binary: &Binary) -> Result<(), Failure> {
 
 fn names_the_user(binary: &Binary, executors: usize) -> Result<(), Failure> {
     let server =
-        Server::start(binary, &[&format!("--kontiki-executors={executors}"), "--bcrypt-cost=4", LOG_ALL])?;
+        Server::start(binary, &[&format!("--kontiki-threads={executors}"), "--bcrypt-cost=4", LOG_ALL])?;
     let mut admin = Client::open(server.client())?;
     add_admin(&mut admin, "root")?;
     add_admin(&mut admin, "ann")?;

@@ -68,7 +68,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots the image in `dir`. The servers get `log_mode` as their `--kontiki-log-mode`, and `number` names
+    /// Boots the image in `dir`. The servers get `log_mode` as their `--kontiki-wal-sync`, and `number` names
     /// the file of the console log.
     pub fn boot(dir: &Path, cases: &[Case], log_mode: &str, number: u16) -> io::Result<Machine> {
         let console = format!("console-{number}.log");

@@ -22,7 +22,7 @@ use crate::root;
 use machine::Machine;
 use workload::Workload;
 
-/// The value of `--kontiki-log-mode` in successive rounds.
+/// The value of `--kontiki-wal-sync` in successive rounds.
 const LOG_MODES: [&str; 3] = ["dsync", "auto", "fdatasync"];
 
 /// The number of concurrent clients of each server, so that several WAL writes are in flight.
@@ -54,7 +54,7 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_value = "io_uring,epoll")]
     #[arg(value_parser = ["io_uring", "epoll"])]
     backends: Vec<String>,
-    /// The number of power cuts. The rounds cycle through --kontiki-log-mode dsync, auto and fdatasync
+    /// The number of power cuts. The rounds cycle through --kontiki-wal-sync dsync, auto and fdatasync
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     cuts: u16,
     /// The number of puts that every server must acknowledge before each cut
@@ -120,7 +120,7 @@ fn run_rounds(options: &Options, server: &Path, dir: &Path) -> Result<bool, Erro
             return Ok(false);
         }
         if cut < options.cuts {
-            println!("Writing with --kontiki-log-mode={log_mode}");
+            println!("Writing with --kontiki-wal-sync={log_mode}");
             machine.throttle(&cases, options.iops)?;
             write_and_cut(machine, &cases, options.puts)?;
         }

@@ -25,7 +25,7 @@ pub fn measure(binary: &Binary, backend: &str, request: Request) -> Result<f64, 
     // With `-D`, the server is the child of this process, and strace ends when the server is killed.
     let launcher = ["strace", "-D", "-f", "-qq", "-e", "raw=all", "-o", &trace.display().to_string()];
     let binary = Binary { launcher: launcher.map(str::to_owned).to_vec(), ..binary.clone() };
-    let server = Server::start(&binary, &["--kontiki-executors=1", &format!("--kontiki-driver={backend}")])
+    let server = Server::start(&binary, &["--kontiki-threads=1", &format!("--kontiki-io-backend={backend}")])
         .map_err(|error| {
         format!("cannot start the server under strace (Debian: apt-get install strace): {error}")
     })?;

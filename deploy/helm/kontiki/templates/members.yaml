@@ -71,7 +71,7 @@ spec:
             - --peer-client-cert-auth
             - --quota-backend-bytes={{ int64 .Values.quotaBytes }}
             - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
-            - --kontiki-driver={{ if .Values.ioUringSeccompProfile }}auto{{ else }}epoll{{ end }}
+            - --kontiki-io-backend={{ if .Values.ioUringSeccompProfile }}auto{{ else }}epoll{{ end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}

@@ -400,14 +400,14 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-etcd-version", OneOf(&["3.6", "3.7"]), "3.7", Supported,
             "Version of etcd that the member reports and behaves as: 3.7 or 3.6. It does not affect the \
              stored data, so it can be changed at any restart."),
-        define("kontiki-driver", OneOf(&["auto", "io_uring", "epoll", "portable"]), "auto", Supported,
+        define("kontiki-io-backend", OneOf(&["auto", "io_uring", "epoll", "portable"]), "auto", Supported,
             "I/O backend for sockets and the WAL: io_uring, epoll or auto. The epoll backend is slower, \
              but works where io_uring is not available; portable is another name for it. The value auto \
              selects io_uring if the host supports it."),
-        define("kontiki-executors", Uint, "0", Supported,
+        define("kontiki-threads", Uint, "0", Supported,
             "Number of threads that serve clients, including the thread that runs Raft and writes the WAL. \
              0 chooses a number that suits the host."),
-        define("kontiki-log-mode", OneOf(&["auto", "dsync", "fdatasync"]), "auto", Supported,
+        define("kontiki-wal-sync", OneOf(&["auto", "dsync", "fdatasync"]), "auto", Supported,
             "Method that makes WAL writes durable: dsync writes with O_DSYNC, fdatasync calls fdatasync \
              after each write, and auto chooses by measuring the disk at startup. On file systems other \
              than ext4 and XFS, the server always uses fdatasync."),

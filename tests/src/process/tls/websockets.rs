@@ -19,7 +19,7 @@ const WATCH: &str = r#"{"create_request":{"key":"YQ=="}}"#;
 /// Checks that a long event arrives intact, and that the common name of the client's certificate does not
 /// replace a token.
 pub(super) fn serve_watches(binary: &Binary) -> Result<String, Failure> {
-    for flag in ["--kontiki-executors=3", "--kontiki-driver=epoll"] {
+    for flag in ["--kontiki-threads=3", "--kontiki-io-backend=epoll"] {
         let fixture = Fixture::start(binary, |dir, _| {
             let ca = format!("--trusted-ca-file={}", dir.join("ca.crt").display());
             vec![ca, "--client-cert-auth".into(), "--bcrypt-cost=4".into(), flag.into()]
