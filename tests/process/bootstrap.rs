@@ -9,14 +9,14 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::harness::certificates::{CertFiles, CertificateAuthority};
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::get;
-use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::server::{Binary, READY, SERVER_START_TIMEOUT, Server, Site};
+use kontiki_tests::harness::certificates::{CertFiles, CertificateAuthority};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::server::{Binary, READY, SERVER_START_TIMEOUT, Server, Site};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
@@ -27,10 +27,6 @@ const REJECTION_TIMEOUT: Duration = HANG_TIMEOUT;
 const FIRST_STARTS: usize = 10;
 
 /// Runs every bootstrap scenario. The mixed-cluster scenario is skipped if etcd has not been built.
-///
-/// # Errors
-///
-/// Returns the failure of the first scenario that does not pass.
 pub fn run(binary: &Binary) -> CheckResult {
     first_client_sees_published_urls(binary)?;
     members_meet_through_discovery(binary)?;
@@ -59,7 +55,7 @@ fn member_flags(site: &Site, name: &str, extra_flags: &[&str]) -> Vec<String> {
         .collect()
 }
 
-fn launch(binary: &Binary, name: &str, extra_flags: &[&str]) -> Result<Server, Failure> {
+fn launch(binary: &Binary, name: &str, extra_flags: &[&str]) -> Result<Server> {
     let site = Site::new("bootstrap")?;
     let flags = member_flags(&site, name, extra_flags)
         .into_iter()
@@ -69,32 +65,35 @@ fn launch(binary: &Binary, name: &str, extra_flags: &[&str]) -> Result<Server, F
 }
 
 /// Checks that `server` exits and that its log contains `reason`.
-fn expect_exit(mut server: Server, reason: &str) -> Result<(), Failure> {
+fn expect_exit(mut server: Server, reason: &str) -> Result<()> {
     let deadline = Instant::now() + REJECTION_TIMEOUT;
     while server.is_running() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
     }
     // The last log line may still be in the pipe.
-    ensure(!server.is_running() && server.wait_for_line(reason, REJECTION_TIMEOUT), || {
-        format!("the server should have exited with {reason:?}; log: {:?}", server.log())
-    })
+    assert!(
+        !server.is_running() && server.wait_for_line(reason, REJECTION_TIMEOUT),
+        "the server should have exited with {reason:?}; log: {:?}",
+        server.log()
+    );
+    Ok(())
 }
 
 /// Checks that `MemberList` reports the member's client URLs even to a client that connects before the member
 /// is ready.
-fn first_client_sees_published_urls(binary: &Binary) -> Result<(), Failure> {
+fn first_client_sees_published_urls(binary: &Binary) -> Result<()> {
     for _ in 0..FIRST_STARTS {
         let (server, started) = (Server::launch(binary, Site::new("bootstrap")?, &[])?, Instant::now());
         while TcpStream::connect(server.client()).is_err() {
-            ensure(started.elapsed() < SERVER_START_TIMEOUT, || {
-                format!("the server is not listening; log: {:?}", server.log())
-            })?;
+            assert!(
+                started.elapsed() < SERVER_START_TIMEOUT,
+                "the server is not listening; log: {:?}",
+                server.log()
+            );
             std::thread::sleep(Duration::from_millis(1));
         }
         let members = members_of(server.client())?;
-        ensure(!members[0].client_ur_ls.is_empty(), || {
-            format!("client URLs are not published yet: {members:?}")
-        })?;
+        assert!(!members[0].client_ur_ls.is_empty(), "client URLs are not published yet: {members:?}");
     }
     Ok(())
 }
@@ -103,7 +102,7 @@ fn first_client_sees_published_urls(binary: &Binary) -> Result<(), Failure> {
 ///
 /// One member registers in plain text and one over TLS with a client certificate. A member that trusts a
 /// different CA must fail to connect, and a third member must find the cluster full.
-fn members_meet_through_discovery(binary: &Binary) -> Result<(), Failure> {
+fn members_meet_through_discovery(binary: &Binary) -> Result<()> {
     let (mut site, [port], authority) =
         (Site::new("registry")?, free_ports()?, CertificateAuthority::new("ours"));
     let dir = site.scratch().path().to_owned();
@@ -134,15 +133,17 @@ fn members_meet_through_discovery(binary: &Binary) -> Result<(), Failure> {
         launch(binary, name, &flags)
     };
     let wrong_ca_member = launch_with_tls("wary", others)?;
-    ensure(wrong_ca_member.wait_for_line("certificate", SERVER_START_TIMEOUT), || {
-        format!("no certificate error in the log: {:?}", wrong_ca_member.log())
-    })?;
+    assert!(
+        wrong_ca_member.wait_for_line("certificate", SERVER_START_TIMEOUT),
+        "no certificate error in the log: {:?}",
+        wrong_ca_member.log()
+    );
     expect_one_cluster(&[launch(binary, "a", &plain)?, launch_with_tls("b", ours)?])?;
     expect_exit(launch(binary, "c", &plain)?, "discovery: cluster is full")
 }
 
 /// Checks that two members can form a cluster with Unix sockets as peer URLs.
-fn peers_connect_over_unix_sockets(binary: &Binary) -> Result<(), Failure> {
+fn peers_connect_over_unix_sockets(binary: &Binary) -> Result<()> {
     let scratch = Scratch::new("sockets")?;
     // As in etcd, an advertised URL must have the form `host:port`. That text is used as a file name relative
     // to the working directory.
@@ -159,21 +160,21 @@ fn peers_connect_over_unix_sockets(binary: &Binary) -> Result<(), Failure> {
     expect_one_cluster(&[member("a", 1)?, member("b", 2)?])
 }
 
-fn expect_one_cluster(members: &[Server; 2]) -> Result<(), Failure> {
+fn expect_one_cluster(members: &[Server; 2]) -> Result<()> {
     for member in members {
-        ensure(member.wait_for_line(READY, SERVER_START_TIMEOUT), || {
-            format!("member is not ready: {:?}", member.log())
-        })?;
+        assert!(member.wait_for_line(READY, SERVER_START_TIMEOUT), "member is not ready: {:?}", member.log());
     }
     put(members[0].client(), "written", "at a")?;
-    ensure(value_of(members[1].client(), "written")? == Some("at a".into()), || {
-        "member b cannot read the key written through member a".into()
-    })
+    assert!(
+        value_of(members[1].client(), "written")? == Some("at a".into()),
+        "member b cannot read the key written through member a"
+    );
+    Ok(())
 }
 
 /// Checks that the last surviving member can restart with `--force-new-cluster`, and that an old member that
 /// returns exits instead of joining it.
-fn survivor_forces_a_new_cluster(binary: &Binary) -> Result<(), Failure> {
+fn survivor_forces_a_new_cluster(binary: &Binary) -> Result<()> {
     let scratch = Scratch::new("bootstrap")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let clients = cluster.clients();
@@ -186,24 +187,24 @@ fn survivor_forces_a_new_cluster(binary: &Binary) -> Result<(), Failure> {
     cluster.use_binary(forced);
     cluster.launch(0)?;
     cluster.wait_ready(0)?;
-    ensure(value_of(clients[0], "written")? == Some("by three".into()), || {
-        "--force-new-cluster lost a key".into()
-    })?;
+    assert!(value_of(clients[0], "written")? == Some("by three".into()), "--force-new-cluster lost a key");
     let members = members_of(clients[0])?;
-    ensure(members.len() == 1, || format!("expected exactly one member: {members:?}"))?;
+    assert!(members.len() == 1, "expected exactly one member: {members:?}");
     cluster.use_binary(binary.clone());
     cluster.launch(1)?;
     let process = cluster.members()[1].process().expect("the member was just launched");
     let has_exited = process.wait(REJECTION_TIMEOUT)?.is_some();
-    ensure(has_exited && process.wait_for_line("permanently removed", REJECTION_TIMEOUT), || {
-        format!("a member of the old cluster should have exited; log: {:?}", process.lines())
-    })?;
+    assert!(
+        has_exited && process.wait_for_line("permanently removed", REJECTION_TIMEOUT),
+        "a member of the old cluster should have exited; log: {:?}",
+        process.lines()
+    );
     put(clients[0], "written", "by one")
 }
 
 /// Checks that Kontiki does not join an etcd cluster and etcd does not join a Kontiki cluster, and that each
 /// logs the reason.
-fn mixed_cluster_is_rejected(binary: &Binary, etcd: &Binary) -> Result<(), Failure> {
+fn mixed_cluster_is_rejected(binary: &Binary, etcd: &Binary) -> Result<()> {
     let etcd_server = Server::start(etcd, &[])?;
     for state in ["new", "existing"] {
         let joiner = launch_as_peer_of(binary, &etcd_server, state)?;
@@ -212,14 +213,15 @@ fn mixed_cluster_is_rejected(binary: &Binary, etcd: &Binary) -> Result<(), Failu
     let ours = Server::start(binary, &[])?;
     let members = http_get(ours.site().peer(), "/members")?;
     let is_list = members.contains("X-Etcd-Cluster-Id: ") && members.contains(r#""peerURLs":["http://"#);
-    ensure(is_list, || format!("unexpected /members response on the peer port: {members}"))?;
+    assert!(is_list, "unexpected /members response on the peer port: {members}");
     let joiner = launch_as_peer_of(etcd, &ours, "new")?;
     let is_logged = joiner.wait_for_line("due to server version incompatibility", REJECTION_TIMEOUT);
-    ensure(is_logged, || format!("etcd did not log a version incompatibility: {:?}", joiner.log()))
+    assert!(is_logged, "etcd did not log a version incompatibility: {:?}", joiner.log());
+    Ok(())
 }
 
 /// Launches a server whose `--initial-cluster` lists `other` and itself.
-fn launch_as_peer_of(binary: &Binary, other: &Server, state: &str) -> Result<Server, Failure> {
+fn launch_as_peer_of(binary: &Binary, other: &Server, state: &str) -> Result<Server> {
     let site = Site::new("bootstrap")?;
     let both = format!("--initial-cluster=m0=http://{},b=http://{}", other.site().peer(), site.peer());
     let state = format!("--initial-cluster-state={state}");
@@ -227,14 +229,14 @@ fn launch_as_peer_of(binary: &Binary, other: &Server, state: &str) -> Result<Ser
     Ok(Server::launch_with_args(binary, site, &flags)?)
 }
 
-fn members_of(address: SocketAddr) -> Result<Vec<pb::Member>, Failure> {
+fn members_of(address: SocketAddr) -> Result<Vec<pb::Member>> {
     let list: pb::MemberListResponse = expect_ok(
         Client::open(address)?.call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default()),
     )?;
     Ok(list.members)
 }
 
-pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<String, Failure> {
+pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     let mut response = String::new();
@@ -242,12 +244,12 @@ pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<String, Failur
     Ok(response)
 }
 
-fn put(address: SocketAddr, key: &str, value: &str) -> Result<(), Failure> {
+fn put(address: SocketAddr, key: &str, value: &str) -> Result<()> {
     let response = Client::open(address)?.put(key.as_bytes(), value.as_bytes())?;
     response.map(drop).map_err(|status| Failure::Violation(format!("put of {key} failed: {status:?}")))
 }
 
-fn value_of(address: SocketAddr, key: &str) -> Result<Option<String>, Failure> {
+fn value_of(address: SocketAddr, key: &str) -> Result<Option<String>> {
     let response = Client::open(address)?.range(&get(key))?;
     let response =
         response.map_err(|status| Failure::Violation(format!("get of {key} failed: {status:?}")))?;

@@ -6,15 +6,15 @@
 
 use std::net::SocketAddr;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::requests::get;
-use crate::harness::server::{Binary, Server};
-use crate::harness::wire::StreamId;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::wire::StreamId;
 
-use super::memory::{MemoryGroup, resident_bytes};
 use super::{CheckResult, Failure, ensure};
+use kontiki_tests::harness::memory::{MemoryGroup, resident_bytes};
 
 const VALUE_LEN: usize = 32 << 10;
 /// The number of puts in flight at a time.
@@ -40,10 +40,6 @@ impl Size {
 }
 
 /// Runs the check. If no cgroup can be created, it passes with a summary that says why it was skipped.
-///
-/// # Errors
-///
-/// Fails if the server exits or is killed, or if a response is wrong.
 pub fn run(binary: &Binary, size: Size) -> CheckResult {
     let group = match MemoryGroup::new(size.limit_bytes) {
         Ok(group) => group,
@@ -77,15 +73,10 @@ pub fn run(binary: &Binary, size: Size) -> CheckResult {
 ///
 /// An OOM kill or an exit is reported in preference to the client's error in `checked`, because it is the
 /// cause.
-fn finish_phase(
-    server: &mut Server,
-    group: &MemoryGroup,
-    phase: &str,
-    checked: Result<(), Failure>,
-) -> Result<u64, Failure> {
+fn finish_phase(server: &mut Server, group: &MemoryGroup, phase: &str, checked: Result<()>) -> Result<u64> {
     let kills = group.oom_kills().unwrap_or(0);
-    ensure(kills == 0, || format!("{phase}: the server was killed by the OOM killer"))?;
-    ensure(server.is_running(), || format!("{phase}: the server exited"))?;
+    assert!(kills == 0, "{phase}: the server was killed by the OOM killer");
+    assert!(server.is_running(), "{phase}: the server exited");
     checked.map_err(|failure| Failure::Violation(format!("{phase}: {failure}")))?;
     resident_bytes(server.id())
 }
@@ -100,9 +91,9 @@ fn value(number: u64) -> Vec<u8> {
     (0..VALUE_LEN / 8).flat_map(|_| random.bits().to_le_bytes()).collect()
 }
 
-fn load(address: SocketAddr, objects: u64) -> Result<(), Failure> {
+fn load(address: SocketAddr, objects: u64) -> Result<()> {
     let mut client = Client::open(address)?;
-    let finish = |client: &mut Client, stream: StreamId| -> Result<(), Failure> {
+    let finish = |client: &mut Client, stream: StreamId| -> Result<()> {
         let response = client.finish::<pb::PutResponse>(stream)?;
         response.map(drop).map_err(|status| Failure::Violation(format!("put: {status:?}")))
     };
@@ -118,7 +109,7 @@ fn load(address: SocketAddr, objects: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-fn random_gets(address: SocketAddr, objects: u64) -> Result<(), Failure> {
+fn random_gets(address: SocketAddr, objects: u64) -> Result<()> {
     let mut client = Client::open(address)?;
     let mut random = Random::new(7);
     for _ in 0..GETS {
@@ -127,15 +118,13 @@ fn random_gets(address: SocketAddr, objects: u64) -> Result<(), Failure> {
         let response = response.map_err(|status| Failure::Violation(format!("get: {status:?}")))?;
         let is_correct =
             matches!(&response.kvs[..], [pair] if pair.key == key(number) && pair.value == value(number));
-        ensure(is_correct, || {
-            format!("wrong key or value for object {number} ({} pairs returned)", response.kvs.len())
-        })?;
+        assert!(is_correct, "wrong key or value for object {number} ({} pairs returned)", response.kvs.len());
     }
     Ok(())
 }
 
 /// Lists all keys in pages at the revision of the first page, as Kubernetes does.
-fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
+fn paged_list(address: SocketAddr, objects: u64) -> Result<()> {
     let mut client = Client::open(address)?;
     let (mut next, mut revision, mut from) = (0, 0, PREFIX.as_bytes().to_vec());
     loop {
@@ -153,7 +142,7 @@ fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
         }
         for pair in &page.kvs {
             let is_correct = pair.key == key(next) && pair.value == value(next);
-            ensure(is_correct, || format!("wrong key or value for object {next}: got key {:?}", pair.key))?;
+            assert!(is_correct, "wrong key or value for object {next}: got key {:?}", pair.key);
             next += 1;
         }
         match page.kvs.last() {
@@ -161,5 +150,6 @@ fn paged_list(address: SocketAddr, objects: u64) -> Result<(), Failure> {
             _ => break,
         }
     }
-    ensure(next == objects, || format!("the list returned {next} of {objects} objects"))
+    assert!(next == objects, "the list returned {next} of {objects} objects");
+    Ok(())
 }

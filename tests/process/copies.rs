@@ -10,12 +10,12 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::requests::range;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::range;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
 use super::load::{Acknowledged, ClientWrites, Load};
 use super::model::Model;
@@ -27,10 +27,6 @@ const CUT_COMMAND: [&str; 4] = ["utl", "wal", "cut", "--accept-data-loss"];
 
 /// Takes and verifies `count` copies, each under a new load. `seed` chooses when each copy begins. One more
 /// copy of Kontiki's directory is always inconsistent, so that this case does not depend on timing.
-///
-/// # Errors
-///
-/// Fails if a copy does not open, or if its contents differ from the original at the same revision.
 pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     let mut random = Random::new(seed);
     let mut server = Server::start(binary, &[])?;
@@ -51,24 +47,25 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
         }
         let was_cut = verify_copy(binary, site, &model, before)
             .inspect_err(|_| println!("copies: failed at copy {round} with seed {seed}"))?;
-        ensure(was_cut || !is_inconsistent, || "a copy with a missing segment was not refused".into())?;
+        assert!(was_cut || !is_inconsistent, "a copy with a missing segment was not refused");
         cuts += u64::from(was_cut);
     }
     Ok(format!("{copies} copies opened, {cuts} of them after a cut; {} revisions", model.newest()))
 }
 
-fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
+fn copy(from: &Path, to: &Path) -> Result<()> {
     let status = Command::new("cp").arg("-r").arg(from).arg(to).output()?;
     // `cp` exits non-zero if the server deletes a file during the copy. That is part of the scenario, so only
     // termination by a signal counts as a failure.
-    ensure(status.status.code().is_some(), || format!("cp: {status:?}"))
+    assert!(status.status.code().is_some(), "cp: {status:?}");
+    Ok(())
 }
 
 /// Adds the acknowledged writes to `model`. The server was never stopped, so every write must have succeeded.
-fn record_writes(model: &mut Model, written: Vec<ClientWrites>) -> Result<(), Failure> {
+fn record_writes(model: &mut Model, written: Vec<ClientWrites>) -> Result<()> {
     for client in written {
         let all_succeeded = client.unexpected_error.is_none() && client.unknown.is_empty();
-        ensure(all_succeeded, || format!("writes failed although the server was running: {client:?}"))?;
+        assert!(all_succeeded, "writes failed although the server was running: {client:?}");
         for Acknowledged { revision, write, .. } in client.acknowledged {
             model.record(revision, write.changes).map_err(Failure::Violation)?;
         }
@@ -78,12 +75,12 @@ fn record_writes(model: &mut Model, written: Vec<ClientWrites>) -> Result<(), Fa
 
 /// Starts a server on the copy. If the server advises cutting the WAL, follows the advice and starts it again.
 /// Returns the server and whether the WAL was cut.
-fn open_copy(binary: &Binary, site: Site) -> Result<(Server, bool), Failure> {
+fn open_copy(binary: &Binary, site: Site) -> Result<(Server, bool)> {
     let started = match Server::start_at(binary, site, &[]) {
         Err((error, site)) if error.to_string().contains(&CUT_COMMAND.join(" ")) => {
             let directory = site.data_dir().display().to_string();
             let cut = binary.run(&[&CUT_COMMAND[..], &[&directory]].concat(), HANG_TIMEOUT)?;
-            ensure(cut.status.success(), || format!("cutting the WAL of the copy failed: {cut:?}"))?;
+            assert!(cut.status.success(), "cutting the WAL of the copy failed: {cut:?}");
             Server::start_at(binary, site, &[]).map(|server| (server, true))
         }
         started => started.map(|server| (server, false)),
@@ -95,21 +92,22 @@ fn open_copy(binary: &Binary, site: Site) -> Result<(Server, bool), Failure> {
 
 /// Opens the copy, which must be at revision `before` or later, and match the model at its revision. Returns
 /// whether its WAL had to be cut.
-fn verify_copy(binary: &Binary, site: Site, model: &Model, before: i64) -> Result<bool, Failure> {
+fn verify_copy(binary: &Binary, site: Site, model: &Model, before: i64) -> Result<bool> {
     let (server, was_cut) = open_copy(binary, site)?;
     let mut client = Client::open(server.client())?;
     let current = revision(&mut client)?;
-    ensure(current >= before, || {
-        format!("the copy is at revision {current}, but revision {before} was acknowledged before it began")
-    })?;
+    assert!(
+        current >= before,
+        "the copy is at revision {current}, but revision {before} was acknowledged before it began"
+    );
     let found = client.range(&range("load/", "load0"))?;
     let found = found.map_err(|status| Failure::Violation(format!("{status:?}")))?.kvs;
     let expected = model.at(current).into_values().collect::<Vec<_>>();
-    ensure(found == expected, || format!("the copy differs from the original at revision {current}"))?;
+    assert!(found == expected, "the copy differs from the original at revision {current}");
     Ok(was_cut)
 }
 
-fn revision(client: &mut Client) -> Result<i64, Failure> {
+fn revision(client: &mut Client) -> Result<i64> {
     let request = pb::RangeRequest { limit: 1, ..range("load/", "load0") };
     let response = expect_ok(client.range(&request))?;
     Ok(response.header.unwrap_or_default().revision)

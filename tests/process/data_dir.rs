@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use crate::harness::client::Client;
-use crate::harness::requests::get;
-use crate::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
 use super::power::disk_model::read_tree;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
@@ -16,10 +16,6 @@ const WAL_DIRS: [Option<&str>; 6] =
     [None, Some("../wal"), Some("wal"), Some("."), Some("member"), Some("member/wal")];
 
 /// Runs every scenario with each location of the WAL, against etcd 3.7 and, if it is built, etcd 3.6.
-///
-/// # Errors
-///
-/// Returns the failure of the first scenario that does not pass.
 pub fn run(binary: &Binary) -> CheckResult {
     let mut etcds = vec![Binary::etcd()?];
     etcds.extend(Binary::etcd_3_6().ok());
@@ -30,7 +26,7 @@ pub fn run(binary: &Binary) -> CheckResult {
     Ok(format!("{} WAL locations; {} versions of etcd exited", WAL_DIRS.len(), etcds.len()))
 }
 
-fn check_location(binary: &Binary, etcds: &[Binary], wal_dir: Option<&str>) -> Result<(), Failure> {
+fn check_location(binary: &Binary, etcds: &[Binary], wal_dir: Option<&str>) -> Result<()> {
     let site = Site::new("data-dir")?;
     let (data, member) = (site.data_dir(), site.member_dir());
     fs::create_dir_all(&member)?;
@@ -63,9 +59,11 @@ fn check_location(binary: &Binary, etcds: &[Binary], wal_dir: Option<&str>) -> R
     if let Some(wal) = wal_dir.filter(|dir| !dir.starts_with("member")) {
         let exit = binary.run(&all_flags, HANG_TIMEOUT)?;
         let is_reported = exit.output.iter().any(|line| line.contains("holds the WAL of a member"));
-        ensure(exit.status.code() == Some(1) && is_reported, || {
-            format!("the WAL of the wiped member was not rejected: {:?}", exit.output)
-        })?;
+        assert!(
+            exit.status.code() == Some(1) && is_reported,
+            "the WAL of the wiped member was not rejected: {:?}",
+            exit.output
+        );
         for entry in fs::read_dir(data.join(wal))? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "log") {
@@ -81,29 +79,35 @@ fn check_location(binary: &Binary, etcds: &[Binary], wal_dir: Option<&str>) -> R
 }
 
 /// Starts the server, checks whether it has the key of an earlier call, writes that key and stops the server.
-fn serve(binary: &Binary, site: Site, flags: &[&str], expects_key: bool) -> Result<Site, Failure> {
+fn serve(binary: &Binary, site: Site, flags: &[&str], expects_key: bool) -> Result<Site> {
     let server = Server::start_at(binary, site, flags).map_err(|(error, _)| error)?;
     let mut client = Client::open(server.client())?;
     let has_key = !expect_ok(client.range(&get("key")))?.kvs.is_empty();
-    ensure(has_key == expects_key, || format!("key present: {has_key}, expected: {expects_key}"))?;
+    assert!(has_key == expects_key, "key present: {has_key}, expected: {expects_key}");
     expect_ok(client.put(b"key", b"value"))?;
     drop(client);
     let mut warnings = server.log();
     warnings.retain(|line| line.contains("found invalid file"));
-    ensure(warnings.len() == 1 && warnings[0].contains(".keep"), || {
-        format!("expected a warning about .keep only: {warnings:?}")
-    })?;
+    assert!(
+        warnings.len() == 1 && warnings[0].contains(".keep"),
+        "expected a warning about .keep only: {warnings:?}"
+    );
     Ok(server.terminate()?.1)
 }
 
 /// Checks that etcd exits with an ordinary error, and changes no file in or beside the data directory.
-fn etcd_exits(etcd: &Binary, flags: &[&str], data_dir: &Path) -> Result<(), Failure> {
+fn etcd_exits(etcd: &Binary, flags: &[&str], data_dir: &Path) -> Result<()> {
     let root = data_dir.parent().expect("the data directory is inside a scratch directory");
     let before = read_tree(root)?;
     let exit = etcd.run(flags, HANG_TIMEOUT)?;
     let is_reported = exit.output.iter().any(|line| line.contains("failed to create snapshot directory"));
-    ensure(exit.status.code() == Some(1) && is_reported, || {
-        format!("{} should have exited with an error: {:?}, {:?}", etcd.name, exit.status, exit.output)
-    })?;
-    ensure(read_tree(root)? == before, || format!("{} modified the files", etcd.name))
+    assert!(
+        exit.status.code() == Some(1) && is_reported,
+        "{} should have exited with an error: {:?}, {:?}",
+        etcd.name,
+        exit.status,
+        exit.output
+    );
+    assert!(read_tree(root)? == before, "{} modified the files", etcd.name);
+    Ok(())
 }

@@ -6,9 +6,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::Instant;
 
-use crate::harness::client::Client;
-use crate::harness::requests::get;
-use crate::harness::server::{Binary, SERVER_STOP_TIMEOUT, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::server::{Binary, SERVER_STOP_TIMEOUT, Server, Site};
 
 use super::targets::Targets;
 use super::{CheckResult, Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, ensure, expect_ok, memory_lock};
@@ -66,14 +66,10 @@ const EXIT_CASES: &[ExitCase] = &[
 ];
 
 /// Runs every case. If `is_etcd` is set, skips the cases that apply only to Kontiki.
-///
-/// # Errors
-///
-/// Fails with a list of all cases that did not pass.
 pub fn run(binary: &Binary, is_etcd: bool, targets: &mut Targets) -> CheckResult {
     let mut failures = Vec::new();
     let mut count = 0;
-    let mut record = |name: &str, result: Result<(), Failure>| {
+    let mut record = |name: &str, result: Result<()>| {
         count += 1;
         if let Err(failure) = result {
             failures.push(format!("{name}: {failure}"));
@@ -105,7 +101,7 @@ pub fn run(binary: &Binary, is_etcd: bool, targets: &mut Targets) -> CheckResult
     }
 }
 
-fn check_exit_case(binary: &Binary, case: &ExitCase) -> Result<(), Failure> {
+fn check_exit_case(binary: &Binary, case: &ExitCase) -> Result<()> {
     // If the server does start, it must not create its default data directory in the working directory.
     let site = Site::new("flags")?;
     let dir = format!("--data-dir={}", site.data_dir().display());
@@ -116,17 +112,18 @@ fn check_exit_case(binary: &Binary, case: &ExitCase) -> Result<(), Failure> {
     let exit = binary.run_with_env(&args, case.env, HANG_TIMEOUT)?;
     let code = exit.status.code();
     let expected_text = exit.output.iter().any(|line| line.contains(case.expected_text));
-    ensure(code == Some(case.code) && expected_text, || {
+    assert!(code == Some(case.code) && expected_text, "{}", {
         let last = &exit.output[exit.output.len().saturating_sub(3)..];
         format!(
             "expected exit code {} and {:?}, got {code:?}; last lines: {last:#?}",
             case.code, case.expected_text
         )
-    })
+    });
+    Ok(())
 }
 
 /// Checks that the server exits on SIGTERM by re-raising the signal, as etcd does.
-fn terminate(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
+fn terminate(binary: &Binary, targets: &mut Targets) -> Result<()> {
     let server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
     expect_ok(client.put(b"key", b"value"))?;
@@ -135,12 +132,14 @@ fn terminate(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
     let (status, _) = server.terminate()?;
     targets.at_most("shutdown time", start.elapsed(), SHUTDOWN_TARGET);
     let signal = status.and_then(|status| status.signal());
-    ensure(signal == Some(15), || {
-        format!("expected termination by SIGTERM within {SERVER_STOP_TIMEOUT:?}, got {status:?}")
-    })
+    assert!(
+        signal == Some(15),
+        "expected termination by SIGTERM within {SERVER_STOP_TIMEOUT:?}, got {status:?}"
+    );
+    Ok(())
 }
 
-fn same_port(binary: &Binary) -> Result<(), Failure> {
+fn same_port(binary: &Binary) -> Result<()> {
     let server = Server::start(binary, &[])?;
     let other = Site::new("same-port")?;
     let mut flags = other.flags();
@@ -150,7 +149,7 @@ fn same_port(binary: &Binary) -> Result<(), Failure> {
     expect_startup_error(binary, &flags, "address already in use")
 }
 
-fn same_data(binary: &Binary) -> Result<(), Failure> {
+fn same_data(binary: &Binary) -> Result<()> {
     let server = Server::start(binary, &[])?;
     let other = Site::new("same-data")?;
     let mut flags = other.flags();
@@ -159,35 +158,34 @@ fn same_data(binary: &Binary) -> Result<(), Failure> {
     expect_startup_error(binary, &flags, "")?;
     let mut client = Client::open(server.client())?;
     let response = client.put(b"still", b"here")?;
-    ensure(response.is_ok(), || format!("the first server stopped serving: {response:?}"))
+    assert!(response.is_ok(), "the first server stopped serving: {response:?}");
+    Ok(())
 }
 
 /// Checks that a server started with `flags` exits with code 1 and prints `expected_text`.
-fn expect_startup_error(binary: &Binary, flags: &[String], expected_text: &str) -> Result<(), Failure> {
+fn expect_startup_error(binary: &Binary, flags: &[String], expected_text: &str) -> Result<()> {
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
     // The server waits up to 10 s for the lock on the data directory.
     let exit = binary.run(&flags, HANG_TIMEOUT * 2)?;
     let code = exit.status.code();
     let is_reported = exit.output.iter().any(|line| line.contains(expected_text));
-    ensure(code == Some(1) && is_reported, || {
-        format!("expected exit code 1 and {expected_text:?}, got {code:?}")
-    })
+    assert!(code == Some(1) && is_reported, "expected exit code 1 and {expected_text:?}, got {code:?}");
+    Ok(())
 }
 
-fn environment(binary: &Binary) -> Result<(), Failure> {
+fn environment(binary: &Binary) -> Result<()> {
     let site = Site::new("environment")?;
     let flags = site.flags();
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
     let exit = binary.run_with_env(&flags, &[("ETCD_HEARTBEAT_INTERVAL", "500")], HANG_TIMEOUT)?;
     let is_reported = exit.output.iter().any(|line| line.contains("--heartbeat-interval[500ms]"));
     let code = exit.status.code();
-    ensure(code == Some(1) && is_reported, || {
-        format!("ETCD_HEARTBEAT_INTERVAL was ignored; exit code {code:?}")
-    })
+    assert!(code == Some(1) && is_reported, "ETCD_HEARTBEAT_INTERVAL was ignored; exit code {code:?}");
+    Ok(())
 }
 
 /// Checks that the server rejects a data directory that contains a foreign `file`, and does not modify it.
-fn foreign_data_dir(binary: &Binary, file: &str) -> Result<(), Failure> {
+fn foreign_data_dir(binary: &Binary, file: &str) -> Result<()> {
     let site = Site::new("foreign")?;
     let path = site.data_dir().join(file);
     fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
@@ -196,17 +194,16 @@ fn foreign_data_dir(binary: &Binary, file: &str) -> Result<(), Failure> {
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
     let exit = binary.run(&flags, HANG_TIMEOUT)?;
     let code = exit.status.code();
-    ensure(code == Some(1), || format!("expected exit code 1, got {code:?}"))?;
+    assert!(code == Some(1), "expected exit code 1, got {code:?}");
     let kept = fs::read(&path).is_ok_and(|bytes| bytes == b"not ours");
     let entries = fs::read_dir(site.data_dir())?.count();
-    ensure(kept && entries == 1, || {
-        format!("the directory was modified ({file} intact: {kept}, entries: {entries})")
-    })
+    assert!(kept && entries == 1, "the directory was modified ({file} intact: {kept}, entries: {entries})");
+    Ok(())
 }
 
 /// Checks that a data directory in an older format is served, and that one in a newer format is rejected
 /// without being modified.
-fn other_formats(binary: &Binary) -> Result<(), Failure> {
+fn other_formats(binary: &Binary) -> Result<()> {
     let server = Server::start(binary, &[])?;
     expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
     let (_, site) = server.terminate()?;
@@ -220,9 +217,10 @@ fn other_formats(binary: &Binary) -> Result<(), Failure> {
     };
     fs::write(&path, in_format(99))?;
     expect_startup_error(binary, &site.flags(), "format 99, of a newer release")?;
-    ensure(fs::read(&path)? == in_format(99), || "the rejected identity file was modified".to_owned())?;
+    assert!(fs::read(&path)? == in_format(99), "the rejected identity file was modified");
     fs::write(&path, in_format(1))?;
     let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
     let found = expect_ok(Client::open(server.client())?.range(&get("key")))?;
-    ensure(found.kvs.len() == 1, || format!("the key is missing with format 1: {found:?}"))
+    assert!(found.kvs.len() == 1, "the key is missing with format 1: {found:?}");
+    Ok(())
 }

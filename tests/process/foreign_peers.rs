@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::relay::{RecordedConn, TrafficLog};
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Process};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::relay::{RecordedConn, TrafficLog};
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Process};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
@@ -47,11 +47,6 @@ const OTHER_FORMAT: u8 = 5;
 const OTHER_FOUNDING: u8 = 6;
 
 /// Runs the check with `count` corrupted replays. `seed` chooses the corruptions.
-///
-/// # Errors
-///
-/// Fails if a handshake gets the wrong response, or if a member exits, applies a replayed write, or logs too
-/// much.
 pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     let (scratch, tape) = (Scratch::new("foreign-peers")?, TrafficLog::default());
     let mut cluster = Cluster::start(binary, Network::Recorded(tape.clone()), scratch.path(), MEMBERS)?;
@@ -69,9 +64,11 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     open_empty_connections(&mut cluster)?;
     let recordings: Vec<RecordedConn> =
         tape.connections().into_iter().filter(|(_, recorded)| recorded.starts_with(MAGIC)).collect();
-    ensure(recordings.len() >= 2 * MEMBERS * (MEMBERS - 1), || {
-        format!("only {} peer connections were recorded", recordings.len())
-    })?;
+    assert!(
+        recordings.len() >= 2 * MEMBERS * (MEMBERS - 1),
+        "only {} peer connections were recorded",
+        recordings.len()
+    );
     recordings.iter().try_for_each(|(to, recorded)| exchange(*to, recorded).map(drop))?;
     let mut random = Random::new(seed);
     for _ in 0..count {
@@ -81,12 +78,13 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
 
     // If a replayed proposal from a follower had been applied again, the revision would be too high.
     let (after, expected) = (write_through_all(&cluster)?, revision + (MEMBERS * PUTS) as i64);
-    ensure(after == expected, || format!("the revision is {after} and should be {expected}"))?;
+    assert!(after == expected, "the revision is {after} and should be {expected}");
     check_members(&mut cluster, after)?;
     let log = cluster.members()[0].log();
-    ensure(log.iter().any(|line| line.contains("the peer belongs to another cluster")), || {
-        format!("the handshake from another cluster was not logged: {log:#?}")
-    })?;
+    assert!(
+        log.iter().any(|line| line.contains("the peer belongs to another cluster")),
+        "the handshake from another cluster was not logged: {log:#?}"
+    );
     Ok(format!(
         "{handshakes} handshakes, {EMPTY_CONNECTIONS} empty connections per port, {} intact and {count} \
          corrupted replays",
@@ -95,14 +93,14 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
 }
 
 /// Returns the founding identifier that a member has logged.
-fn logged_founding(log: &[String]) -> Result<u64, Failure> {
+fn logged_founding(log: &[String]) -> Result<u64> {
     let text = log.iter().find_map(|line| line.split_once(r#""founding-id":""#)?.1.split('"').next());
     text.and_then(|text| u64::from_str_radix(text, 16).ok())
         .ok_or_else(|| Failure::Violation(format!("no founding was logged: {log:#?}")))
 }
 
 /// Adds a learner, removes it again, and returns its member ID.
-fn add_and_remove(cluster: &Cluster) -> Result<u64, Failure> {
+fn add_and_remove(cluster: &Cluster) -> Result<u64> {
     let request =
         pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true };
     let added: pb::MemberAddResponse = cluster.retry_on_leader("cannot add a learner", |client| {
@@ -115,7 +113,7 @@ fn add_and_remove(cluster: &Cluster) -> Result<u64, Failure> {
 }
 
 /// Writes through every member and returns the revision of the last put.
-fn write_through_all(cluster: &Cluster) -> Result<i64, Failure> {
+fn write_through_all(cluster: &Cluster) -> Result<i64> {
     let mut revision = 0;
     for address in cluster.clients() {
         let mut client = Client::open(address)?;
@@ -126,7 +124,7 @@ fn write_through_all(cluster: &Cluster) -> Result<i64, Failure> {
     Ok(revision)
 }
 
-fn headers(cluster: &Cluster) -> Result<Vec<pb::ResponseHeader>, Failure> {
+fn headers(cluster: &Cluster) -> Result<Vec<pb::ResponseHeader>> {
     let header = |address| Ok(expect_ok(Client::open(address)?.status())?.header.unwrap_or_default());
     cluster.clients().into_iter().map(header).collect()
 }
@@ -176,7 +174,7 @@ fn check_handshakes(
     members: &[pb::ResponseHeader],
     removed: u64,
     founding: u64,
-) -> Result<usize, Failure> {
+) -> Result<usize> {
     let (cluster, to, from) = (members[0].cluster_id, members[0].member_id, members[1].member_id);
     let valid = Hello {
         format: 2,
@@ -203,9 +201,11 @@ fn check_handshakes(
         let response = exchange(port, &hello.encode())?;
         let mut body = response.get(HEADER_LEN..).unwrap_or_default();
         let found = body.try_get_u8().ok().zip(body.try_get_u64_le().ok());
-        ensure(found == Some((kind, number)), || {
-            format!("unexpected response to {hello:?}: {}", response.escape_ascii())
-        })?;
+        assert!(
+            found == Some((kind, number)),
+            "unexpected response to {hello:?}: {}",
+            response.escape_ascii()
+        );
     }
     Ok(cases.len())
 }
@@ -246,20 +246,16 @@ fn corrupt(recorded: &[u8], random: &mut Random) -> Vec<u8> {
 }
 
 /// Checks that all members are running, have the same hash at `revision`, and have logged few rejections.
-fn check_members(cluster: &mut Cluster, revision: i64) -> Result<(), Failure> {
+fn check_members(cluster: &mut Cluster, revision: i64) -> Result<()> {
     cluster.wait_applied(revision)?;
     let hash = |address| Ok(expect_ok(Client::open(address)?.hash_kv(revision))?.hash);
-    let hashes = cluster.clients().into_iter().map(hash).collect::<Result<Vec<_>, Failure>>()?;
-    ensure(hashes.iter().all(|hash| *hash == hashes[0]), || {
-        format!("hashes differ at {revision}: {hashes:?}")
-    })?;
+    let hashes = cluster.clients().into_iter().map(hash).collect::<Result<Vec<_>>>()?;
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "hashes differ at {revision}: {hashes:?}");
     for member in cluster.members() {
         let log = member.log();
-        ensure(member.process().is_some_and(Process::is_running), || {
-            format!("a member exited; log: {log:#?}")
-        })?;
+        assert!(member.process().is_some_and(Process::is_running), "a member exited; log: {log:#?}");
         let lines: Vec<_> = log.iter().filter(|line| line.contains("remote-addr")).collect();
-        ensure(lines.len() <= LOG_LINES_MAX, || format!("too many rejections were logged: {lines:#?}"))?;
+        assert!(lines.len() <= LOG_LINES_MAX, "too many rejections were logged: {lines:#?}");
     }
     Ok(())
 }

@@ -7,8 +7,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::harness::scratch::workspace;
-use crate::harness::server::{Binary, Server};
+use kontiki_tests::harness::scratch::workspace;
+use kontiki_tests::harness::server::{Binary, Server};
 
 use super::{CheckResult, Failure, ensure};
 
@@ -16,10 +16,6 @@ use super::{CheckResult, Failure, ensure};
 const TIMEOUT_S: &str = "5";
 
 /// Starts a server and runs h2spec against it.
-///
-/// # Errors
-///
-/// Fails if h2spec is not installed, if a test fails or is skipped, or if the server exits.
 pub fn run(binary: &Binary) -> CheckResult {
     let find_h2spec = find_h2spec()?;
     let mut server = Server::start(binary, &["--max-concurrent-streams=100"])?;
@@ -34,16 +30,16 @@ pub fn run(binary: &Binary) -> CheckResult {
     };
     let failures = || text.split_once("Failures:").map_or("", |(_, failures)| failures).to_owned();
     ensure(summary.failed == 0, failures)?;
-    ensure(summary.skipped == 0, || format!("h2spec skipped {} tests:\n{text}", summary.skipped))?;
-    ensure(server.is_running(), || "the server exited during the h2spec run".to_owned())?;
+    assert!(summary.skipped == 0, "h2spec skipped {} tests:\n{text}", summary.skipped);
+    assert!(server.is_running(), "the server exited during the h2spec run");
     Ok(format!("{} tests", summary.passed))
 }
 
 /// Returns the path of h2spec: `$H2SPEC`, or the program that `get-h2spec.sh` builds.
-fn find_h2spec() -> Result<PathBuf, Failure> {
+fn find_h2spec() -> Result<PathBuf> {
     let built = || workspace().join("tests/borrowed/bin/h2spec");
     let path = std::env::var_os("H2SPEC").map_or_else(built, PathBuf::from);
-    ensure(path.is_file(), || format!("{} is missing; run tests/borrowed/get-h2spec.sh", path.display()))?;
+    assert!(path.is_file(), "{} is missing; run tests/borrowed/get-h2spec.sh", path.display());
     Ok(path)
 }
 

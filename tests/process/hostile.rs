@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::harness::client::{Client, Reply};
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{get, op, put, txn};
-use crate::harness::server::{Binary, Server};
-use crate::harness::wire::{Conn, Frame, FrameKind, Request};
+use kontiki_tests::harness::client::{Client, Reply};
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{get, op, put, txn};
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::wire::{Conn, Frame, FrameKind, Request};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
 /// One case. It receives a connected client and the server's address.
-type Case = fn(&mut Client, SocketAddr) -> Result<(), Failure>;
+type Case = fn(&mut Client, SocketAddr) -> Result<()>;
 
 /// The size of a value whose response does not fit in a socket buffer.
 const LARGE_VALUE_LEN: usize = 1 << 20;
@@ -29,11 +29,6 @@ const OUT_OF_RANGE: i32 = 11;
 const UNIMPLEMENTED: i32 = 12;
 
 /// Runs every case, and kills and restarts the server after each.
-///
-/// # Errors
-///
-/// Fails if a request gets the wrong response, if the server exits or does not restart, or if the store
-/// changes.
 pub fn run(binary: &Binary) -> CheckResult {
     let mut server = Server::start(binary, &[])?;
     let cases: [(&str, Case); 6] = [
@@ -51,22 +46,24 @@ pub fn run(binary: &Binary) -> CheckResult {
         let before = put_marker(&mut client)?;
         case(&mut client, server.client())
             .map_err(|failure| Failure::Violation(format!("{name}: {failure}")))?;
-        ensure(server.is_running(), || format!("{name}: the server exited"))?;
+        assert!(server.is_running(), "{name}: the server exited");
         server.kill_and_restart(binary)?;
         let mut client = Client::open(server.client())?;
         let after = expect_ok(client.range(&get("marker")))?;
         let revision = after.header.unwrap_or_default().revision;
         let is_unchanged = revision == before && after.kvs.len() == 1;
-        ensure(is_unchanged, || {
-            format!("{name}: the store changed from revision {before} to {revision}; marker: {:?}", after.kvs)
-        })?;
+        assert!(
+            is_unchanged,
+            "{name}: the store changed from revision {before} to {revision}; marker: {:?}",
+            after.kvs
+        );
     }
     violate_protocol_without_reading(&server)?;
     Ok(format!("{} cases", cases.len() + 1))
 }
 
 /// Breaks the protocol on connections whose responses have filled the socket. The server must close them all.
-fn violate_protocol_without_reading(server: &Server) -> Result<(), Failure> {
+fn violate_protocol_without_reading(server: &Server) -> Result<()> {
     let count_sockets = || {
         let descriptors = std::fs::read_dir(format!("/proc/{}/fd", server.id())).into_iter().flatten();
         let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
@@ -85,42 +82,45 @@ fn violate_protocol_without_reading(server: &Server) -> Result<(), Failure> {
         std::thread::sleep(Duration::from_millis(100));
     }
     let closed = wait_until(HANG_TIMEOUT, || count_sockets() <= before);
-    ensure(closed.is_some(), || format!("{} sockets are open, but {before} were before", count_sockets()))
+    assert!(closed.is_some(), "{} sockets are open, but {before} were before", count_sockets());
+    Ok(())
 }
 
 /// Writes the key that must survive a case, and returns its revision.
-fn put_marker(client: &mut Client) -> Result<i64, Failure> {
+fn put_marker(client: &mut Client) -> Result<i64> {
     let response = expect_ok(client.put(b"marker", b"kept"))?;
     Ok(response.header.unwrap_or_default().revision)
 }
 
-fn expect_code<R: std::fmt::Debug>(reply: Reply<R>, code: i32) -> Result<(), Failure> {
+fn expect_code<R: std::fmt::Debug>(reply: Reply<R>, code: i32) -> Result<()> {
     let result = reply?;
-    ensure(result.as_ref().is_err_and(|status| status.code == code), || {
-        format!("expected gRPC code {code}, got {result:?}")
-    })
+    assert!(
+        result.as_ref().is_err_and(|status| status.code == code),
+        "expected gRPC code {code}, got {result:?}"
+    );
+    Ok(())
 }
 
-fn empty_key(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+fn empty_key(client: &mut Client, _: SocketAddr) -> Result<()> {
     expect_code(client.put(b"", b"value"), INVALID_ARGUMENT)
 }
 
-fn duplicate_key(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+fn duplicate_key(client: &mut Client, _: SocketAddr) -> Result<()> {
     let request = txn([], [op(put("marker", "1")), op(put("marker", "2"))], []);
     expect_code(client.txn(&request), INVALID_ARGUMENT)
 }
 
 /// The first put is valid, but must not take effect because the second one fails.
-fn unknown_lease(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+fn unknown_lease(client: &mut Client, _: SocketAddr) -> Result<()> {
     let leased = pb::PutRequest { lease: 1, ..put("leased", "value") };
     expect_code(client.txn(&txn([], [op(put("marker", "changed")), op(leased)], [])), NOT_FOUND)
 }
 
-fn future_compaction(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+fn future_compaction(client: &mut Client, _: SocketAddr) -> Result<()> {
     expect_code(client.compact(1_000_000, false), OUT_OF_RANGE)
 }
 
-fn unknown_method(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
+fn unknown_method(client: &mut Client, _: SocketAddr) -> Result<()> {
     let reply = client.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Unknown", &get("marker"));
     expect_code(reply, UNIMPLEMENTED)
 }
@@ -128,7 +128,7 @@ fn unknown_method(client: &mut Client, _: SocketAddr) -> Result<(), Failure> {
 /// Closes connections with responses still unread, so that the server's next write to them fails.
 ///
 /// The delay varies so that some writes fail immediately and others after they have blocked.
-fn disconnect_early(_: &mut Client, address: SocketAddr) -> Result<(), Failure> {
+fn disconnect_early(_: &mut Client, address: SocketAddr) -> Result<()> {
     let message = get("large").encode_to_vec();
     for round in 0..20 {
         let mut conn = Conn::open(address)?;

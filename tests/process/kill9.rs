@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::requests::range;
-use crate::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::range;
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
 use super::load::{Acknowledged, ClientWrites, Load, Write};
 use super::model::Model;
@@ -33,10 +33,6 @@ const OUT_OF_RANGE: i32 = 11;
 const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 
 /// Kills and restarts the server `rounds` times. `seed` chooses the delays and the sampled revisions.
-///
-/// # Errors
-///
-/// Fails if the server does not restart or its state differs from the model. The data directory is kept.
 pub fn run(binary: &Binary, rounds: u64, seed: u64) -> CheckResult {
     let mut check = Check {
         random: Random::new(seed),
@@ -64,13 +60,14 @@ pub fn run(binary: &Binary, rounds: u64, seed: u64) -> CheckResult {
     ))
 }
 
-fn check_wal_size(server: &Server) -> Result<(), Failure> {
+fn check_wal_size(server: &Server) -> Result<()> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(server.site().member_dir().join("log"))? {
         // The server may rename a segment during the scan.
         bytes += entry?.metadata().map_or(0, |meta| meta.len());
     }
-    ensure(bytes <= WAL_BYTES_MAX, || format!("the WAL occupies {bytes} bytes, more than the limit"))
+    assert!(bytes <= WAL_BYTES_MAX, "the WAL occupies {bytes} bytes, more than the limit");
+    Ok(())
 }
 
 /// The state that the check carries from one round to the next.
@@ -87,7 +84,7 @@ struct Check {
 }
 
 impl Check {
-    fn round(&mut self, binary: &Binary, site: Site, round: u64) -> Result<Site, Failure> {
+    fn round(&mut self, binary: &Binary, site: Site, round: u64) -> Result<Site> {
         let mut server = Server::start_at(binary, site, &[]).map_err(|(error, mut site)| {
             println!("kill9: data kept in {}", site.scratch().keep().display());
             error
@@ -101,7 +98,7 @@ impl Check {
         Ok(server.kill()?)
     }
 
-    fn kill_and_check(&mut self, binary: &Binary, server: &mut Server, round: u64) -> Result<(), Failure> {
+    fn kill_and_check(&mut self, binary: &Binary, server: &mut Server, round: u64) -> Result<()> {
         let load = Load::start(server.client(), CLIENTS, round);
         thread::sleep(Duration::from_millis(self.random.below(LOAD_MS_MAX)));
         while load.acknowledged() < ACKNOWLEDGED_MIN && server.is_running() {
@@ -130,7 +127,7 @@ impl Check {
     }
 
     /// Checks that every hash returned in an earlier round is still the same, and records some new ones.
-    fn check_hashes(&mut self, client: &mut Client) -> Result<(), Failure> {
+    fn check_hashes(&mut self, client: &mut Client) -> Result<()> {
         let oldest = self.compacted.max(1);
         let newest = self.model.newest();
         self.hashes.retain(|(_, revision), _| *revision >= oldest);
@@ -141,17 +138,16 @@ impl Check {
             let found = hash(client, revision)?;
             let hash_key = (found.compact_revision, found.hash_revision);
             let previous = *self.hashes.entry(hash_key).or_insert(found.hash);
-            ensure(previous == found.hash, || {
-                format!(
-                    "the hash at (compaction, revision) {hash_key:?} changed from {previous} to {}",
-                    found.hash
-                )
-            })?;
+            assert!(
+                previous == found.hash,
+                "the hash at (compaction, revision) {hash_key:?} changed from {previous} to {}",
+                found.hash
+            );
         }
         Ok(())
     }
 
-    fn compact(&mut self, server: &Server) -> Result<(), Failure> {
+    fn compact(&mut self, server: &Server) -> Result<()> {
         let at = (self.model.newest() - 50).max(self.compacted + 1);
         let mut client = Client::open(server.client())?;
         let physical = self.random.percent(50);
@@ -161,12 +157,10 @@ impl Check {
         Ok(())
     }
 
-    fn check_alarm(&self, server: &Server, expected: bool) -> Result<(), Failure> {
+    fn check_alarm(&self, server: &Server, expected: bool) -> Result<()> {
         let response = set_alarm(server, pb::alarm_request::AlarmAction::Get)?;
         let found = response.alarms.iter().any(|alarm| alarm.alarm == NOSPACE);
-        ensure(found == expected, || {
-            format!("NOSPACE active before the kill: {expected}, after it: {found}")
-        })?;
+        assert!(found == expected, "NOSPACE active before the kill: {expected}, after it: {found}");
         if expected {
             set_alarm(server, pb::alarm_request::AlarmAction::Deactivate)?;
         }
@@ -175,7 +169,7 @@ impl Check {
 
     /// Adds the writes of a round to the model: first the acknowledged ones, then the unacknowledged ones
     /// that the store turns out to contain. Every revision must belong to exactly one write.
-    fn record_writes(&mut self, client: &mut Client, written: Vec<ClientWrites>) -> Result<(), Failure> {
+    fn record_writes(&mut self, client: &mut Client, written: Vec<ClientWrites>) -> Result<()> {
         let mut unknown = Vec::new();
         for client_writes in written {
             if let Some(error) = client_writes.unexpected_error {
@@ -198,23 +192,23 @@ impl Check {
         let current =
             read(client, &pb::RangeRequest { limit: 1, ..all_keys() })?.header.unwrap_or_default().revision;
         let gaps = self.model.gaps(current);
-        ensure(gaps.is_empty(), || {
-            format!("revisions {gaps:?} match no write, or a write was applied twice")
-        })?;
+        assert!(gaps.is_empty(), "revisions {gaps:?} match no write, or a write was applied twice");
         let newest = self.model.newest();
-        ensure(newest <= current, || {
-            format!("revision {newest} was acknowledged, but the store is at {current}")
-        })
+        assert!(newest <= current, "revision {newest} was acknowledged, but the store is at {current}");
+        Ok(())
     }
 
     /// Compares the newest revision and some older ones with the model, and checks that compacted revisions
     /// cannot be read.
-    fn check_revisions(&mut self, client: &mut Client) -> Result<(), Failure> {
+    fn check_revisions(&mut self, client: &mut Client) -> Result<()> {
         if self.compacted > 1 {
             let old = client.range(&pb::RangeRequest { revision: self.compacted - 1, ..all_keys() })?;
-            ensure(old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE), || {
-                format!("revision {} is readable after compaction at {}", self.compacted - 1, self.compacted)
-            })?;
+            assert!(
+                old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE),
+                "revision {} is readable after compaction at {}",
+                self.compacted - 1,
+                self.compacted
+            );
             self.model.forget_below(self.compacted);
         }
         let newest = self.model.newest();
@@ -223,7 +217,7 @@ impl Check {
             let revision = if sample == 0 { newest } else { self.random.between(oldest, newest) };
             let found = read(client, &pb::RangeRequest { revision, ..all_keys() })?.kvs;
             let expected = self.model.at(revision).into_values().collect::<Vec<_>>();
-            ensure(found == expected, || {
+            assert!(found == expected, "{}", {
                 let at = found
                     .iter()
                     .zip(&expected)
@@ -237,13 +231,13 @@ impl Check {
                     found.len(),
                     expected.len()
                 )
-            })?;
+            });
         }
         Ok(())
     }
 }
 
-fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse, Failure> {
+fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse> {
     client
         .hash_kv(revision)?
         .map_err(|status| Failure::Violation(format!("HashKV at {revision} got {status:?}")))
@@ -253,7 +247,7 @@ fn all_keys() -> pb::RangeRequest {
     range("load/", "load0")
 }
 
-fn read(client: &mut Client, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
+fn read(client: &mut Client, request: &pb::RangeRequest) -> Result<pb::RangeResponse> {
     client.range(request)?.map_err(|status| Failure::Violation(format!("{request:?} got {status:?}")))
 }
 
@@ -261,7 +255,7 @@ fn read(client: &mut Client, request: &pb::RangeRequest) -> Result<pb::RangeResp
 ///
 /// The write is identified by its first value. That value is unique, and it cannot have been overwritten,
 /// because a client stops after its first unacknowledged write.
-fn applied_at(client: &mut Client, write: &Write) -> Result<Option<i64>, Failure> {
+fn applied_at(client: &mut Client, write: &Write) -> Result<Option<i64>> {
     let change = &write.changes[0];
     let request = pb::RangeRequest { key: change.key.clone(), ..pb::RangeRequest::default() };
     let kv = read(client, &request)?.kvs.into_iter().next();
@@ -272,7 +266,7 @@ fn applied_at(client: &mut Client, write: &Write) -> Result<Option<i64>, Failure
 pub(super) fn set_alarm(
     server: &Server,
     action: pb::alarm_request::AlarmAction,
-) -> Result<pb::AlarmResponse, Failure> {
+) -> Result<pb::AlarmResponse> {
     let mut client = Client::open(server.client())?;
     let status = client.status()?.map_err(|status| Failure::Violation(format!("Status got {status:?}")))?;
     let member_id = status.header.unwrap_or_default().member_id;

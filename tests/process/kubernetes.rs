@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use crate::harness::client::Client;
-use crate::harness::scratch::free_ports;
-use crate::harness::server::{Binary, SERVER_START_TIMEOUT, SERVER_STOP_TIMEOUT, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::scratch::free_ports;
+use kontiki_tests::harness::server::{Binary, SERVER_START_TIMEOUT, SERVER_STOP_TIMEOUT, Server, Site};
 
 use super::targets::Targets;
 use super::{CheckResult, Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, ensure};
@@ -27,10 +27,6 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const PROBE_LATENCY_TARGET: Duration = Duration::from_secs(15);
 
 /// Starts and probes the server in each of the three ways.
-///
-/// # Errors
-///
-/// Fails if the server does not become ready, gives a wrong response to a probe, or does not exit on SIGTERM.
 pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
     kubeadm(binary, targets)?;
     envtest(binary, targets)?;
@@ -40,7 +36,7 @@ pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
 
 /// Mimics kubeadm's static pod: probes on the metrics port, clients on two addresses, and a restart with the
 /// same command line.
-fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
+fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<()> {
     let mut site = Site::new("kubeadm")?;
     let [metrics] = free_ports()?;
     let probes = Endpoint::Tcp(([127, 0, 0, 1], metrics).into());
@@ -78,7 +74,7 @@ fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
         Endpoint::Tcp(host).get("/version")?.expect("/version", 200, r#""etcdserver":"3.7."#)?;
         for address in [host, server.client()] {
             let put = Client::open(address)?.put(b"/registry/health", run_name.as_bytes())?;
-            ensure(put.is_ok(), || format!("put through {address} failed in the {run_name} run: {put:?}"))?;
+            assert!(put.is_ok(), "put through {address} failed in the {run_name} run: {put:?}");
         }
         site = stop(server, targets)?;
     }
@@ -87,12 +83,14 @@ fn kubeadm(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
 }
 
 /// Mimics envtest, which searches `--help` for `--unsafe-no-fsync` and then polls `/health`.
-fn envtest(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
+fn envtest(binary: &Binary, targets: &mut Targets) -> Result<()> {
     let help = binary.run(&["--help"], SERVER_START_TIMEOUT)?;
     let mut lines = help.output.iter().map(|line| line.trim_start());
-    ensure(help.status.success() && lines.any(|line| line.starts_with("--unsafe-no-fsync")), || {
-        format!("--help ({}) does not list --unsafe-no-fsync", help.status)
-    })?;
+    assert!(
+        help.status.success() && lines.any(|line| line.starts_with("--unsafe-no-fsync")),
+        "--help ({}) does not list --unsafe-no-fsync",
+        help.status
+    );
     let mut site = Site::new("envtest")?;
     let client = Endpoint::Tcp(site.client());
     // envtest creates the data directory itself, with mode 0700.
@@ -112,7 +110,7 @@ fn envtest(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
 
 /// Mimics the integration tests: flag values as separate arguments, a flag with a single dash, a Unix socket
 /// inside the data directory, and port 0.
-fn integration(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
+fn integration(binary: &Binary, targets: &mut Targets) -> Result<()> {
     let mut site = Site::new("integration")?;
     let dir = site.scratch().path().to_owned();
     let socket = dir.join("etcd.sock");
@@ -138,32 +136,33 @@ fn integration(binary: &Binary, targets: &mut Targets) -> Result<(), Failure> {
 }
 
 /// Polls `path` until it returns status 200.
-fn wait_ready(server: &mut Server, endpoint: &Endpoint, path: &str) -> Result<(), Failure> {
+fn wait_ready(server: &mut Server, endpoint: &Endpoint, path: &str) -> Result<()> {
     let started = Instant::now();
     loop {
         let response = endpoint.get(path);
         if response.as_ref().is_ok_and(|response| response.code == 200) {
             return Ok(());
         }
-        ensure(started.elapsed() < SERVER_START_TIMEOUT && server.is_running(), || {
-            format!("{endpoint} {path} never returned 200: {response:?}\n{}", server.log().join("\n"))
-        })?;
+        assert!(
+            started.elapsed() < SERVER_START_TIMEOUT && server.is_running(),
+            "{endpoint} {path} never returned 200: {response:?}\n{}",
+            server.log().join("\n")
+        );
         thread::sleep(PROBE_INTERVAL);
     }
 }
 
 /// Sends SIGTERM and checks that the server terminates by that signal.
-fn stop(server: Server, targets: &mut Targets) -> Result<Site, Failure> {
+fn stop(server: Server, targets: &mut Targets) -> Result<Site> {
     let started = Instant::now();
     let (status, site) = server.terminate()?;
     targets.at_most("shutdown time", started.elapsed(), SHUTDOWN_TARGET);
     let signal = status.and_then(|status| status.signal());
-    ensure(signal == Some(15), || {
-        format!(
-            "expected termination by SIGTERM within {SERVER_STOP_TIMEOUT:?}, got \
+    assert!(
+        signal == Some(15),
+        "expected termination by SIGTERM within {SERVER_STOP_TIMEOUT:?}, got \
                                            {status:?}"
-        )
-    })?;
+    );
     Ok(site)
 }
 
@@ -207,10 +206,12 @@ struct HttpResponse {
 }
 
 impl HttpResponse {
-    fn expect(&self, path: &str, code: u16, expected_text: &str) -> Result<(), Failure> {
-        ensure(self.code == code && self.text.contains(expected_text), || {
-            format!("expected {code} with {expected_text:?} from {path}, got {self:?}")
-        })
+    fn expect(&self, path: &str, code: u16, expected_text: &str) -> Result<()> {
+        assert!(
+            self.code == code && self.text.contains(expected_text),
+            "expected {code} with {expected_text:?} from {path}, got {self:?}"
+        );
+        Ok(())
     }
 }
 

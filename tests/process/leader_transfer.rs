@@ -2,10 +2,10 @@
 //!
 //! The second leader must not choose the first, which has exited so recently that it still counts as active.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
 
@@ -13,10 +13,6 @@ use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
 const ROUNDS: usize = 3;
 
 /// Stops the leader of five members twice in a row, and repeats this several times.
-///
-/// # Errors
-///
-/// Fails if a leader chooses a stopped member or exits without a successor.
 pub fn run(binary: &Binary) -> CheckResult {
     let scratch = Scratch::new("leader-transfer")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 5)?;
@@ -34,19 +30,20 @@ pub fn run(binary: &Binary) -> CheckResult {
 }
 
 /// Stops the leader and returns its index and member ID. `stopped` lists the members that are not running.
-fn stop_leader(cluster: &mut Cluster, stopped: &[(usize, u64)]) -> Result<(usize, u64), Failure> {
+fn stop_leader(cluster: &mut Cluster, stopped: &[(usize, u64)]) -> Result<(usize, u64)> {
     let leader = cluster.wait_leader()?;
     let header = cluster.status(leader).and_then(|status| status.header);
     let id = header.ok_or_else(|| std::io::Error::other("the leader did not report its status"))?.member_id;
     cluster.stop(leader)?;
     let process = cluster.members()[leader].process().expect("the leader was running");
-    ensure(process.wait_for_line("closed etcd server", HANG_TIMEOUT), || "no clean shutdown".to_owned())?;
+    assert!(process.wait_for_line("closed etcd server", HANG_TIMEOUT), "no clean shutdown");
     let mut lines = process.lines();
     lines.retain(|line| line.contains("leadership transfer"));
     let names_stopped = |line: &String| stopped.iter().any(|(_, id)| line.contains(&format!("\"{id:x}\"")));
-    ensure(!lines.iter().any(names_stopped), || format!("the leader chose a stopped member: {lines:?}"))?;
-    ensure(lines.iter().any(|line| line.contains("leadership transfer finished")), || {
-        format!("the leader exited without a successor: {lines:?}")
-    })?;
+    assert!(!lines.iter().any(names_stopped), "the leader chose a stopped member: {lines:?}");
+    assert!(
+        lines.iter().any(|line| line.contains("leadership transfer finished")),
+        "the leader exited without a successor: {lines:?}"
+    );
     Ok((leader, id))
 }

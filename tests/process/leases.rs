@@ -18,18 +18,18 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::mvccpb::event::EventType;
-use crate::harness::random::Random;
-use crate::harness::requests::range;
-use crate::harness::server::{Binary, Server};
-use crate::harness::watch::{Watch, watch_range};
-use crate::harness::wire::StreamId;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::mvccpb::event::EventType;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::range;
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::watch::{Watch, watch_range};
+use kontiki_tests::harness::wire::StreamId;
 
-use super::latency::LatencySummary;
 use super::targets::Targets;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
+use kontiki_tests::harness::latency::LatencySummary;
 
 /// The range of TTLs, in seconds, of leases that are not renewed. It starts above etcd's minimum of 2 s,
 /// because the grant and the put of the key are separate calls and the machine may pause between them.
@@ -56,10 +56,6 @@ const PREFIX: &str = "lease/";
 const PREFIX_END: &str = "lease0";
 
 /// Runs the check with `count` leases.
-///
-/// # Errors
-///
-/// Fails if a lease expires early, twice or never, or if a lease or key is left over.
 pub fn run(binary: &Binary, count: u64, targets: &mut Targets) -> CheckResult {
     let server = Server::start(binary, &[])?;
     let address = server.client();
@@ -121,7 +117,7 @@ fn expiry_target(count: u64, ttl: [i64; 2]) -> Duration {
     Duration::from_secs(ttl[1] as u64 + count / REVOCATIONS_PER_SECOND) + EXPIRY_SLACK
 }
 
-fn join<T>(worker: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
+fn join<T>(worker: JoinHandle<Result<T>>) -> Result<T> {
     worker.join().expect("a client thread panicked")
 }
 
@@ -158,7 +154,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn open(address: SocketAddr, seed: u64) -> Result<Worker, Failure> {
+    fn open(address: SocketAddr, seed: u64) -> Result<Worker> {
         let mut keep_alive_client = Client::open(address)?;
         let renewals = keep_alive_client.conn().open_stream("/etcdserverpb.Lease/LeaseKeepAlive")?;
         Ok(Worker {
@@ -175,7 +171,7 @@ impl Worker {
         mut self,
         mut lease_numbers: impl Iterator<Item = u64>,
         stop: &AtomicBool,
-    ) -> Result<BTreeMap<u64, Lease>, Failure> {
+    ) -> Result<BTreeMap<u64, Lease>> {
         loop {
             let window = lease_numbers.by_ref().take(PIPELINE_DEPTH).collect::<Vec<_>>();
             if window.is_empty() {
@@ -193,7 +189,7 @@ impl Worker {
     }
 
     /// Grants the given leases and attaches a key to each.
-    fn grant(&mut self, lease_numbers: &[u64]) -> Result<(), Failure> {
+    fn grant(&mut self, lease_numbers: &[u64]) -> Result<()> {
         let mut granted = Vec::new();
         for &number in lease_numbers {
             let kept = is_kept(number);
@@ -206,7 +202,7 @@ impl Worker {
         let mut puts = Vec::new();
         for (number, kept, ttl, sent, stream) in granted {
             let response = expect_ok(self.client.finish::<pb::LeaseGrantResponse>(stream), "grant")?;
-            ensure(response.ttl == ttl, || format!("requested a TTL of {ttl} s, got {response:?}"))?;
+            assert!(response.ttl == ttl, "requested a TTL of {ttl} s, got {response:?}");
             let (id, ttl) = (response.id, Duration::from_secs(ttl as u64));
             let lease = Lease { id, ttl, kept, sent, acknowledged: Instant::now() };
             self.track(number, lease);
@@ -228,7 +224,7 @@ impl Worker {
     }
 
     /// Renews all leases that are due, in pipelined batches.
-    fn renew_due(&mut self) -> Result<(), Failure> {
+    fn renew_due(&mut self) -> Result<()> {
         loop {
             let now = Instant::now();
             let due = self.due.iter().take(PIPELINE_DEPTH).take_while(|(due, _)| *due <= now);
@@ -250,7 +246,7 @@ impl Worker {
         }
     }
 
-    fn receive_renewal(&mut self, number: u64, sent: Instant) -> Result<(), Failure> {
+    fn receive_renewal(&mut self, number: u64, sent: Instant) -> Result<()> {
         let lease = self.leases[&number];
         let message = self.keep_alive_client.conn().recv_message(self.renewals, RENEWAL_TIMEOUT)?;
         let message = message.ok_or_else(|| {
@@ -258,13 +254,13 @@ impl Worker {
         })?;
         let response = pb::LeaseKeepAliveResponse::decode(&message[..])?;
         let renewed = response.id == lease.id && response.ttl == lease.ttl.as_secs() as i64;
-        ensure(renewed, || {
+        assert!(renewed, "{}", {
             let [sent_after, received_after] = [sent, Instant::now()].map(|at| at - lease.sent);
             format!(
                 "renewal of {lease:?} failed (sent after {sent_after:.1?}, response after \
                  {received_after:.1?}): {response:?}"
             )
-        })?;
+        });
         self.track(number, Lease { sent, acknowledged: Instant::now(), ..lease });
         Ok(())
     }
@@ -273,7 +269,7 @@ impl Worker {
 /// The maximum wait for a keep-alive response.
 const RENEWAL_TIMEOUT: Duration = HANG_TIMEOUT;
 
-fn expect_ok<R>(reply: crate::harness::client::Reply<R>, operation: &str) -> Result<R, Failure> {
+fn expect_ok<R>(reply: kontiki_tests::harness::client::Reply<R>, operation: &str) -> Result<R> {
     reply?.map_err(|status| Failure::Violation(format!("{operation}: {status:?}")))
 }
 
@@ -281,14 +277,15 @@ fn expect_ok<R>(reply: crate::harness::client::Reply<R>, operation: &str) -> Res
 type Deletion = (u64, Instant);
 
 /// Starts a watch that reports each deletion under the prefix, until the server closes the connection.
-fn watch_deletes(address: SocketAddr) -> Result<Receiver<Deletion>, Failure> {
+fn watch_deletes(address: SocketAddr) -> Result<Receiver<Deletion>> {
     let mut watch = Watch::open(address)?;
     let filters = vec![pb::watch_create_request::FilterType::Noput as i32];
     watch.create(pb::WatchCreateRequest { filters, ..watch_range(PREFIX, PREFIX_END) })?;
     let created = watch.recv(HANG_TIMEOUT)?;
-    ensure(created.as_ref().is_some_and(|response| response.created), || {
-        format!("the watcher was not created: {created:?}")
-    })?;
+    assert!(
+        created.as_ref().is_some_and(|response| response.created),
+        "the watcher was not created: {created:?}"
+    );
     let (sender, receiver) = channel();
     thread::spawn(move || {
         // The connection closes when the check ends and drops the server.
@@ -324,7 +321,7 @@ struct Deletions {
 impl Deletions {
     /// Records deletions until there are `count` in total, and returns the time that took. Fails if none
     /// arrives for `EXPIRY_TIMEOUT`.
-    fn wait_for(&mut self, deleted: &Receiver<Deletion>, count: u64) -> Result<Duration, Failure> {
+    fn wait_for(&mut self, deleted: &Receiver<Deletion>, count: u64) -> Result<Duration> {
         let started = Instant::now();
         while (self.deleted_at.len() as u64) < count {
             match deleted.recv_timeout(EXPIRY_TIMEOUT) {
@@ -356,17 +353,19 @@ impl Deletions {
     }
 
     /// Returns, in ascending order, how late each lease expired. Fails if one expired early, twice or never.
-    fn check(&self, leases: &BTreeMap<u64, Lease>) -> Result<Vec<Duration>, Failure> {
-        ensure(self.duplicate.is_none(), || format!("key {:?} was deleted twice", self.duplicate))?;
+    fn check(&self, leases: &BTreeMap<u64, Lease>) -> Result<Vec<Duration>> {
+        assert!(self.duplicate.is_none(), "key {:?} was deleted twice", self.duplicate);
         let mut late = Vec::new();
         for (number, lease) in leases {
             let at = self
                 .deleted_at
                 .get(number)
                 .ok_or_else(|| Failure::Violation(format!("lease {number} never expired")))?;
-            ensure(*at >= lease.sent + lease.ttl, || {
-                format!("lease {number} expired early, after {:?}: {lease:?}", at.duration_since(lease.sent))
-            })?;
+            assert!(
+                *at >= lease.sent + lease.ttl,
+                "lease {number} expired early, after {:?}: {lease:?}",
+                at.duration_since(lease.sent)
+            );
             late.push(at.saturating_duration_since(lease.acknowledged + lease.ttl));
         }
         late.sort_unstable();
@@ -381,7 +380,7 @@ struct ServerState {
 }
 
 impl ServerState {
-    fn read(address: SocketAddr) -> Result<ServerState, Failure> {
+    fn read(address: SocketAddr) -> Result<ServerState> {
         let mut client = Client::open(address)?;
         // Read the keys first. A key must never exist without its lease, and an expiry between the two reads
         // removes both.
@@ -396,20 +395,21 @@ impl ServerState {
     }
 
     /// Checks that the server holds exactly `leases` and their keys.
-    fn check<'a>(&self, leases: impl Iterator<Item = (&'a u64, &'a Lease)>) -> Result<(), Failure> {
+    fn check<'a>(&self, leases: impl Iterator<Item = (&'a u64, &'a Lease)>) -> Result<()> {
         let (keys, ids): (BTreeSet<_>, BTreeSet<_>) =
             leases.map(|(number, lease)| (*number, lease.id)).unzip();
-        ensure(self.keys == keys && self.leases == ids, || {
+        assert!(self.keys == keys && self.leases == ids, "{}", {
             let found = format!("found {} keys and {} leases", self.keys.len(), self.leases.len());
             format!("{found}, expected {} of each", keys.len())
-        })
+        });
+        Ok(())
     }
 }
 
 /// A background client that measures put latency.
 struct Writer {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Vec<Duration>, Failure>>,
+    thread: JoinHandle<Result<Vec<Duration>>>,
 }
 
 impl Writer {
@@ -430,10 +430,10 @@ impl Writer {
         Writer { stop, thread }
     }
 
-    fn stop(self) -> Result<LatencySummary, Failure> {
+    fn stop(self) -> Result<LatencySummary> {
         self.stop.store(true, Ordering::Relaxed);
         let times = join(self.thread)?;
-        ensure(!times.is_empty(), || "no put completed".to_owned())?;
+        assert!(!times.is_empty(), "no put completed");
         Ok(LatencySummary::from_samples(times))
     }
 }

@@ -16,19 +16,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::mvccpb::KeyValue;
-use crate::harness::random::Random;
-use crate::harness::remote_clients::{AffinityGuard, CpuQuota, use_idle_priority, with_realtime_priority};
-use crate::harness::requests::{op, put};
-use crate::harness::server::{Binary, Server};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::mvccpb::KeyValue;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::remote_clients::{
+    AffinityGuard, CpuQuota, use_idle_priority, with_realtime_priority,
+};
+use kontiki_tests::harness::requests::{op, put};
+use kontiki_tests::harness::server::{Binary, Server};
 
-use super::latency::LatencySummary;
-use super::memory::{MemoryGroup, peak_bytes, reset_peak, resident_bytes};
 use super::reclaim::fill;
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure, range_reader};
+use kontiki_tests::harness::latency::LatencySummary;
+use kontiki_tests::harness::memory::{MemoryGroup, peak_bytes, reset_peak, resident_bytes};
 
 const VALUE_LEN: usize = 300;
 const PREFIX: &str = "lists/";
@@ -79,10 +81,6 @@ impl Size {
 }
 
 /// Runs the check, in a memory cgroup if one can be created.
-///
-/// # Errors
-///
-/// Fails if a list is incomplete or inconsistent, or if the server exits or uses too much memory.
 pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     let limit = BASE_BYTES + ADDED_BYTES_MAX + size.objects * OBJECT_BYTES;
     let (group, limit_description) = match MemoryGroup::new(limit) {
@@ -135,7 +133,7 @@ pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
         mib(base),
         mib(added)
     );
-    ensure(added <= ADDED_BYTES_MAX, || format!("memory grew by {} MiB: {summary}", mib(added)))?;
+    assert!(added <= ADDED_BYTES_MAX, "memory grew by {} MiB: {summary}", mib(added));
     if !targets.at_most(
         "put p99 during the lists",
         under_load.p99,
@@ -174,11 +172,11 @@ struct Writer {
 
 impl Writer {
     /// Connects, and lists the store once to learn its initial state.
-    fn open(address: SocketAddr, objects: u64) -> Result<Writer, Failure> {
+    fn open(address: SocketAddr, objects: u64) -> Result<Writer> {
         let barrier = Barrier::new(1);
         let list = list(address, &barrier, || ())?;
         let ListSummary { len, checksum, .. } = list.summary();
-        ensure(len as u64 == objects, || format!("the initial list has {len} objects"))?;
+        assert!(len as u64 == objects, "the initial list has {len} objects");
         Ok(Writer {
             client: Client::open(address)?,
             random: Random::new(1),
@@ -189,11 +187,11 @@ impl Writer {
     }
 
     /// Puts for `min_duration`, or until `done` is set if `min_duration` is zero, and returns the latencies.
-    fn put_for(&mut self, min_duration: Duration, done: &AtomicBool) -> Result<LatencySummary, Failure> {
+    fn put_for(&mut self, min_duration: Duration, done: &AtomicBool) -> Result<LatencySummary> {
         with_realtime_priority(|| self.put_until(min_duration, done))
     }
 
-    fn put_until(&mut self, min_duration: Duration, done: &AtomicBool) -> Result<LatencySummary, Failure> {
+    fn put_until(&mut self, min_duration: Duration, done: &AtomicBool) -> Result<LatencySummary> {
         let (mut times, started) = (Vec::new(), Instant::now());
         while started.elapsed() < min_duration || (min_duration.is_zero() && !done.load(Ordering::Relaxed)) {
             let number = self.random.below(self.revisions.len() as u64);
@@ -203,7 +201,7 @@ impl Writer {
             let response = response.map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
             let revision = response.header.map_or(0, |header| header.revision);
             let expected = self.first_revision + self.checksums.len() as i64;
-            ensure(revision == expected, || format!("a put got revision {revision}, expected {expected}"))?;
+            assert!(revision == expected, "a put got revision {revision}, expected {expected}");
             let old = std::mem::replace(&mut self.revisions[number as usize], revision);
             let last = *self.checksums.last().expect("the initial checksum is always present");
             self.checksums.push(
@@ -211,21 +209,18 @@ impl Writer {
             );
             thread::sleep(PUT_INTERVAL);
         }
-        ensure(!times.is_empty(), || "no put completed".to_owned())?;
+        assert!(!times.is_empty(), "no put completed");
         Ok(LatencySummary::from_samples(times))
     }
 
     /// Checks that a list matches the store at the list's revision.
-    fn check(&self, list_summary: &ListSummary) -> Result<(), Failure> {
+    fn check(&self, list_summary: &ListSummary) -> Result<()> {
         let ListSummary { revision, len, checksum } = list_summary;
         let expected =
             usize::try_from(revision - self.first_revision).ok().and_then(|at| self.checksums.get(at));
-        ensure(*len == self.revisions.len(), || {
-            format!("a list has {len} objects, which is the wrong number")
-        })?;
-        ensure(expected == Some(checksum), || {
-            format!("a list does not match the store at its revision {revision}")
-        })
+        assert!(*len == self.revisions.len(), "a list has {len} objects, which is the wrong number");
+        assert!(expected == Some(checksum), "a list does not match the store at its revision {revision}");
+        Ok(())
     }
 }
 
@@ -239,7 +234,7 @@ struct Readers(Child);
 pub const READERS_ARG: &str = "lists-readers";
 
 impl Readers {
-    fn connect(address: SocketAddr, count: usize) -> Result<Readers, Failure> {
+    fn connect(address: SocketAddr, count: usize) -> Result<Readers> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args([READERS_ARG, &address.to_string(), &count.to_string()]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
@@ -249,7 +244,7 @@ impl Readers {
     }
 
     /// Starts the lists by closing the child's standard input, and returns their summaries.
-    fn read(mut self) -> Result<Vec<ListSummary>, Failure> {
+    fn read(mut self) -> Result<Vec<ListSummary>> {
         drop(self.0.stdin.take());
         let output = self.0.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stdout);
@@ -318,7 +313,7 @@ struct List {
 }
 
 /// Connects, waits at the barrier `begin`, and lists all keys in one request.
-fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List, Failure> {
+fn list(address: SocketAddr, begin: &Barrier, pause: impl Fn()) -> Result<List> {
     let client = Client::open(address);
     begin.wait();
     let mut client = client?;
@@ -339,7 +334,7 @@ impl List {
     }
 
     /// Appends `pair`, which must be the next key in sequence.
-    fn add(&mut self, pair: KeyValue) -> Result<(), Failure> {
+    fn add(&mut self, pair: KeyValue) -> Result<()> {
         let number = self.revisions.len() as u64;
         // Parse the key and value instead of formatting the expected ones, because a full run does this
         // thirty million times.
@@ -348,9 +343,7 @@ impl List {
         let is_expected = pair.key.strip_prefix(PREFIX.as_bytes()).is_some_and(is_number)
             && pair.value.len() == VALUE_LEN
             && pair.value.split(|byte| *byte == b'.').next().is_some_and(is_number);
-        ensure(is_expected, || {
-            format!("unexpected object at position {number}: {:?} = {:?}", pair.key, pair.value)
-        })?;
+        assert!(is_expected, "unexpected object at position {number}: {:?} = {:?}", pair.key, pair.value);
         self.revisions.push(pair.mod_revision);
         Ok(())
     }

@@ -11,10 +11,10 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::requests::{del, op, put, txn};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{del, op, put, txn};
 
 use super::model::Change;
 use super::{Failure, HANG_TIMEOUT, ensure, monotonic_ns, wait_until};
@@ -83,18 +83,14 @@ impl Load {
     }
 
     /// Waits until at least `count` writes have been acknowledged, however long that takes.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no write is acknowledged for [`HANG_TIMEOUT`].
-    pub fn wait_for_acknowledged(&self, count: u64) -> Result<(), Failure> {
+    pub fn wait_for_acknowledged(&self, count: u64) -> Result<()> {
         loop {
             let so_far = self.acknowledged();
             if so_far >= count {
                 return Ok(());
             }
             let progressed = wait_until(HANG_TIMEOUT, || self.acknowledged() > so_far).is_some();
-            ensure(progressed, || format!("the load stalled after {so_far} of {count} writes"))?;
+            assert!(progressed, "the load stalled after {so_far} of {count} writes");
         }
     }
 
@@ -182,7 +178,7 @@ impl Worker {
 const UNAVAILABLE: i32 = 14;
 
 /// Sends `write` as a transaction, so that puts and deletes share one code path.
-fn send(client: &mut Client, write: &Write) -> io::Result<crate::harness::wire::StreamId> {
+fn send(client: &mut Client, write: &Write) -> io::Result<kontiki_tests::harness::wire::StreamId> {
     let mut request = txn([], [], []);
     request.success = write
         .changes

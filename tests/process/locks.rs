@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use crate::harness::requests::range;
-use crate::harness::server::{Binary, Server};
-use crate::harness::wire::StreamId;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use kontiki_tests::harness::requests::range;
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::wire::StreamId;
 
 use super::resource_limits::via_shell;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
@@ -23,10 +23,6 @@ const TTL_SECONDS: i64 = 3600;
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 
 /// Serves `count` waiters of one connection in order, and then cancels as many by closing their connection.
-///
-/// # Errors
-///
-/// Fails if a waiter fails or is served out of order, or if the key of a cancelled waiter remains.
 pub fn run(binary: &Binary, count: u64) -> CheckResult {
     let binary = via_shell(binary, format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\""));
     let server = Server::start(&binary, &[])?;
@@ -47,9 +43,10 @@ pub fn run(binary: &Binary, count: u64) -> CheckResult {
     for (position, kv) in queue.iter().enumerate().skip(1) {
         let held: LockResponse = expect_ok(waiters.finish(streams[&kv.lease]))?;
         let acquired_at = held.header.as_ref().map_or(0, |header| header.revision);
-        ensure(held.key == kv.key && acquired_at == released_at, || {
-            format!("waiter {position} got {held:?}, but its turn came at revision {released_at}")
-        })?;
+        assert!(
+            held.key == kv.key && acquired_at == released_at,
+            "waiter {position} got {held:?}, but its turn came at revision {released_at}"
+        );
         released_at = unlock(&mut control, held)?;
         if position % PROGRESS_INTERVAL == 0 {
             eprintln!("served {position} of {count} waiters");
@@ -66,7 +63,7 @@ pub fn run(binary: &Binary, count: u64) -> CheckResult {
     ))
 }
 
-fn grant(client: &mut Client, leases: &[i64]) -> Result<(), Failure> {
+fn grant(client: &mut Client, leases: &[i64]) -> Result<()> {
     let start =
         |&id| client.start("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { id, ttl: TTL_SECONDS });
     let streams = leases.iter().map(start).collect::<Result<Vec<_>, _>>()?;
@@ -80,18 +77,14 @@ fn lock_request(lease: i64) -> LockRequest {
 }
 
 /// Releases a lock and returns the revision of the release.
-fn unlock(client: &mut Client, held: LockResponse) -> Result<i64, Failure> {
+fn unlock(client: &mut Client, held: LockResponse) -> Result<i64> {
     let request = UnlockRequest { key: held.key };
     let response: UnlockResponse = expect_ok(client.call("/v3lockpb.Lock/Unlock", &request))?;
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
 /// Queues one waiter per lease behind the holder, and returns the stream of each lease.
-fn enqueue(
-    waiters: &mut Client,
-    control: &mut Client,
-    leases: &[i64],
-) -> Result<HashMap<i64, StreamId>, Failure> {
+fn enqueue(waiters: &mut Client, control: &mut Client, leases: &[i64]) -> Result<HashMap<i64, StreamId>> {
     let mut streams = HashMap::new();
     for batch in leases.chunks(BATCH_LEN) {
         for &lease in batch {
@@ -103,12 +96,13 @@ fn enqueue(
 }
 
 /// Waits until the lock has `expected` keys, including that of its holder.
-fn wait_for_keys(client: &mut Client, expected: i64) -> Result<(), Failure> {
+fn wait_for_keys(client: &mut Client, expected: i64) -> Result<()> {
     let request = pb::RangeRequest { count_only: true, ..range("lock/", "lock0") };
     let mut found = None;
     let waited = wait_until(HANG_TIMEOUT, || {
         found = expect_ok(client.range(&request)).ok().map(|response| response.count);
         found == Some(expected)
     });
-    ensure(waited.is_some(), || format!("the lock has {found:?} keys instead of {expected}"))
+    assert!(waited.is_some(), "the lock has {found:?} keys instead of {expected}");
+    Ok(())
 }

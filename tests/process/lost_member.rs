@@ -5,12 +5,12 @@
 
 use std::net::SocketAddr;
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::requests::get;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Process};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Process};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
@@ -24,10 +24,6 @@ const REFOUNDED: &str = "lost its data and founded a new cluster";
 const OTHER_FOUNDING: &str = "belongs to another founding of the cluster";
 
 /// Runs every scenario.
-///
-/// # Errors
-///
-/// Returns the failure of the first scenario that does not pass.
 pub fn run(binary: &Binary) -> CheckResult {
     emptied_members_are_repaired(binary)?;
     refounded_first_member_stops(binary)?;
@@ -36,13 +32,11 @@ pub fn run(binary: &Binary) -> CheckResult {
 }
 
 /// Empties a follower, then the leader, and then a member whose peers are down when it starts.
-fn emptied_members_are_repaired(binary: &Binary) -> Result<(), Failure> {
+fn emptied_members_are_repaired(binary: &Binary) -> Result<()> {
     let scratch = Scratch::new("lost-member")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     for index in 0..3 {
-        ensure(count(&mut cluster, index, HAS_RUN_BEFORE) == 0, || {
-            "a first start counted as data loss".into()
-        })?;
+        assert!(count(&mut cluster, index, HAS_RUN_BEFORE) == 0, "a first start counted as data loss");
     }
     for (role, distance, state) in [("follower", 1, "new"), ("leader", 0, "existing")] {
         let index = (cluster.wait_leader()? + distance) % 3;
@@ -76,7 +70,7 @@ fn emptied_members_are_repaired(binary: &Binary) -> Result<(), Failure> {
 }
 
 /// Builds a cluster as kubeadm does, and empties the first member.
-fn refounded_first_member_stops(binary: &Binary) -> Result<(), Failure> {
+fn refounded_first_member_stops(binary: &Binary) -> Result<()> {
     let scratch = Scratch::new("lost-member")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 1)?;
     (0..2).try_for_each(|_| cluster.add(None))?;
@@ -93,7 +87,7 @@ fn refounded_first_member_stops(binary: &Binary) -> Result<(), Failure> {
     (0..3).try_for_each(|index| cluster.launch(index))?;
     expect_refounded_exit(&mut cluster, 0)?;
     (1..3).try_for_each(|index| cluster.wait_ready(index))?;
-    ensure(has_key(clients[1], "old")? && !has_key(clients[1], "new")?, || "the logs were merged".into())?;
+    assert!(has_key(clients[1], "old")? && !has_key(clients[1], "new")?, "the logs were merged");
 
     // The member stays stopped even if no peer reaches it.
     (1..3).try_for_each(|index| cluster.pause(index, true))?;
@@ -103,9 +97,11 @@ fn refounded_first_member_stops(binary: &Binary) -> Result<(), Failure> {
 
     let data_dir = cluster.members()[0].dir().join("data").display().to_string();
     let exit = binary.run(&["utl", "verify", &data_dir], HANG_TIMEOUT)?;
-    ensure(!exit.status.success() && exit.output.iter().any(|line| line.contains(REFOUNDED)), || {
-        format!("utl verify did not report the new cluster: {:?}", exit.output)
-    })?;
+    assert!(
+        !exit.status.success() && exit.output.iter().any(|line| line.contains(REFOUNDED)),
+        "utl verify did not report the new cluster: {:?}",
+        exit.output
+    );
 
     // These are the steps that its message gives.
     wipe(&mut cluster, 0)?;
@@ -115,7 +111,7 @@ fn refounded_first_member_stops(binary: &Binary) -> Result<(), Failure> {
 }
 
 /// Bootstraps two of three members again while the third is down, and then starts the third.
-fn stale_member_does_not_stop_or_join_a_new_cluster(binary: &Binary) -> Result<(), Failure> {
+fn stale_member_does_not_stop_or_join_a_new_cluster(binary: &Binary) -> Result<()> {
     let scratch = Scratch::new("lost-member")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let clients = cluster.clients();
@@ -127,15 +123,16 @@ fn stale_member_does_not_stop_or_join_a_new_cluster(binary: &Binary) -> Result<(
     cluster.launch(2)?;
     (0..3).try_for_each(|index| expect_line(&mut cluster, index, OTHER_FOUNDING))?;
     put(clients[0], "new")?;
-    ensure(!has_key(clients[1], "old")?, || "the logs were merged".into())?;
-    ensure(
+    assert!(!has_key(clients[1], "old")?, "the logs were merged");
+    assert!(
         cluster.members().iter_mut().all(|member| member.process().is_some_and(Process::is_running)),
-        || "a member exited".into(),
-    )
+        "a member exited"
+    );
+    Ok(())
 }
 
 /// Kills a member and deletes its data directory.
-fn wipe(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+fn wipe(cluster: &mut Cluster, index: usize) -> Result<()> {
     cluster.kill(index)?;
     Ok(std::fs::remove_dir_all(cluster.members()[index].dir().join("data"))?)
 }
@@ -149,30 +146,35 @@ fn count(cluster: &mut Cluster, index: usize, text: &str) -> usize {
     process(cluster, index).lines().iter().filter(|line| line.contains(text)).count()
 }
 
-fn expect_line(cluster: &mut Cluster, index: usize, text: &str) -> Result<(), Failure> {
+fn expect_line(cluster: &mut Cluster, index: usize, text: &str) -> Result<()> {
     let process = process(cluster, index);
-    ensure(process.wait_for_line(text, HANG_TIMEOUT), || {
-        format!("member {index} did not log {text:?}; log: {:#?}", process.lines())
-    })
+    assert!(
+        process.wait_for_line(text, HANG_TIMEOUT),
+        "member {index} did not log {text:?}; log: {:#?}",
+        process.lines()
+    );
+    Ok(())
 }
 
 /// Checks that a member notices its loss, becomes ready and has `key` again.
-fn expect_repair(cluster: &mut Cluster, index: usize, key: &str) -> Result<(), Failure> {
+fn expect_repair(cluster: &mut Cluster, index: usize, key: &str) -> Result<()> {
     expect_line(cluster, index, HAS_RUN_BEFORE)?;
     cluster.wait_ready(index)?;
-    ensure(has_key(cluster.clients()[index], key)?, || format!("the repaired member lacks the key {key:?}"))
+    assert!(has_key(cluster.clients()[index], key)?, "the repaired member lacks the key {key:?}");
+    Ok(())
 }
 
-fn expect_refounded_exit(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+fn expect_refounded_exit(cluster: &mut Cluster, index: usize) -> Result<()> {
     expect_line(cluster, index, REFOUNDED)?;
     let status = process(cluster, index).wait(HANG_TIMEOUT)?;
-    ensure(status.is_some_and(|status| !status.success()), || format!("the exit status is {status:?}"))
+    assert!(status.is_some_and(|status| !status.success()), "the exit status is {status:?}");
+    Ok(())
 }
 
-fn put(address: SocketAddr, key: &str) -> Result<(), Failure> {
+fn put(address: SocketAddr, key: &str) -> Result<()> {
     expect_ok(Client::open(address)?.put(key.as_bytes(), b"value")).map(drop)
 }
 
-fn has_key(address: SocketAddr, key: &str) -> Result<bool, Failure> {
+fn has_key(address: SocketAddr, key: &str) -> Result<bool> {
     Ok(!expect_ok(Client::open(address)?.range(&get(key)))?.kvs.is_empty())
 }

@@ -2,10 +2,10 @@
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{op, put};
-use crate::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{op, put};
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
 use super::no_io_uring::with_restriction;
 use super::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
@@ -27,28 +27,29 @@ const BATCH_KEYS: usize = 100;
 
 /// Checks that a server that may not lock memory refuses to start, says what to do, and has neither created
 /// its data directory nor begun to import one.
-pub(super) fn fails_without_locked_memory(binary: &Binary) -> Result<(), Failure> {
+pub(super) fn fails_without_locked_memory(binary: &Binary) -> Result<()> {
     let site = Site::new("memory-lock")?;
     expect_refusal(binary, &site)?;
-    ensure(!site.data_dir().exists(), || "the data directory was created".into())?;
+    assert!(!site.data_dir().exists(), "the data directory was created");
     // An import would reject this database with another error.
     std::fs::create_dir_all(site.member_dir().join("snap"))?;
     std::fs::write(site.member_dir().join("snap/db"), "damaged")?;
     expect_refusal(binary, &site)
 }
 
-fn expect_refusal(binary: &Binary, site: &Site) -> Result<(), Failure> {
+fn expect_refusal(binary: &Binary, site: &Site) -> Result<()> {
     let flags = site.flags();
     let args: Vec<&str> = flags.iter().map(String::as_str).chain([FLAG]).collect();
     let exit = with_restriction(binary, "memlock")?.run(&args, HANG_TIMEOUT)?;
     let has_advice =
         exit.output.iter().any(|line| line.contains("cannot lock the index") && line.contains(REMEDY));
-    ensure(exit.status.code() == Some(1) && has_advice, || format!("unexpected exit: {exit:#?}"))
+    assert!(exit.status.code() == Some(1) && has_advice, "unexpected exit: {exit:#?}");
+    Ok(())
 }
 
 /// Checks that a server locks its index but not the address space that it has reserved, and that it keeps
 /// serving when the index outgrows the limit.
-pub(super) fn locks_the_index_as_far_as_allowed(binary: &Binary) -> Result<(), Failure> {
+pub(super) fn locks_the_index_as_far_as_allowed(binary: &Binary) -> Result<()> {
     if getrlimit(Resource::Memlock).maximum.is_some_and(|bytes| bytes < USUAL_LIMIT_BYTES) {
         println!("flags: the limit on locked memory is below 8 MiB, so {FLAG} is checked only for its error");
         return Ok(());
@@ -56,9 +57,10 @@ pub(super) fn locks_the_index_as_far_as_allowed(binary: &Binary) -> Result<(), F
     let server = Server::start(&with_restriction(binary, "no-ipc-lock")?, &[FLAG])?;
     wait_until(HANG_TIMEOUT, || locked_kib(&server) >= Some(EMPTY_INDEX_KIB));
     let locked = locked_kib(&server);
-    ensure(locked.is_some_and(|kib| (EMPTY_INDEX_KIB..=USUAL_LIMIT_BYTES >> 10).contains(&kib)), || {
-        format!("an empty server has locked {locked:?} KiB")
-    })?;
+    assert!(
+        locked.is_some_and(|kib| (EMPTY_INDEX_KIB..=USUAL_LIMIT_BYTES >> 10).contains(&kib)),
+        "an empty server has locked {locked:?} KiB"
+    );
 
     let none = Rlimit { current: Some(0), maximum: Some(0) };
     prlimit(Pid::from_raw(server.id().try_into()?), Resource::Memlock, none)?;
@@ -69,9 +71,11 @@ pub(super) fn locks_the_index_as_far_as_allowed(binary: &Binary) -> Result<(), F
             (0..BATCH_KEYS).map(|key| op(put(format!("{:x<KEY_BYTES$}", batch * BATCH_KEYS + key), "")));
         expect_ok(client.txn(&pb::TxnRequest { success: puts.collect(), ..Default::default() }))?;
     }
-    ensure(server.wait_for_line("has outgrown the limit on locked memory", HANG_TIMEOUT), || {
-        format!("the failure to lock was not logged: {:#?}", server.log())
-    })?;
+    assert!(
+        server.wait_for_line("has outgrown the limit on locked memory", HANG_TIMEOUT),
+        "the failure to lock was not logged: {:#?}",
+        server.log()
+    );
     expect_ok(client.put(b"key", b"value")).map(drop)
 }
 

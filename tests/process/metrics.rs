@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{del, get, op, put, txn};
-use crate::harness::scratch::{Scratch, workspace};
-use crate::harness::server::Binary;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{del, get, op, put, txn};
+use kontiki_tests::harness::scratch::{Scratch, workspace};
+use kontiki_tests::harness::server::Binary;
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
 
@@ -37,10 +37,6 @@ struct Family {
 type Families = BTreeMap<String, Family>;
 
 /// Runs the scenario on etcd and on `subject`, and compares the results.
-///
-/// # Errors
-///
-/// Fails with a list of all families that differ, or with the first value that is wrong.
 pub fn run(subject: &Binary) -> CheckResult {
     let etcd = Binary::etcd()?;
     // Both clusters spend most of their time waiting before they accept a new member.
@@ -76,7 +72,7 @@ pub fn run(subject: &Binary) -> CheckResult {
             )),
         }
     }
-    ensure(differences.is_empty(), || differences.join("\n"))?;
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
     Ok(format!("{matched} of etcd's {} metric families match, and the others are documented", theirs.len()))
 }
 
@@ -91,7 +87,7 @@ fn code_spans(cell: &str) -> impl Iterator<Item = &str> {
 
 /// Runs requests, a snapshot transfer, a promotion and a disconnection on a new cluster. Returns the families
 /// that its members export. `short_log` is the flag that makes the server compact its Raft log often.
-fn run_scenario(binary: &Binary, short_log: &str) -> Result<Families, Failure> {
+fn run_scenario(binary: &Binary, short_log: &str) -> Result<Families> {
     let scratch = Scratch::new("metrics")?;
     let mut binary = binary.clone();
     binary.flags.extend(FLAGS.into_iter().chain([short_log]).map(String::from));
@@ -134,7 +130,7 @@ fn run_scenario(binary: &Binary, short_log: &str) -> Result<Families, Failure> {
 }
 
 /// Sends requests of several types to `member`, and checks that each is counted under its labels.
-fn count_requests(client: &mut Client, member: SocketAddr) -> Result<(), Failure> {
+fn count_requests(client: &mut Client, member: SocketAddr) -> Result<()> {
     const PUTS: u32 = 30;
     for _ in 0..PUTS {
         expect_ok(client.put(b"key", b"value"))?;
@@ -148,9 +144,10 @@ fn count_requests(client: &mut Client, member: SocketAddr) -> Result<(), Failure
         client.call("/etcdserverpb.KV/Put", &pb::PutRequest { lease: 1, ..put("key", "value") })?;
     let unknown_member: Result<pb::MemberPromoteResponse, _> =
         client.call("/etcdserverpb.Cluster/MemberPromote", &pb::MemberPromoteRequest { id: 1 })?;
-    ensure(future.is_err() && unknown_lease.is_err() && unknown_member.is_err(), || {
-        "an invalid request succeeded".into()
-    })?;
+    assert!(
+        future.is_err() && unknown_lease.is_err() && unknown_member.is_err(),
+        "an invalid request succeeded"
+    );
     for (series, count) in [
         (r#"request_duration_seconds_count{success="true",type="Put"}"#, PUTS + 1),
         (r#"request_duration_seconds_count{success="true",type="Txn"}"#, 1),
@@ -179,17 +176,19 @@ fn sum(member: SocketAddr, prefix: &str) -> Option<f64> {
 }
 
 /// Waits until the series that start with `prefix` add up to `expected`.
-fn expect_sum(member: SocketAddr, prefix: &str, expected: f64) -> Result<(), Failure> {
+fn expect_sum(member: SocketAddr, prefix: &str, expected: f64) -> Result<()> {
     let waited = wait_until(HANG_TIMEOUT, || sum(member, prefix) == Some(expected));
-    ensure(waited.is_some(), || format!("{prefix} is {:?} instead of {expected}", sum(member, prefix)))
+    assert!(waited.is_some(), "{prefix} is {:?} instead of {expected}", sum(member, prefix));
+    Ok(())
 }
 
 /// Writes with `client` until the series of `member` that start with `prefix` add up to at least `min`.
-fn write_until(client: &mut Client, member: SocketAddr, prefix: &str, min: f64) -> Result<(), Failure> {
+fn write_until(client: &mut Client, member: SocketAddr, prefix: &str, min: f64) -> Result<()> {
     let waited = wait_until(HANG_TIMEOUT, || {
         (0..10).all(|_| expect_ok(client.put(b"key", b"value")).is_ok()) && sum(member, prefix) >= Some(min)
     });
-    ensure(waited.is_some(), || format!("{prefix} is {:?}, which is below {min}", sum(member, prefix)))
+    assert!(waited.is_some(), "{prefix} is {:?}, which is below {min}", sum(member, prefix));
+    Ok(())
 }
 
 /// Adds the families in `text`, which is in the Prometheus text format, to `families`.

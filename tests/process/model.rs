@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::harness::proto::mvccpb::KeyValue;
+use kontiki_tests::harness::proto::mvccpb::KeyValue;
 
 /// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,11 +27,6 @@ pub struct Model {
 
 impl Model {
     /// Records the changes of the transaction that was applied at `revision`.
-    ///
-    /// # Errors
-    ///
-    /// Returns a description of the violation if `revision` is already taken or is not above the base
-    /// revision.
     pub fn record(&mut self, revision: i64, changes: Vec<Change>) -> Result<(), String> {
         if revision <= self.base_revision {
             return Err(format!(

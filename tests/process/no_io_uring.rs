@@ -13,9 +13,9 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 
-use crate::harness::client::Client;
-use crate::harness::requests::get;
-use crate::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
 
@@ -37,11 +37,6 @@ const EXIT_TIMEOUT: Duration = HANG_TIMEOUT;
 
 /// For each restriction, runs the server three times on the same data: unrestricted, restricted, and
 /// unrestricted again.
-///
-/// # Errors
-///
-/// Fails if the warning is missing or incomplete, if a key is lost, or if the restricted server starts
-/// despite `--kontiki-io-backend=io_uring`.
 pub fn run(binary: &Binary) -> CheckResult {
     for (restriction, expected_text) in RESTRICTIONS {
         let restricted = with_restriction(binary, restriction)?;
@@ -64,29 +59,28 @@ pub fn run(binary: &Binary) -> CheckResult {
 }
 
 /// Returns a copy of `binary` that starts under the named restriction.
-pub(super) fn with_restriction(binary: &Binary, restriction: &str) -> Result<Binary, Failure> {
+pub(super) fn with_restriction(binary: &Binary, restriction: &str) -> Result<Binary> {
     let this = std::env::current_exe()?.display().to_string();
     let launcher = vec![this, LAUNCHER_ARG.to_owned(), restriction.to_owned()];
     Ok(Binary { launcher, ..binary.clone() })
 }
 
-fn check_warning(log: &[String], expected_text: &str) -> Result<(), Failure> {
+fn check_warning(log: &[String], expected_text: &str) -> Result<()> {
     let warning = log.iter().find(|line| line.contains(WARNING));
     let complete = warning.is_some_and(|line| {
         line.contains(expected_text) && REMEDIES.iter().all(|remedy| line.contains(remedy))
     });
-    ensure(complete, || {
-        format!("the warning should contain {expected_text:?} and {REMEDIES:?}, but is {warning:?}")
-    })
+    assert!(complete, "the warning should contain {expected_text:?} and {REMEDIES:?}, but is {warning:?}");
+    Ok(())
 }
 
 /// Checks that the keys of all earlier runs are present, and writes the key of this run.
-fn check_keys(server: &Server, run_number: usize) -> Result<(), Failure> {
+fn check_keys(server: &Server, run_number: usize) -> Result<()> {
     let mut client = Client::open(server.client())?;
     for earlier in 0..run_number {
         let key = format!("run{earlier}");
         let found = expect_ok(client.range(&get(key.as_str())))?;
-        ensure(found.kvs.len() == 1, || format!("{key} is missing in run {run_number}"))?;
+        assert!(found.kvs.len() == 1, "{key} is missing in run {run_number}");
     }
     let key = format!("run{run_number}");
     expect_ok(client.put(key.as_bytes(), b"value"))?;
@@ -94,7 +88,7 @@ fn check_keys(server: &Server, run_number: usize) -> Result<(), Failure> {
 }
 
 /// Checks that the server exits with an explanation if `--kontiki-io-backend=io_uring` forbids the fallback.
-fn check_fallback_disabled(restricted: &Binary, expected_text: &str) -> Result<(), Failure> {
+fn check_fallback_disabled(restricted: &Binary, expected_text: &str) -> Result<()> {
     let site = Site::new("io-uring-required")?;
     let mut flags = site.flags();
     flags.push("--kontiki-io-backend=io_uring".to_owned());
@@ -104,9 +98,12 @@ fn check_fallback_disabled(restricted: &Binary, expected_text: &str) -> Result<(
         .iter()
         .any(|line| line.contains("--kontiki-io-backend=io_uring: ") && line.contains(expected_text));
     let code = exit.status.code();
-    ensure(code == Some(1) && is_reported, || {
-        format!("expected exit code 1 and {expected_text:?}, got {code:?}: {:?}", exit.output)
-    })
+    assert!(
+        code == Some(1) && is_reported,
+        "expected exit code 1 and {expected_text:?}, got {code:?}: {:?}",
+        exit.output
+    );
+    Ok(())
 }
 
 /// Installs a restriction and replaces this process with another program.
@@ -155,7 +152,7 @@ fn deny_locked_memory() -> std::io::Result<()> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use crate::harness::scratch::workspace;
+    use kontiki_tests::harness::scratch::workspace;
 
     /// Checks the seccomp profile that is shipped for container runtimes. Only rules without conditions on
     /// arguments are considered.

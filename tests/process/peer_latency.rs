@@ -14,16 +14,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::relay;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::relay;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
 
-use super::latency::LatencySummary;
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure};
+use kontiki_tests::harness::latency::LatencySummary;
 
 const MEMBERS: usize = 3;
 /// The nominal round-trip time between members. The real one is longer, because the relay threads wake up
@@ -56,10 +56,6 @@ impl Size {
 }
 
 /// Takes the measurements and reports them to `targets`.
-///
-/// # Errors
-///
-/// Fails if a put or a leader transfer fails, or if the cluster does not recover from the loss of its leader.
 pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     let scratch = Scratch::new("peer-latency")?;
     let block = Block::create(&scratch.path().join("alone"))?;
@@ -76,7 +72,7 @@ pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
         let next = (leader + 1) % MEMBERS;
         transfers.push(timed(|| Ok(cluster.move_leader(leader, next)?))?);
         leader = cluster.wait_leader()?;
-        ensure(leader == next, || format!("leadership moved to member {leader} instead of {next}"))?;
+        assert!(leader == next, "leadership moved to member {leader} instead of {next}");
     }
     for _ in 0..size.leader_changes {
         cluster.kill(leader)?;
@@ -101,16 +97,16 @@ pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     Ok(summary)
 }
 
-fn timed(work: impl FnOnce() -> Result<(), Failure>) -> Result<Duration, Failure> {
+fn timed(work: impl FnOnce() -> Result<()>) -> Result<Duration> {
     let started = Instant::now();
     work().map(|()| started.elapsed())
 }
 
-fn repeat(count: usize, mut work: impl FnMut() -> Result<(), Failure>) -> Result<LatencySummary, Failure> {
+fn repeat(count: usize, mut work: impl FnMut() -> Result<()>) -> Result<LatencySummary> {
     Ok(LatencySummary::from_samples((0..count).map(|_| timed(&mut work)).collect::<Result<_, _>>()?))
 }
 
-fn put(client: &mut Client) -> Result<(), Failure> {
+fn put(client: &mut Client) -> Result<()> {
     match client.put(b"key", b"value")? {
         Ok(_) => Ok(()),
         Err(status) => Err(Failure::Violation(format!("put: {status:?}"))),
@@ -118,23 +114,21 @@ fn put(client: &mut Client) -> Result<(), Failure> {
 }
 
 /// Tries the members in rotation until a put succeeds.
-fn put_anywhere(members: &[SocketAddr]) -> Result<(), Failure> {
+fn put_anywhere(members: &[SocketAddr]) -> Result<()> {
     let started = Instant::now();
     for address in members.iter().cycle() {
         let outcome = Client::open(*address).map_err(Failure::from).and_then(|mut client| put(&mut client));
         if outcome.is_ok() {
             break;
         }
-        ensure(started.elapsed() < WRITE_TIMEOUT, || {
-            format!("no put succeeded within {WRITE_TIMEOUT:?}: {outcome:?}")
-        })?;
+        assert!(started.elapsed() < WRITE_TIMEOUT, "no put succeeded within {WRITE_TIMEOUT:?}: {outcome:?}");
         thread::sleep(Duration::from_millis(1));
     }
     Ok(())
 }
 
 /// Sends `count` messages, one at a time, and measures how long each takes to come back.
-fn echo(mut stream: TcpStream, count: usize) -> Result<LatencySummary, Failure> {
+fn echo(mut stream: TcpStream, count: usize) -> Result<LatencySummary> {
     let mut message = [0; MESSAGE_LEN];
     repeat(count, || Ok(stream.write_all(&message).and_then(|()| stream.read_exact(&mut message))?))
 }

@@ -8,10 +8,10 @@ use std::thread;
 
 use bytes::Bytes;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{compare, get, op, put, txn};
-use crate::harness::server::{Binary, Server};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{compare, get, op, put, txn};
+use kontiki_tests::harness::server::{Binary, Server};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
@@ -26,10 +26,6 @@ const PIPELINE_DEPTH: u64 = 64;
 type Observation = (Bytes, bool);
 
 /// Runs `count` transactions, rounded up to a multiple of the number of clients.
-///
-/// # Errors
-///
-/// Fails if a key does not have exactly one creator, or if the clients disagree about the creator.
 pub fn run(binary: &Binary, count: u64) -> CheckResult {
     let keys = count.div_ceil(CONTENDERS);
     let server = Server::start(binary, &[])?;
@@ -49,9 +45,9 @@ pub fn run(binary: &Binary, count: u64) -> CheckResult {
     for key in 0..keys as usize {
         let views = seen.iter().map(|views| &views[key]).collect::<Vec<_>>();
         let winners = views.iter().filter(|(_, won)| *won).count();
-        ensure(winners == 1, || format!("key {key} was created {winners} times: {views:?}"))?;
+        assert!(winners == 1, "key {key} was created {winners} times: {views:?}");
         let agreed = views.iter().all(|(creator, _)| *creator == views[0].0);
-        ensure(agreed, || format!("key {key} was seen with several creators: {views:?}"))?;
+        assert!(agreed, "key {key} was seen with several creators: {views:?}");
     }
     let wins = seen.iter().map(|views| views.iter().filter(|(_, won)| *won).count()).collect::<Vec<_>>();
     Ok(format!(
@@ -60,12 +56,7 @@ pub fn run(binary: &Binary, count: u64) -> CheckResult {
     ))
 }
 
-fn contend(
-    address: SocketAddr,
-    contender: u64,
-    keys: u64,
-    barrier: &Barrier,
-) -> Result<Vec<Observation>, Failure> {
+fn contend(address: SocketAddr, contender: u64, keys: u64, barrier: &Barrier) -> Result<Vec<Observation>> {
     let mut client = Client::open(address)?;
     let mut seen = Vec::new();
     for first in (0..keys).step_by(PIPELINE_DEPTH as usize) {
@@ -91,7 +82,7 @@ fn create(key: u64, contender: u64) -> pb::TxnRequest {
     txn([absent], [op(put(key.as_str(), contender.to_string()))], [op(get(key.as_str()))])
 }
 
-fn view(contender: u64, response: pb::TxnResponse) -> Result<Observation, Failure> {
+fn view(contender: u64, response: pb::TxnResponse) -> Result<Observation> {
     if response.succeeded {
         return Ok((contender.to_string().into(), true));
     }

@@ -11,15 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{del, op, put, txn};
-use crate::harness::server::{Binary, Server};
-use crate::harness::wire::StreamId;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{del, op, put, txn};
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::wire::StreamId;
 
-use super::latency::LatencySummary;
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure};
+use kontiki_tests::harness::latency::LatencySummary;
 
 /// One key in this many is kept.
 const KEEP_ONE_IN: u64 = 5;
@@ -46,10 +46,6 @@ const SMALL_RUN_KEYS: u64 = 1_000_000;
 const PUT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs the check with `keys` initial keys.
-///
-/// # Errors
-///
-/// Fails if a request fails, or if the database does not shrink or `Defragment` does not return.
 pub fn run(binary: &Binary, keys: u64, targets: &mut Targets) -> CheckResult {
     let fresh = fresh_size(binary, keys)?;
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
@@ -93,7 +89,7 @@ struct ReclaimOutcome {
 }
 
 /// Compacts at the newest revision, calls `Defragment`, and waits for both its response and the smaller size.
-fn compact_and_wait(address: SocketAddr, fresh: i64, started: Instant) -> Result<ReclaimOutcome, Failure> {
+fn compact_and_wait(address: SocketAddr, fresh: i64, started: Instant) -> Result<ReclaimOutcome> {
     let mut client = Client::open(address)?;
     let head = status(address)?.header.map_or(0, |header| header.revision);
     client.compact(head, false)?.map_err(|status| Failure::Violation(format!("compact: {status:?}")))?;
@@ -104,9 +100,10 @@ fn compact_and_wait(address: SocketAddr, fresh: i64, started: Instant) -> Result
         if size * 100 <= fresh * SIZE_PERCENT_MAX {
             break started.elapsed();
         }
-        ensure(started.elapsed() < RECLAIM_TIMEOUT, || {
-            format!("still {size} bytes after {RECLAIM_TIMEOUT:?}; a new server needs {fresh}")
-        })?;
+        assert!(
+            started.elapsed() < RECLAIM_TIMEOUT,
+            "still {size} bytes after {RECLAIM_TIMEOUT:?}; a new server needs {fresh}"
+        );
         thread::sleep(Duration::from_millis(100));
     };
     let defragmented_after =
@@ -116,7 +113,7 @@ fn compact_and_wait(address: SocketAddr, fresh: i64, started: Instant) -> Result
 
 /// Calls `Defragment` until it returns. Reclaim may outlast the client's read timeout, so the call is
 /// retried.
-fn defragment(address: SocketAddr, started: Instant) -> Result<Duration, Failure> {
+fn defragment(address: SocketAddr, started: Instant) -> Result<Duration> {
     loop {
         let mut client = Client::open(address)?;
         let request = pb::DefragmentRequest::default();
@@ -126,12 +123,12 @@ fn defragment(address: SocketAddr, started: Instant) -> Result<Duration, Failure
             response.map_err(|status| Failure::Violation(format!("defragment: {status:?}")))?;
             return Ok(started.elapsed());
         }
-        ensure(started.elapsed() < RECLAIM_TIMEOUT, || "Defragment did not return".to_owned())?;
+        assert!(started.elapsed() < RECLAIM_TIMEOUT, "Defragment did not return");
     }
 }
 
 /// Returns the database size in bytes of a new server that holds only the kept keys.
-fn fresh_size(binary: &Binary, keys: u64) -> Result<i64, Failure> {
+fn fresh_size(binary: &Binary, keys: u64) -> Result<i64> {
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
     let kept = (0..keys).filter(|number| number % KEEP_ONE_IN == 0);
     fill(server.client(), kept, |number| op(put(key(number), value(number))))?;
@@ -153,11 +150,11 @@ pub(super) fn fill(
     address: SocketAddr,
     key_numbers: impl IntoIterator<Item = u64>,
     operation: impl Fn(u64) -> pb::RequestOp,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let mut client = Client::open(address)?;
     let mut sent: Vec<StreamId> = Vec::new();
     let mut batch = Vec::new();
-    let finish = |client: &mut Client, stream| -> Result<(), Failure> {
+    let finish = |client: &mut Client, stream| -> Result<()> {
         let response = client.finish::<pb::TxnResponse>(stream)?;
         response.map(|_| ()).map_err(|status| Failure::Violation(format!("bulk write failed: {status:?}")))
     };
@@ -178,7 +175,7 @@ pub(super) fn fill(
     sent.into_iter().try_for_each(|stream| finish(&mut client, stream))
 }
 
-fn status(address: SocketAddr) -> Result<pb::StatusResponse, Failure> {
+fn status(address: SocketAddr) -> Result<pb::StatusResponse> {
     Client::open(address)?.status()?.map_err(|status| Failure::Violation(format!("status: {status:?}")))
 }
 
@@ -188,7 +185,7 @@ fn measure(
     address: SocketAddr,
     min_duration: Duration,
     keep_going: impl Fn() -> bool,
-) -> Result<LatencySummary, Failure> {
+) -> Result<LatencySummary> {
     let mut client = Client::open(address)?;
     let (mut times, started) = (Vec::new(), Instant::now());
     for number in (0..100_u64).cycle() {

@@ -6,15 +6,15 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::v3lockpb::{LockRequest, LockResponse};
-use crate::harness::requests::{del, get, range};
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Process};
-use crate::harness::watch::{Watch, watch_key};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::v3lockpb::{LockRequest, LockResponse};
+use kontiki_tests::harness::requests::{del, get, range};
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::watch::{Watch, watch_key};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, http_get};
 
@@ -30,10 +30,6 @@ const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-cat
 const FILLER_BYTES: usize = 64 << 10;
 
 /// Runs the scenario with one thread and with frontend threads.
-///
-/// # Errors
-///
-/// Returns the first failure.
 pub fn run(binary: &Binary) -> CheckResult {
     for executors in [1, 3] {
         keeps_auth_and_tokens(binary, executors)?;
@@ -43,7 +39,7 @@ pub fn run(binary: &Binary) -> CheckResult {
     Ok("a follower kept its connections, watchers, lock waiters and tokens through two snapshots".into())
 }
 
-fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
+fn run_with(binary: &Binary, executors: usize) -> Result<()> {
     let scratch = Scratch::new("reopen")?;
     let mut binary = binary.clone();
     binary.flags.extend(SHORT_LOG.map(String::from));
@@ -98,10 +94,10 @@ fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
             break response;
         }
     };
-    ensure(canceled.compact_revision == compacted, || format!("unexpected cancellation: {canceled:?}"))?;
-    ensure(client.finish::<LockResponse>(waiter)?.is_err(), || "two clients hold the lock".into())?;
+    assert!(canceled.compact_revision == compacted, "unexpected cancellation: {canceled:?}");
+    assert!(client.finish::<LockResponse>(waiter)?.is_err(), "two clients hold the lock");
     wait_for_lock_keys(&mut client, 1)?;
-    ensure(expect_ok(client.range(&get("watched")))?.count == 1, || "the key is missing".into())?;
+    assert!(expect_ok(client.range(&get("watched")))?.count == 1, "the key is missing");
 
     // Most of the address space is the index, so a store that was kept would nearly double it.
     let is_released =
@@ -111,7 +107,7 @@ fn run_with(binary: &Binary, executors: usize) -> Result<(), Failure> {
 }
 
 /// A token stays valid across a snapshot, but not if the snapshot contains the deletion of its user.
-fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<(), Failure> {
+fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<()> {
     let scratch = Scratch::new("reopen")?;
     let mut binary = binary.clone();
     binary.flags.extend(SHORT_LOG.map(String::from));
@@ -128,9 +124,11 @@ fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<(), Failur
     let (mut ann, mut anonymous) = (log_in(address, "ann")?, Client::open(address)?);
     let mut expect_denied = |client: Option<&mut Client>, text: &str| {
         let outcome = client.unwrap_or(&mut anonymous).range(&get("watched"))?;
-        ensure(outcome.as_ref().is_err_and(|status| status.message.contains(text)), || {
-            format!("expected the error {text:?}, but got {outcome:?}")
-        })
+        assert!(
+            outcome.as_ref().is_err_and(|status| status.message.contains(text)),
+            "expected the error {text:?}, but got {outcome:?}"
+        );
+        Ok(())
     };
 
     cluster.pause(follower, true)?;
@@ -155,16 +153,12 @@ fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<(), Failur
     expect_denied(None, "user name is empty")
 }
 
-pub(super) fn call_auth(
-    client: &mut Client,
-    method: &str,
-    request: &impl prost::Message,
-) -> Result<(), Failure> {
+pub(super) fn call_auth(client: &mut Client, method: &str, request: &impl prost::Message) -> Result<()> {
     expect_ok(client.call(&format!("/etcdserverpb.Auth/{method}"), request))
 }
 
 /// Adds a user that has the role `root`, and its own name as its password.
-pub(super) fn add_admin(client: &mut Client, name: &str) -> Result<(), Failure> {
+pub(super) fn add_admin(client: &mut Client, name: &str) -> Result<()> {
     let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
     call_auth(client, "UserAdd", &user)?;
     call_auth(
@@ -174,7 +168,7 @@ pub(super) fn add_admin(client: &mut Client, name: &str) -> Result<(), Failure> 
     )
 }
 
-pub(super) fn log_in(address: SocketAddr, name: &str) -> Result<Client, Failure> {
+pub(super) fn log_in(address: SocketAddr, name: &str) -> Result<Client> {
     let mut client = Client::open(address)?;
     let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
     let response: pb::AuthenticateResponse =
@@ -185,7 +179,7 @@ pub(super) fn log_in(address: SocketAddr, name: &str) -> Result<Client, Failure>
 
 /// Two stores do not fit under a limit on the address space, so the member must restart instead. It must do
 /// so without its configuration file, as it does when it finds damage.
-fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<(), Failure> {
+fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<()> {
     let scratch = Scratch::new("reopen")?;
     let mut binary = binary.clone();
     binary.flags.extend(SHORT_LOG.map(String::from));
@@ -203,90 +197,93 @@ fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<(), Failure> 
     cluster.pause(follower, false)?;
     let process = process(&mut cluster, follower);
     let outcome = wait_until("no snapshot was installed", || {
-        ensure(process.is_running(), || "the follower exited".into())?;
+        assert!(process.is_running(), "the follower exited");
         Ok(process.lines().iter().any(|line| line.contains("installed a Raft snapshot")))
     });
-    ensure(outcome.is_ok(), || format!("{outcome:?}; log: {:#?}", process.lines()))
+    assert!(outcome.is_ok(), "{outcome:?}; log: {:#?}", process.lines());
+    Ok(())
 }
 
 /// Returns a request for the lock with a new lease, which outlasts the check even on a slow machine.
-fn contender(client: &mut Client) -> Result<LockRequest, Failure> {
+fn contender(client: &mut Client) -> Result<LockRequest> {
     let grant = pb::LeaseGrantRequest { id: 0, ttl: 3600 };
     let lease: pb::LeaseGrantResponse = expect_ok(client.call("/etcdserverpb.Lease/LeaseGrant", &grant))?;
     Ok(LockRequest { name: "lock".into(), lease: lease.id })
 }
 
-fn open_watch(address: SocketAddr) -> Result<Watch, Failure> {
+fn open_watch(address: SocketAddr) -> Result<Watch> {
     let mut watch = Watch::open(address)?;
     watch.create(watch_key("watched"))?;
     let response = watch.recv(HANG_TIMEOUT)?;
-    ensure(response.is_some_and(|response| response.created), || "the watcher was not created".into())?;
+    assert!(response.is_some_and(|response| response.created), "the watcher was not created");
     Ok(watch)
 }
 
 /// Writes the watched key and returns the new revision.
-fn put_watched(client: &mut Client) -> Result<i64, Failure> {
+fn put_watched(client: &mut Client) -> Result<i64> {
     Ok(expect_ok(client.put(b"watched", b"value"))?.header.map_or(0, |header| header.revision))
 }
 
 /// Writes more than the leader sends to a follower that does not respond, and more than it retains. Returns
 /// the revisions at which the watched key was written.
-fn write_past_the_log(writer: &mut Client) -> Result<Vec<i64>, Failure> {
+fn write_past_the_log(writer: &mut Client) -> Result<Vec<i64>> {
     let filler = vec![b'x'; FILLER_BYTES];
     let write = |_| expect_ok(writer.put(b"filler", &filler)).and_then(|_| put_watched(writer));
     (0..300).map(write).collect()
 }
 
 /// Lets the paused follower run, and waits until it has installed `count` snapshots in total.
-fn resume_and_install(cluster: &mut Cluster, follower: usize, count: usize) -> Result<(), Failure> {
+fn resume_and_install(cluster: &mut Cluster, follower: usize, count: usize) -> Result<()> {
     cluster.pause(follower, false)?;
     let process = process(cluster, follower);
     let outcome = wait_until("no snapshot was installed", || {
-        ensure(process.is_running(), || "the follower exited".into())?;
+        assert!(process.is_running(), "the follower exited");
         Ok(count_installed(process) >= count)
     });
-    ensure(outcome.is_ok(), || format!("{outcome:?}; log: {:#?}", process.lines()))
+    assert!(outcome.is_ok(), "{outcome:?}; log: {:#?}", process.lines());
+    Ok(())
 }
 
 fn count_installed(process: &Process) -> usize {
     process.lines().iter().filter(|line| line.contains(REOPENED)).count()
 }
 
-fn expect_events(watch: &mut Watch, revisions: &[i64]) -> Result<(), Failure> {
+fn expect_events(watch: &mut Watch, revisions: &[i64]) -> Result<()> {
     let mut seen = Vec::new();
     while seen.len() < revisions.len() {
         let response =
             watch.recv(HANG_TIMEOUT)?.ok_or_else(|| Failure::Violation("the watcher has stopped".into()))?;
-        ensure(!response.canceled, || format!("the watcher was canceled: {response:?}"))?;
+        assert!(!response.canceled, "the watcher was canceled: {response:?}");
         seen.extend(response.events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision));
     }
-    ensure(seen == revisions, || format!("expected events at {revisions:?}, but got {seen:?}"))
+    assert!(seen == revisions, "expected events at {revisions:?}, but got {seen:?}");
+    Ok(())
 }
 
-fn wait_for_lock_keys(client: &mut Client, count: i64) -> Result<(), Failure> {
+fn wait_for_lock_keys(client: &mut Client, count: i64) -> Result<()> {
     wait_until(&format!("the lock does not have {count} keys"), || {
         Ok(expect_ok(client.range(&range("lock/", "lock0")))?.count == count)
     })
 }
 
 /// Waits until the member has `count` watchers. A lock waiter has one.
-fn wait_for_watchers(address: SocketAddr, count: usize) -> Result<(), Failure> {
+fn wait_for_watchers(address: SocketAddr, count: usize) -> Result<()> {
     wait_until(&format!("the member does not have {count} watchers"), || {
         let metrics = http_get(address, "/metrics")?;
         Ok(metrics.contains(&format!("\netcd_debugging_mvcc_watcher_total {count}\n")))
     })
 }
 
-fn wait_until(failure: &str, mut is_done: impl FnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
+fn wait_until(failure: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
     let started_at = Instant::now();
     while !is_done()? {
-        ensure(started_at.elapsed() < HANG_TIMEOUT, || failure.into())?;
+        assert!(started_at.elapsed() < HANG_TIMEOUT, "{}", failure.into());
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(())
 }
 
-fn address_space_kib(cluster: &mut Cluster, index: usize) -> Result<u64, Failure> {
+fn address_space_kib(cluster: &mut Cluster, index: usize) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process(cluster, index).id()))?;
     let size = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.split_whitespace().next());
     size.and_then(|size| size.parse().ok())

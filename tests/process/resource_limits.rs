@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, Mode, mkfifoat};
 
-use crate::harness::client::Client;
-use crate::harness::requests::get;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
 
-use super::memory::MemoryGroup;
 use super::{CheckResult, Failure, ensure, expect_ok, wait_until};
+use kontiki_tests::harness::memory::MemoryGroup;
 
 /// The duration of the writes while the log output is blocked.
 const BLOCKED_LOG_DURATION: Duration = Duration::from_secs(2);
@@ -33,10 +33,6 @@ const MEMORY_BYTES: u64 = 1 << 30;
 const MEMORY_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// Runs all scenarios. `mib` is the amount of data, in MiB, that is read while descriptors are scarce.
-///
-/// # Errors
-///
-/// Fails if the member stops serving or loses an acknowledged write.
 pub fn run(binary: &Binary, mib: u64) -> CheckResult {
     let put_counts = [
         blocked_log(binary, |pipe| format!("exec \"$0\" \"$@\" 2>'{pipe}'"))?,
@@ -59,13 +55,13 @@ pub(super) fn via_shell(binary: &Binary, script: String) -> Binary {
 /// Writes to a server that logs every request into a full pipe, and returns the number of completed puts.
 ///
 /// `script` returns the shell command that directs the log to the pipe with the given path.
-fn blocked_log(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64, Failure> {
+fn blocked_log(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64> {
     let scratch = Scratch::new("blocked-log")?;
     let path = scratch.path().join("pipe");
     let _pipe = full_pipe(&path)?;
     let binary = via_shell(binary, script(&path.display().to_string()));
     let server = Server::launch(&binary, Site::new("blocked-log")?, &["--warning-apply-duration=1ns"])?;
-    ensure(accepts_clients(&server), || "the server does not start while its log is blocked".to_owned())?;
+    assert!(accepts_clients(&server), "the server does not start while its log is blocked");
     let (mut client, started, mut puts) = (Client::open(server.client())?, Instant::now(), 0);
     while started.elapsed() < BLOCKED_LOG_DURATION {
         expect_ok(client.put(b"key", b"value"))?;
@@ -75,7 +71,7 @@ fn blocked_log(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64, 
 }
 
 /// Creates a named pipe and fills it. It stays full for as long as the returned file is open.
-fn full_pipe(path: &Path) -> Result<File, Failure> {
+fn full_pipe(path: &Path) -> Result<File> {
     mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?;
     let mut pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
     loop {
@@ -108,18 +104,16 @@ fn scarce_descriptors(binary: &Binary, mib: u64) -> CheckResult {
         let _ = stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n");
         Ok(stream)
     });
-    let idle_connections = idle_connections.collect::<Result<Vec<_>, Failure>>()?;
+    let idle_connections = idle_connections.collect::<Result<Vec<_>>>()?;
     let is_logged = server.wait_for_line("too many connections", SERVER_START_TIMEOUT);
-    ensure(is_logged, || format!("the connection limit was not logged: {:#?}", server.log()))?;
+    assert!(is_logged, "the connection limit was not logged: {:#?}", server.log());
     let result = read(&mut client, mib).and_then(|()| write(&mut client, WRITTEN_MIB));
     result.map_err(|failure| {
         Failure::Violation(format!("at the connection limit: {failure}: {:?}", server.log().last()))
     })?;
     let open = std::fs::read_dir(format!("/proc/{}/fd", server.id()))?.count();
     drop(idle_connections);
-    ensure(accepts_clients(&server), || {
-        "new clients are rejected after the idle connections closed".to_owned()
-    })?;
+    assert!(accepts_clients(&server), "new clients are rejected after the idle connections closed");
     Ok(format!("{mib} MiB read and {WRITTEN_MIB} MiB written with {open} of {FILES_MAX} descriptors in use"))
 }
 
@@ -139,7 +133,7 @@ fn out_of_memory(binary: &Binary) -> CheckResult {
         written += 1;
     }
     let is_killed = wait_until(SERVER_START_TIMEOUT, || group.oom_kills() != Some(0)).is_some();
-    ensure(is_killed, || format!("no OOM kill happened after writing {written} MiB"))?;
+    assert!(is_killed, "no OOM kill happened after writing {written} MiB");
     server.kill_and_restart(binary)?;
     read(&mut Client::open(server.client())?, written)?;
     Ok(format!("{written} MiB survived an OOM kill"))
@@ -151,18 +145,19 @@ fn accepts_clients(server: &Server) -> bool {
     wait_until(SERVER_START_TIMEOUT, serves).is_some()
 }
 
-fn write(client: &mut Client, count: u64) -> Result<(), Failure> {
+fn write(client: &mut Client, count: u64) -> Result<()> {
     (0..count).try_for_each(|number| {
         expect_ok(client.put(&key(number), &value(number)))?;
         expect_ok(client.put(&short_value_key(number), b"short")).map(drop)
     })
 }
 
-fn read(client: &mut Client, count: u64) -> Result<(), Failure> {
+fn read(client: &mut Client, count: u64) -> Result<()> {
     (0..count).try_for_each(|number| {
         expect_ok(client.range(&get(short_value_key(number))))?;
         let found = expect_ok(client.range(&get(key(number))))?.kvs;
-        ensure(found.len() == 1 && found[0].value == value(number), || format!("value {number} is wrong"))
+        assert!(found.len() == 1 && found[0].value == value(number), "value {number} is wrong");
+        Ok(())
     })
 }
 

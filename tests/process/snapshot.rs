@@ -18,15 +18,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{del_range, op, put, range, txn};
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{del_range, op, put, range, txn};
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
-use super::latency::LatencySummary;
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure, expect_ok};
+use kontiki_tests::harness::latency::LatencySummary;
 
 const VALUE_LEN: u64 = 1000;
 /// The number of keys that one transaction writes while loading.
@@ -53,11 +53,6 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 const PAGE_LIMIT: i64 = 1000;
 
 /// Runs the check with `mib` MiB of values.
-///
-/// # Errors
-///
-/// Fails if etcd has not been built, if a tool rejects a snapshot, if a restored store differs from the
-/// original, or if the snapshot uses too much memory.
 pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
     let tools = EtcdTools::find()?;
     let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
@@ -86,9 +81,7 @@ pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
     let restored = tools.restore(&file, &[])?;
     same_hashes(&server, &restored, revision)?;
     let same = same_keys(&server, &restored, revision)?;
-    ensure(status["totalKey"].as_u64() == Some(same), || {
-        format!("found {same} keys, but snapshot status is {status}")
-    })?;
+    assert!(status["totalKey"].as_u64() == Some(same), "found {same} keys, but snapshot status is {status}");
     let file = scratch.path().join("etcd.db");
     tools.save(&restored, &file)?;
     let round_tripped = restore(binary, binary, &["utl"], &file, &[])?;
@@ -102,7 +95,7 @@ pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
          during: {under_load}",
         status["totalSize"]
     );
-    ensure(growth_kib <= MEMORY_KIB_MAX, || format!("the snapshot used too much memory: {summary}"))?;
+    assert!(growth_kib <= MEMORY_KIB_MAX, "the snapshot used too much memory: {summary}");
     let noise = if mib < SMALL_MIB { SMALL_RUN_NOISE } else { Duration::ZERO };
     if under_load.count >= SAMPLES_MIN {
         targets.at_most("put p99 during the snapshot", under_load.p99, baseline.p99 * 2 + noise);
@@ -114,7 +107,7 @@ pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
 
 /// Restores `file` into both servers with a bumped revision, and compares them after a write. Then does the
 /// same with a snapshot of the bumped Kontiki server.
-fn check_bump(binary: &Binary, tools: &EtcdTools, file: &Path) -> Result<(), Failure> {
+fn check_bump(binary: &Binary, tools: &EtcdTools, file: &Path) -> Result<()> {
     let flags = ["--bump-revision=1000", "--mark-compacted"];
     for _ in 0..2 {
         let servers = [restore(binary, binary, &["utl"], file, &flags)?, tools.restore(file, &flags)?];
@@ -126,7 +119,7 @@ fn check_bump(binary: &Binary, tools: &EtcdTools, file: &Path) -> Result<(), Fai
             let found = hash(&mut client, 0)?;
             hashes.push((found.hash, found.hash_revision, found.compact_revision));
         }
-        ensure(hashes[0] == hashes[1], || format!("the hashes differ after a bump: {hashes:?}"))?;
+        assert!(hashes[0] == hashes[1], "the hashes differ after a bump: {hashes:?}");
         tools.save(&servers[0], file)?;
         tools.same_status(binary, file)?;
     }
@@ -135,19 +128,17 @@ fn check_bump(binary: &Binary, tools: &EtcdTools, file: &Path) -> Result<(), Fai
 
 /// Kills `server`, exports its directory to `file` for etcd, and verifies the directory with and without
 /// damage.
-fn check_offline_tools(
-    binary: &Binary,
-    tools: &EtcdTools,
-    server: Server,
-    file: &Path,
-) -> Result<(), Failure> {
+fn check_offline_tools(binary: &Binary, tools: &EtcdTools, server: Server, file: &Path) -> Result<()> {
     let (data_dir, file_name) = (server.site().data_dir().display().to_string(), file.display().to_string());
-    let expect = |args: &[&str], code: i32, text: &str| -> Result<(), Failure> {
+    let expect = |args: &[&str], code: i32, text: &str| -> Result<()> {
         let exit = binary.run(&[&["utl"], args].concat(), RESTORE_TIMEOUT)?;
         let output = format!("{:?}", exit.output);
-        ensure(exit.status.code() == Some(code) && output.contains(text), || {
-            format!("utl {args:?} should exit with {code} and print {text:?}: {}, {output}", exit.status)
-        })
+        assert!(
+            exit.status.code() == Some(code) && output.contains(text),
+            "utl {args:?} should exit with {code} and print {text:?}: {}, {output}",
+            exit.status
+        );
+        Ok(())
     };
     let (verify, export) = (["verify", &data_dir], ["snapshot", "export", &data_dir, &file_name]);
     expect(&export, 1, "is in use by")?;
@@ -160,14 +151,15 @@ fn check_offline_tools(
     let before = modification_times(&site.data_dir())?;
     expect(&verify, 0, "is intact")?;
     expect(&export, 0, "not known to be committed")?;
-    ensure(modification_times(&site.data_dir())? == before, || "a tool modified the directory".into())?;
+    assert!(modification_times(&site.data_dir())? == before, "a tool modified the directory");
     let restored = tools.restore(file, &[])?;
     let mut client = Client::open(restored.client())?;
     client.conn().set_read_timeout(HASH_TIMEOUT)?;
     let found = hash(&mut client, 0)?;
-    ensure((found.hash, found.hash_revision) == (expected.hash, expected.hash_revision), || {
-        format!("etcd has {found:?} after the export, but the member had {expected:?}")
-    })?;
+    assert!(
+        (found.hash, found.hash_revision) == (expected.hash, expected.hash_revision),
+        "etcd has {found:?} after the export, but the member had {expected:?}"
+    );
 
     // A graceful stop writes a checkpoint, after which the history is the only copy of the values.
     let (_, site) = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?.terminate()?;
@@ -177,7 +169,8 @@ fn check_offline_tools(
     let exported = std::fs::metadata(file)?.modified()?;
     expect(&verify, 1, ".seg: ")?;
     expect(&export, 1, "Nothing was exported")?;
-    ensure(std::fs::metadata(file)?.modified()? == exported, || "a failed export replaced the file".into())
+    assert!(std::fs::metadata(file)?.modified()? == exported, "a failed export replaced the file");
+    Ok(())
 }
 
 /// Returns `path` and everything below it, with the times of their last modification.
@@ -192,7 +185,7 @@ fn modification_times(path: &Path) -> std::io::Result<BTreeMap<PathBuf, SystemTi
 }
 
 /// Writes `keys` keys, and adds overwrites and deletes both before and after a compaction.
-fn load(address: SocketAddr, keys: u64) -> Result<(), Failure> {
+fn load(address: SocketAddr, keys: u64) -> Result<()> {
     write(address, 0, keys)?;
     let mut client = Client::open(address)?;
     write(address, 0, keys / 20)?;
@@ -207,7 +200,7 @@ fn load(address: SocketAddr, keys: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-fn write(address: SocketAddr, from: u64, to: u64) -> Result<(), Failure> {
+fn write(address: SocketAddr, from: u64, to: u64) -> Result<()> {
     let mut client = Client::open(address)?;
     for first in (from..to).step_by(BATCH_KEYS as usize) {
         let mut request = txn([], [], []);
@@ -230,7 +223,7 @@ struct EtcdTools {
 }
 
 impl EtcdTools {
-    fn find() -> Result<EtcdTools, Failure> {
+    fn find() -> Result<EtcdTools> {
         let etcd = Binary::etcd()?;
         let dir = etcd.path.parent().expect("an executable has a parent directory").to_path_buf();
         Ok(EtcdTools { etcd, dir })
@@ -242,16 +235,16 @@ impl EtcdTools {
         command
     }
 
-    fn run(&self, tool: &str, args: &[&str]) -> Result<String, Failure> {
+    fn run(&self, tool: &str, args: &[&str]) -> Result<String> {
         let output = self.command(tool, args).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure(output.status.success(), || format!("{tool} {args:?}: {stderr}"))?;
+        assert!(output.status.success(), "{tool} {args:?}: {stderr}");
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Saves a snapshot of `server` to `file`. Returns the peak anonymous memory of the server meanwhile, in
     /// KiB.
-    fn save(&self, server: &Server, file: &Path) -> Result<u64, Failure> {
+    fn save(&self, server: &Server, file: &Path) -> Result<u64> {
         let endpoint = format!("--endpoints={}", server.client());
         let file = file.display().to_string();
         let mut saving: Child = self
@@ -265,26 +258,27 @@ impl EtcdTools {
                 None => thread::sleep(Duration::from_millis(20)),
             }
         };
-        ensure(status.success(), || format!("etcdctl snapshot save: {status}"))?;
+        assert!(status.success(), "etcdctl snapshot save: {status}");
         Ok(memory)
     }
 
     /// Returns the output of `etcdutl snapshot status`, which checks every page of the file.
-    fn status(&self, file: &Path) -> Result<serde_json::Value, Failure> {
+    fn status(&self, file: &Path) -> Result<serde_json::Value> {
         let text = self.run("etcdutl", &["snapshot", "status", &file.display().to_string(), "-w", "json"])?;
         Ok(serde_json::from_str(&text)?)
     }
 
     /// Checks that `kontiki utl snapshot status` prints the same numbers as `etcdutl`.
-    fn same_status(&self, binary: &Binary, file: &Path) -> Result<(), Failure> {
+    fn same_status(&self, binary: &Binary, file: &Path) -> Result<()> {
         let file = file.display().to_string();
         let theirs = self.run("etcdutl", &["snapshot", "status", &file])?;
         let ours = binary.run(&["utl", "snapshot", "status", &file], RESTORE_TIMEOUT)?.output;
-        ensure(format!("{ours:?}").contains(theirs.trim()), || format!("status is {ours:?}, not {theirs:?}"))
+        assert!(format!("{ours:?}").contains(theirs.trim()), "status is {ours:?}, not {theirs:?}");
+        Ok(())
     }
 
     /// Restores the snapshot with `etcdutl` and starts etcd on the result.
-    fn restore(&self, file: &Path, flags: &[&str]) -> Result<Server, Failure> {
+    fn restore(&self, file: &Path, flags: &[&str]) -> Result<Server> {
         let tool = Binary::at("etcdutl", &self.dir.join("etcdutl"), "run tests/borrowed/get-etcd.sh")?;
         restore(&self.etcd, &tool, &[], file, flags)
     }
@@ -299,7 +293,7 @@ fn restore(
     subcommand: &[&str],
     file: &Path,
     flags: &[&str],
-) -> Result<Server, Failure> {
+) -> Result<Server> {
     let site = Site::new("restored")?;
     let peer = format!("http://{}", site.peer());
     let file = file.display().to_string();
@@ -308,37 +302,37 @@ fn restore(
     let advertise = format!("--initial-advertise-peer-urls={peer}");
     let args = ["snapshot", "restore", &file, "--name=m0", &data, &cluster, &advertise];
     let exit = tool.run(&[subcommand, &args, flags].concat(), RESTORE_TIMEOUT)?;
-    ensure(exit.status.success(), || format!("{} {args:?}: {:?}", tool.name, exit.output))?;
+    assert!(exit.status.success(), "{} {args:?}: {:?}", tool.name, exit.output);
     Ok(Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?)
 }
 
 /// Compares the hashes of two servers at several revisions between the compaction and `revision`.
-fn same_hashes(ours: &Server, theirs: &Server, revision: i64) -> Result<(), Failure> {
+fn same_hashes(ours: &Server, theirs: &Server, revision: i64) -> Result<()> {
     let mut clients = [Client::open(ours.client())?, Client::open(theirs.client())?];
     for client in &mut clients {
         client.conn().set_read_timeout(HASH_TIMEOUT)?;
     }
     let newest = hash(&mut clients[1], 0)?;
-    ensure(newest.hash_revision == revision, || format!("etcd is not at revision {revision}: {newest:?}"))?;
+    assert!(newest.hash_revision == revision, "etcd is not at revision {revision}: {newest:?}");
     let compacted = newest.compact_revision;
     for step in 1..=HASHES {
         let at = compacted + (revision - compacted) * step / HASHES;
         let [ours, theirs] = clients.each_mut().map(|client| hash(client, at));
         let (ours, theirs) = (ours?, theirs?);
         let same = ours.hash == theirs.hash && ours.compact_revision == theirs.compact_revision;
-        ensure(same, || format!("hashes differ at {at} of {revision}: {ours:?}, etcd has {theirs:?}"))?;
+        assert!(same, "hashes differ at {at} of {revision}: {ours:?}, etcd has {theirs:?}");
     }
     Ok(())
 }
 
-fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse, Failure> {
+fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse> {
     client
         .hash_kv(revision)?
         .map_err(|status| Failure::Violation(format!("HashKV at {revision}: {status:?}")))
 }
 
 /// Compares all key-value pairs of two servers at `revision`, and returns their number.
-fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64, Failure> {
+fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64> {
     let mut clients = [Client::open(ours.client())?, Client::open(theirs.client())?];
     let mut from = b"\0".to_vec();
     let mut seen = 0;
@@ -349,9 +343,7 @@ fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64, Failu
         let (Ok(ours), Ok(theirs)) = (ours, theirs) else {
             return Err(Failure::Violation(format!("a range request at revision {revision} failed")));
         };
-        ensure(ours.kvs == theirs.kvs, || {
-            format!("the stores differ in the page that starts at {:?}", request.key)
-        })?;
+        assert!(ours.kvs == theirs.kvs, "the stores differ in the page that starts at {:?}", request.key);
         seen += ours.kvs.len() as u64;
         match ours.kvs.last() {
             Some(last) if ours.more => from = [&last.key[..], b"\0"].concat(),
@@ -386,7 +378,7 @@ impl Writers {
         Writers { stop, workers }
     }
 
-    fn stop(self) -> Result<LatencySummary, Failure> {
+    fn stop(self) -> Result<LatencySummary> {
         self.stop.store(true, Ordering::Relaxed);
         let mut times = Vec::new();
         for worker in self.workers {
@@ -396,7 +388,7 @@ impl Writers {
     }
 }
 
-fn puts(address: SocketAddr, worker: u64, stop: &AtomicBool) -> Result<Vec<Duration>, Failure> {
+fn puts(address: SocketAddr, worker: u64, stop: &AtomicBool) -> Result<Vec<Duration>> {
     let mut client = Client::open(address)?;
     let mut times = Vec::new();
     for number in 0.. {

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{get, op, put, txn};
-use crate::harness::server::{Binary, Server};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{get, op, put, txn};
+use kontiki_tests::harness::server::{Binary, Server};
 
-use super::latency::LatencySummary;
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure};
+use kontiki_tests::harness::latency::LatencySummary;
 
 const KEYS: u64 = 100_000;
 /// The number of keys that one transaction writes while loading.
@@ -44,10 +44,6 @@ const MEASUREMENT_DURATION: Duration = Duration::from_secs(12);
 const NOISE: Duration = Duration::from_millis(1);
 
 /// Takes the measurements and reports them to `targets`.
-///
-/// # Errors
-///
-/// Fails if the resident keys cannot be loaded or a request for one of them fails.
 pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
     let server = Server::start(binary, &[])?;
     load(server.client())?;
@@ -72,7 +68,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("stall/{number:08}").into_bytes()
 }
 
-fn load(address: SocketAddr) -> Result<(), Failure> {
+fn load(address: SocketAddr) -> Result<()> {
     let mut client = Client::open(address)?;
     for first in (0..KEYS).step_by(BATCH_KEYS as usize) {
         let mut request = txn([], [], []);
@@ -84,17 +80,17 @@ fn load(address: SocketAddr) -> Result<(), Failure> {
 }
 
 /// Reads and writes the resident keys until all requests succeed. Everything they need is then in memory.
-fn warm_up(address: SocketAddr) -> Result<(), Failure> {
+fn warm_up(address: SocketAddr) -> Result<()> {
     let deadline = Instant::now() + WARM_UP_TIMEOUT;
     // A slow response causes a read timeout, but the next attempt finds more data in memory.
     while !touch_resident_keys(address)? {
-        ensure(Instant::now() < deadline, || format!("the keys were not loaded within {WARM_UP_TIMEOUT:?}"))?;
+        assert!(Instant::now() < deadline, "the keys were not loaded within {WARM_UP_TIMEOUT:?}");
     }
     Ok(())
 }
 
 /// Reads all resident keys concurrently and then writes them. Returns whether every request succeeded.
-fn touch_resident_keys(address: SocketAddr) -> Result<bool, Failure> {
+fn touch_resident_keys(address: SocketAddr) -> Result<bool> {
     let mut client = Client::open(address)?;
     let mut all = true;
     let sent: Vec<_> =
@@ -128,7 +124,7 @@ impl std::fmt::Display for Latencies {
 }
 
 /// Measures alternating gets and puts of the resident keys, one request at a time.
-fn measure(address: SocketAddr) -> Result<Latencies, Failure> {
+fn measure(address: SocketAddr) -> Result<Latencies> {
     let mut client = Client::open(address)?;
     let value = vec![b'a'; PUT_LEN];
     let (mut gets, mut puts) = (Vec::new(), Vec::new());

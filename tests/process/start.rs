@@ -13,7 +13,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
+use kontiki_tests::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
 
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure};
@@ -30,10 +30,6 @@ const WRITTEN_BYTES_MAX: u64 = 16 << 20;
 const DISK_BYTES_MAX: u64 = 32 << 20;
 
 /// Starts the server a few times and evaluates the best start.
-///
-/// # Errors
-///
-/// Fails if the server does not become healthy, writes too much, or uses too much disk space.
 pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
     let costs = StartupCosts::measure(binary, STARTS)?;
     costs.check(0, targets)?;
@@ -42,10 +38,6 @@ pub fn run(binary: &Binary, targets: &mut Targets) -> CheckResult {
 
 /// Evaluates the median start on each of `backends`, or with the flags of `binary` alone if the list is
 /// empty.
-///
-/// # Errors
-///
-/// Fails if the server does not become healthy, writes too much, or uses too much disk space.
 pub fn health(binary: &Binary, backends: &[&str], targets: &mut Targets) -> CheckResult {
     if backends.is_empty() {
         let costs = StartupCosts::measure(binary, HEALTH_STARTS)?;
@@ -73,7 +65,7 @@ struct StartupCosts {
 
 impl StartupCosts {
     /// Starts the server `starts` times in sequence.
-    fn measure(binary: &Binary, starts: usize) -> Result<StartupCosts, Failure> {
+    fn measure(binary: &Binary, starts: usize) -> Result<StartupCosts> {
         let mut costs = StartupCosts { times: Vec::new(), written: Vec::new(), space: 0 };
         for _ in 0..starts {
             let site = Site::new("start")?;
@@ -81,9 +73,11 @@ impl StartupCosts {
             let started = Instant::now();
             let server = Server::launch(binary, site, &[])?;
             while !is_healthy(address) {
-                ensure(started.elapsed() < SERVER_START_TIMEOUT, || {
-                    format!("the server never became healthy: {:?}", server.log())
-                })?;
+                assert!(
+                    started.elapsed() < SERVER_START_TIMEOUT,
+                    "the server never became healthy: {:?}",
+                    server.log()
+                );
                 thread::sleep(Duration::from_millis(1));
             }
             costs.times.push(started.elapsed());
@@ -96,15 +90,12 @@ impl StartupCosts {
     }
 
     /// Evaluates the `nth` best start, counting from zero.
-    fn check(&self, nth: usize, targets: &mut Targets) -> Result<(), Failure> {
+    fn check(&self, nth: usize, targets: &mut Targets) -> Result<()> {
         let (time, written) = (self.times[nth], self.written[nth]);
         targets.at_most("time until healthy", time, READY_TARGET);
-        ensure(written <= WRITTEN_BYTES_MAX, || {
-            format!("wrote more than {} MiB: {self}", mib(WRITTEN_BYTES_MAX))
-        })?;
-        ensure(self.space <= DISK_BYTES_MAX, || {
-            format!("used more than {} MiB on disk: {self}", mib(DISK_BYTES_MAX))
-        })
+        assert!(written <= WRITTEN_BYTES_MAX, "wrote more than {} MiB: {self}", mib(WRITTEN_BYTES_MAX));
+        assert!(self.space <= DISK_BYTES_MAX, "used more than {} MiB on disk: {self}", mib(DISK_BYTES_MAX));
+        Ok(())
     }
 }
 
@@ -145,7 +136,7 @@ fn is_healthy(address: SocketAddr) -> bool {
 }
 
 /// Returns the number of bytes that the process has sent to the storage layer.
-fn bytes_written(process: u32) -> Result<u64, Failure> {
+fn bytes_written(process: u32) -> Result<u64> {
     let io = fs::read_to_string(format!("/proc/{process}/io"))?;
     let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     let bytes = line.and_then(|number| number.parse().ok());

@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::random::Random;
-use crate::harness::requests::{op, put, txn};
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Process};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{op, put, txn};
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Process};
 
 use super::cluster::switch::WAITING;
 use super::{CheckResult, Failure, ensure, expect_ok, wait_until};
@@ -39,10 +39,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Switches one cluster with each procedure, after filling etcd's database to at least `size_mib` MiB.
-///
-/// # Errors
-///
-/// Fails if etcd has not been built, or if a member exits or does not serve after its start.
 pub fn run(binary: &Binary, size_mib: u64) -> CheckResult {
     // The snapshot count is kubeadm's. It limits the part of the WAL that a restart and an import read.
     let flags =
@@ -77,10 +73,10 @@ pub fn run(binary: &Binary, size_mib: u64) -> CheckResult {
 }
 
 /// Writes new keys until the database has `size_bytes`, and returns its actual size.
-fn fill(address: SocketAddr, size_bytes: u64) -> Result<u64, Failure> {
+fn fill(address: SocketAddr, size_bytes: u64) -> Result<u64> {
     let size = |client: &mut Client| expect_ok(client.status()).map(|status| status.db_size as u64);
     let next_key = AtomicU64::new(0);
-    let write = |seed| -> Result<(), Failure> {
+    let write = |seed| -> Result<()> {
         let (mut client, mut random) = (Client::open(address)?, Random::new(seed));
         while size(&mut client)? < size_bytes {
             let mut request = txn([], [], []);
@@ -91,7 +87,7 @@ fn fill(address: SocketAddr, size_bytes: u64) -> Result<u64, Failure> {
             }
             // A write may time out while the disk is busy. Only the resulting size matters.
             if let Err(status) = client.txn(&request)? {
-                ensure(status.code == 14, || format!("filling the store failed: {status:?}"))?;
+                assert!(status.code == 14, "filling the store failed: {status:?}");
             }
         }
         Ok(())
@@ -104,13 +100,15 @@ fn fill(address: SocketAddr, size_bytes: u64) -> Result<u64, Failure> {
 }
 
 /// Switches the first member of `order` as a trial, and then the others in groups of `group_len`.
-fn switch(cluster: &mut Cluster, order: [usize; 3], group_len: usize) -> Result<(), Failure> {
+fn switch(cluster: &mut Cluster, order: [usize; 3], group_len: usize) -> Result<()> {
     let started = Instant::now();
     println!("switch-outage:   switching member {} as a trial", order[0]);
     replace(cluster, &order[..1])?;
-    ensure(process(cluster, order[0]).wait_for_line(WAITING, STEP_TIMEOUT), || {
-        format!("the first member does not wait for a quorum: {:?}", cluster.members()[order[0]].log())
-    })?;
+    assert!(
+        process(cluster, order[0]).wait_for_line(WAITING, STEP_TIMEOUT),
+        "the first member does not wait for a quorum: {:?}",
+        cluster.members()[order[0]].log()
+    );
     println!("switch-outage:   the trial member was waiting after {:.2?}", started.elapsed());
     // The trial member must have missed some writes, as it does in a cluster that is in use.
     wait_for_write(cluster, order[2])?;
@@ -129,7 +127,7 @@ fn process(cluster: &mut Cluster, index: usize) -> &mut Process {
 }
 
 /// Sends SIGTERM to the members `indexes`, and launches each again as soon as it has exited.
-fn replace(cluster: &mut Cluster, indexes: &[usize]) -> Result<(), Failure> {
+fn replace(cluster: &mut Cluster, indexes: &[usize]) -> Result<()> {
     let (started, mut stopping) = (Instant::now(), indexes.to_vec());
     indexes.iter().try_for_each(|&index| process(cluster, index).signal(Signal::TERM))?;
     while !stopping.is_empty() {
@@ -146,13 +144,14 @@ fn replace(cluster: &mut Cluster, indexes: &[usize]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn wait_for_write(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+fn wait_for_write(cluster: &mut Cluster, index: usize) -> Result<()> {
     let (address, mut has_written) = (cluster.clients()[index], false);
     wait_until(STEP_TIMEOUT, || {
         has_written = try_write(address, None).is_some();
         has_written || !process(cluster, index).is_running()
     });
-    ensure(has_written, || format!("member {index} accepts no write: {:?}", cluster.members()[index].log()))
+    assert!(has_written, "member {index} accepts no write: {:?}", cluster.members()[index].log());
+    Ok(())
 }
 
 /// Writes one key through `client` or a new connection. Returns the client if the write was acknowledged.
@@ -163,10 +162,7 @@ fn try_write(address: SocketAddr, client: Option<Client>) -> Option<Client> {
 }
 
 /// Writes to all `addresses` while `action` runs, and returns the longest time without an acknowledgement.
-fn longest_pause(
-    addresses: Vec<SocketAddr>,
-    action: impl FnOnce() -> Result<(), Failure>,
-) -> Result<Duration, Failure> {
+fn longest_pause(addresses: Vec<SocketAddr>, action: impl FnOnce() -> Result<()>) -> Result<Duration> {
     let (times, is_done) = (Mutex::new(vec![Instant::now()]), AtomicBool::new(false));
     let record = || times.lock().expect("no writer panics").push(Instant::now());
     let write = |address| {

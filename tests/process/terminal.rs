@@ -7,16 +7,12 @@ use std::path::Path;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::harness::certificates::CertificateAuthority;
-use crate::harness::server::{Binary, Site};
+use kontiki_tests::harness::certificates::CertificateAuthority;
+use kontiki_tests::harness::server::{Binary, Site};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, require_kontiki};
 
 /// Starts the server on a terminal, and runs `kontiki check-config` on valid and invalid configurations.
-///
-/// # Errors
-///
-/// Fails if the output has the wrong form, or if `check-config` disagrees with a start or creates a file.
 pub fn run(binary: &Binary) -> CheckResult {
     require_kontiki(binary, "terminal")?;
     terminal_gets_readable_lines(binary)?;
@@ -28,7 +24,7 @@ pub fn run(binary: &Binary) -> CheckResult {
 
 /// Runs the server with its standard streams on a new terminal until it prints `last_line`, and returns its output.
 /// `flags` is shell code.
-fn output_on_terminal(binary: &Binary, site: &Site, flags: &str, last_line: &str) -> Result<String, Failure> {
+fn output_on_terminal(binary: &Binary, site: &Site, flags: &str, last_line: &str) -> Result<String> {
     let words =
         [binary.path.display().to_string()].into_iter().chain(site.flags()).chain(binary.flags.clone());
     let words: Vec<String> = words.map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect();
@@ -48,7 +44,7 @@ fn output_on_terminal(binary: &Binary, site: &Site, flags: &str, last_line: &str
         .map(|()| text)
 }
 
-fn terminal_gets_readable_lines(binary: &Binary) -> Result<(), Failure> {
+fn terminal_gets_readable_lines(binary: &Binary) -> Result<()> {
     let output =
         |site: &Site, flags: &str, last_line: &str| output_on_terminal(binary, site, flags, last_line);
     let site = Site::new("terminal")?;
@@ -62,25 +58,24 @@ fn terminal_gets_readable_lines(binary: &Binary) -> Result<(), Failure> {
         "I/O backend",
         " warning: --enable-pprof",
     ] {
-        ensure(text.contains(part), || format!("the output lacks {part:?}:\n{text}"))?;
+        assert!(text.contains(part), "the output lacks {part:?}:\n{text}");
     }
-    ensure(!text.contains("{\"") && !text.contains("single port"), || {
-        format!("the output has JSON or routine warnings:\n{text}")
-    })?;
+    assert!(
+        !text.contains("{\"") && !text.contains("single port"),
+        "the output has JSON or routine warnings:\n{text}"
+    );
 
     let text = output(&Site::new("terminal")?, "--election-timeout=1", " error: cannot start: ")?;
-    ensure(!text.contains("{\""), || format!("the error is printed as JSON:\n{text}"))?;
+    assert!(!text.contains("{\""), "the error is printed as JSON:\n{text}");
     for flags in ["--log-level=info", "--log-format=json", "--log-outputs=stderr", "2>&1 | cat"] {
         let text = output(&Site::new("terminal")?, flags, r#""msg":"ready to serve client requests""#)?;
-        ensure(!text.contains("Status page"), || {
-            format!("with {flags:?}, the log is not only JSON:\n{text}")
-        })?;
+        assert!(!text.contains("Status page"), "with {flags:?}, the log is not only JSON:\n{text}");
     }
     Ok(())
 }
 
 /// Returns the number of invalid configurations that were tried.
-fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
+fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize> {
     let mut site = Site::new("check-config")?;
     let dir = site.scratch().path().to_owned();
     let authority = CertificateAuthority::new("ours");
@@ -89,7 +84,7 @@ fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
     std::fs::create_dir_all(dir.join("foreign/member"))?;
     std::fs::write(dir.join("foreign/member/file"), "text")?;
     std::fs::write(dir.join("invalid.yaml"), "election-timeout: 1\n")?;
-    let run = |command: &[&str], flags: &str| -> Result<(Option<i32>, String), Failure> {
+    let run = |command: &[&str], flags: &str| -> Result<(Option<i32>, String)> {
         let own = flags.split(' ').map(|flag| flag.replace("DIR", &dir.display().to_string()));
         let flags: Vec<String> = site.flags().into_iter().chain(own).collect();
         let args: Vec<&str> = command.iter().copied().chain(flags.iter().map(String::as_str)).collect();
@@ -102,10 +97,8 @@ fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
     let (occupied, entries) = (TcpListener::bind(site.client())?, dir.read_dir()?.count());
     for flags in ["--auto-tls", "--cert-file=DIR/a.crt --key-file=DIR/a.key --log-outputs=DIR/log"] {
         let (code, text) = run(&["check-config"], &format!("{https} {flags}"))?;
-        ensure(code == Some(0) && text.contains("is valid"), || {
-            format!("check-config rejects {flags}:\n{text}")
-        })?;
-        ensure(dir.read_dir()?.count() == entries, || format!("check-config {flags} has created a file"))?;
+        assert!(code == Some(0) && text.contains("is valid"), "check-config rejects {flags}:\n{text}");
+        assert!(dir.read_dir()?.count() == entries, "check-config {flags} has created a file");
     }
     drop(occupied);
 
@@ -117,7 +110,7 @@ fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
         let (code, text) = run(&["check-config"], &format!("{https} {flags}"))?;
         let found =
             ["does not cover an advertised URL", "excludes this member"].map(|part| text.contains(part));
-        ensure(code == Some(0) && found == [warns; 2], || format!("check-config {flags} printed:\n{text}"))?;
+        assert!(code == Some(0) && found == [warns; 2], "check-config {flags} printed:\n{text}");
     }
 
     let invalid = [
@@ -139,17 +132,14 @@ fn check_config_agrees_with_a_start(binary: &Binary) -> Result<usize, Failure> {
     ];
     for (flags, reason) in invalid {
         let ((code, text), (start_code, log)) = (run(&["check-config"], flags)?, run(&[], flags)?);
-        ensure(
+        assert!(
             code == start_code && code != Some(0) && text.contains(reason) && log.contains(reason),
-            || {
-                format!(
-                    "with {flags}, check-config ended with {code:?}:\n{text}\nand a start with {start_code:?}:\n{log}"
-                )
-            },
-        )?;
-        ensure(!text.contains("hunter2") && !log.contains("hunter2"), || {
-            format!("a password is revealed:\n{text}\n{log}")
-        })?;
+            "with {flags}, check-config ended with {code:?}:\n{text}\nand a start with {start_code:?}:\n{log}"
+        );
+        assert!(
+            !text.contains("hunter2") && !log.contains("hunter2"),
+            "a password is revealed:\n{text}\n{log}"
+        );
     }
     Ok(invalid.len())
 }

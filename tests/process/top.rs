@@ -11,13 +11,13 @@ use serde_json::Value;
 
 use super::reopen::{add_admin, call_auth, log_in};
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::get;
-use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::server::{Binary, Server};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::server::{Binary, Server};
 
 const KEY: &str = "/busy/app/secret-part/secret-name";
 const PREFIX: &str = "/busy/app/";
@@ -26,10 +26,6 @@ const VALUE: &str = "secret-value";
 const LOG_ALL: &str = "--warning-apply-duration=1ns";
 
 /// Runs the check on `binary`. `etcd` is used to check the message for a server that has no usage report.
-///
-/// # Errors
-///
-/// Fails if a report or a log line does not name the source of the load, or if it reveals a key or a value.
 pub fn run(binary: &Binary, etcd: &Binary) -> CheckResult {
     finds_the_load_on_another_member(binary)?;
     for executors in [1, 2] {
@@ -44,7 +40,7 @@ pub fn run(binary: &Binary, etcd: &Binary) -> CheckResult {
     Ok("top and the slow request log named the busy client, user and prefix, and no key or value".into())
 }
 
-fn finds_the_load_on_another_member(binary: &Binary) -> Result<(), Failure> {
+fn finds_the_load_on_another_member(binary: &Binary) -> Result<()> {
     let scratch = Scratch::new("top")?;
     let mut binary = binary.clone();
     // Durability is not checked here, and a busy disk could cause an election, during which a put fails.
@@ -68,14 +64,16 @@ fn finds_the_load_on_another_member(binary: &Binary) -> Result<(), Failure> {
                 .is_some_and(|members| members.iter().filter(|member| member["error"].is_null()).count() == 2)
     })?;
     let member = &report["members"][stopped];
-    ensure(member["error"].is_string(), || format!("the stopped member is not marked: {report}"))?;
+    assert!(member["error"].is_string(), "the stopped member is not marked: {report}");
     let (succeeded, table) = top(binary, asked, &[])?;
-    ensure(succeeded && table.contains("Not included:") && table.contains("USER AGENT"), || {
-        format!("top did not print one table to a pipe: {table}")
-    })
+    assert!(
+        succeeded && table.contains("Not included:") && table.contains("USER AGENT"),
+        "top did not print one table to a pipe: {table}"
+    );
+    Ok(())
 }
 
-fn names_the_user(binary: &Binary, executors: usize) -> Result<(), Failure> {
+fn names_the_user(binary: &Binary, executors: usize) -> Result<()> {
     let server =
         Server::start(binary, &[&format!("--kontiki-threads={executors}"), "--bcrypt-cost=4", LOG_ALL])?;
     let mut admin = Client::open(server.client())?;
@@ -87,9 +85,7 @@ fn names_the_user(binary: &Binary, executors: usize) -> Result<(), Failure> {
 
     let mut busy = log_in(server.client(), "ann")?;
     let line = log_one_put(&server, &mut busy)?;
-    ensure(line["user"] == "ann" && line["key-prefix"] == PREFIX, || {
-        format!("wrong user or prefix in {line}")
-    })?;
+    assert!(line["user"] == "ann" && line["key-prefix"] == PREFIX, "wrong user or prefix in {line}");
     wait_for_report(binary, server.client(), &["--user=root:root", "--sort=bytes"], &mut busy, |report| {
         report["clients"][0]["user"] == "ann" && report["prefixes"][0]["prefix"] == PREFIX
     })?;
@@ -97,11 +93,11 @@ fn names_the_user(binary: &Binary, executors: usize) -> Result<(), Failure> {
     ensure_absent("secret", &server.log().join("\n"))
 }
 
-fn hides_prefixes(binary: &Binary) -> Result<(), Failure> {
+fn hides_prefixes(binary: &Binary) -> Result<()> {
     let server = Server::start(binary, &["--kontiki-key-prefix-depth=0", LOG_ALL])?;
     let mut busy = Client::open(server.client())?;
     let line = log_one_put(&server, &mut busy)?;
-    ensure(line.get("key-prefix").is_none(), || format!("the prefix is not hidden in {line}"))?;
+    assert!(line.get("key-prefix").is_none(), "the prefix is not hidden in {line}");
     let port = busy.conn().local_addr()?.port();
     let report = wait_for_report(binary, server.client(), &[], &mut busy, |report| {
         report["clients"][0]["ports"][0]["port"] == port && report["hides_prefixes"] == true
@@ -110,15 +106,16 @@ fn hides_prefixes(binary: &Binary) -> Result<(), Failure> {
 }
 
 /// Writes [`KEY`], and returns the request's line in the slow request log after checking its address and size.
-fn log_one_put(server: &Server, client: &mut Client) -> Result<Value, Failure> {
+fn log_one_put(server: &Server, client: &mut Client) -> Result<Value> {
     let response = expect_ok(client.put(KEY.as_bytes(), VALUE.as_bytes()))?;
-    ensure(server.wait_for_line("KV/Put size", HANG_TIMEOUT), || "the put was not logged".into())?;
+    assert!(server.wait_for_line("KV/Put size", HANG_TIMEOUT), "the put was not logged");
     let line = server.log().into_iter().find(|line| line.contains("KV/Put size")).unwrap_or_default();
     let line: Value = serde_json::from_str(&line)?;
     let (remote, size) = (client.conn().local_addr()?.to_string(), prost::Message::encoded_len(&response));
-    ensure(line["remote"] == remote && line["response size"] == size, || {
-        format!("expected the address {remote} and a response of {size} bytes in {line}")
-    })?;
+    assert!(
+        line["remote"] == remote && line["response size"] == size,
+        "expected the address {remote} and a response of {size} bytes in {line}"
+    );
     Ok(line)
 }
 
@@ -129,7 +126,7 @@ fn wait_for_report(
     flags: &[&str],
     busy: &mut Client,
     is_expected: impl Fn(&Value) -> bool,
-) -> Result<Value, Failure> {
+) -> Result<Value> {
     let (flags, is_done) = ([flags, &["-w", "json"]].concat(), AtomicBool::new(false));
     let (mut output, mut report) = (String::new(), Value::Null);
     let found = thread::scope(|scope| {
@@ -151,27 +148,27 @@ fn wait_for_report(
         is_done.store(true, Ordering::Relaxed);
         found
     });
-    ensure(found.is_some(), || format!("top did not show the load: {output}"))?;
+    assert!(found.is_some(), "top did not show the load: {output}");
     ensure_absent("secret", &output)?;
     Ok(report)
 }
 
 /// Runs `kontiki top`, and returns whether it succeeded and what it printed.
-fn top(binary: &Binary, endpoint: SocketAddr, flags: &[&str]) -> Result<(bool, String), Failure> {
+fn top(binary: &Binary, endpoint: SocketAddr, flags: &[&str]) -> Result<(bool, String)> {
     let endpoints = format!("--endpoints={endpoint}");
     let args = [&["top", &endpoints, "--dial-timeout=20s", "--command-timeout=20s"], flags].concat();
     let finished = binary.run(&args, 2 * HANG_TIMEOUT)?;
     Ok((finished.status.success(), finished.output.join("\n")))
 }
 
-fn expect_failure(binary: &Binary, endpoint: SocketAddr, flags: &[&str], text: &str) -> Result<(), Failure> {
+fn expect_failure(binary: &Binary, endpoint: SocketAddr, flags: &[&str], text: &str) -> Result<()> {
     let (succeeded, output) = top(binary, endpoint, flags)?;
-    ensure(!succeeded && output.contains(text), || {
-        format!("expected an error with {text:?}, but got: {output}")
-    })
+    assert!(!succeeded && output.contains(text), "expected an error with {text:?}, but got: {output}");
+    Ok(())
 }
 
-fn ensure_absent(word: &str, text: &str) -> Result<(), Failure> {
+fn ensure_absent(word: &str, text: &str) -> Result<()> {
     let line = text.lines().find(|line| line.contains(word));
-    ensure(line.is_none(), || format!("{word:?} was revealed in {line:?}"))
+    assert!(line.is_none(), "{word:?} was revealed in {line:?}");
+    Ok(())
 }

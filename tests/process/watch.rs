@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::server::{Binary, Server};
-use crate::harness::watch::{Watch, watch_key, watch_range};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::watch::{Watch, watch_key, watch_range};
 
 use super::targets::Targets;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
@@ -58,11 +58,6 @@ impl Size {
 }
 
 /// Runs the check.
-///
-/// # Errors
-///
-/// Fails if a watcher is canceled or its events differ from the writes, or if stalled clients cost too much
-/// memory.
 pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     let server = Server::start(binary, &[])?;
     let address = server.client();
@@ -112,16 +107,14 @@ pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
         size.stall,
         bytes_per_client >> 10
     );
-    ensure(bytes_per_client < STALLED_BYTES_MAX, || {
-        format!("stalled clients cost too much memory: {summary}")
-    })?;
+    assert!(bytes_per_client < STALLED_BYTES_MAX, "stalled clients cost too much memory: {summary}");
     let cold = time_cold_events(binary)?;
     targets.at_most("delivery of events from disk", cold, COLD_DELIVERY_TARGET);
     Ok(format!("{summary}; {COLD_EVENTS} events from before a restart took {} ms", cold.as_millis()))
 }
 
 /// Returns how long a watcher takes to receive events that were written before a restart.
-fn time_cold_events(binary: &Binary) -> Result<Duration, Failure> {
+fn time_cold_events(binary: &Binary) -> Result<Duration> {
     let mut server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
     for n in 0..COLD_EVENTS {
@@ -135,9 +128,10 @@ fn time_cold_events(binary: &Binary) -> Result<Duration, Failure> {
     let mut received = 0;
     while received < COLD_EVENTS {
         let response = watch.recv(HANG_TIMEOUT)?;
-        ensure(response.is_some(), || {
-            format!("after a restart, a watcher received only {received} of {COLD_EVENTS} old events")
-        })?;
+        assert!(
+            response.is_some(),
+            "after a restart, a watcher received only {received} of {COLD_EVENTS} old events"
+        );
         received += response.map_or(0, |response| response.events.len() as i64);
     }
     Ok(started.elapsed())
@@ -199,11 +193,7 @@ fn key_name(key: u64) -> Vec<u8> {
 /// The number of the key that was written at each revision.
 type Written = BTreeMap<i64, u64>;
 
-fn spawn_writer(
-    address: SocketAddr,
-    writer: u64,
-    shared: &Arc<Shared>,
-) -> JoinHandle<Result<Written, Failure>> {
+fn spawn_writer(address: SocketAddr, writer: u64, shared: &Arc<Shared>) -> JoinHandle<Result<Written>> {
     let shared = Arc::clone(shared);
     thread::spawn(move || {
         let mut client = Client::open(address)?;
@@ -225,7 +215,7 @@ fn spawn_writer(
     })
 }
 
-fn spawn_compactor(address: SocketAddr, shared: &Arc<Shared>) -> JoinHandle<Result<(), Failure>> {
+fn spawn_compactor(address: SocketAddr, shared: &Arc<Shared>) -> JoinHandle<Result<()>> {
     let shared = Arc::clone(shared);
     thread::spawn(move || {
         let mut client = Client::open(address)?;
@@ -241,7 +231,7 @@ fn spawn_compactor(address: SocketAddr, shared: &Arc<Shared>) -> JoinHandle<Resu
     })
 }
 
-fn join<T>(worker: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
+fn join<T>(worker: JoinHandle<Result<T>>) -> Result<T> {
     worker.join().expect("a client thread panicked")
 }
 
@@ -249,7 +239,7 @@ fn join<T>(worker: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
 struct Stream {
     watchers: u64,
     keys: Vec<WatchedKeys>,
-    reader: JoinHandle<Result<Vec<Vec<i64>>, Failure>>,
+    reader: JoinHandle<Result<Vec<Vec<i64>>>>,
 }
 
 impl Stream {
@@ -258,16 +248,17 @@ impl Stream {
         keys: Vec<WatchedKeys>,
         shared: &Arc<Shared>,
         stalls: bool,
-    ) -> Result<Stream, Failure> {
+    ) -> Result<Stream> {
         let mut watch = Watch::open(address)?;
         for keys in &keys {
             watch.create(keys.create())?;
         }
         for n in 0..keys.len() {
             let created = watch.recv(HANG_TIMEOUT)?.filter(|response| response.created);
-            ensure(created.is_some_and(|response| response.watch_id == n as i64), || {
-                format!("watcher {n} was not created")
-            })?;
+            assert!(
+                created.is_some_and(|response| response.watch_id == n as i64),
+                "watcher {n} was not created"
+            );
         }
         let (shared, count) = (Arc::clone(shared), keys.len());
         let reader = thread::spawn(move || read(watch, count, &shared, stalls));
@@ -275,7 +266,7 @@ impl Stream {
     }
 
     /// Compares each watcher's events with the writes, and returns the total number of events.
-    fn check(self, written: &Written) -> Result<usize, Failure> {
+    fn check(self, written: &Written) -> Result<usize> {
         let received = join(self.reader)?;
         for (keys, received) in self.keys.iter().zip(&received) {
             let expected: Vec<i64> = written
@@ -283,7 +274,7 @@ impl Stream {
                 .filter(|(_, key)| keys.contain(**key))
                 .map(|(revision, _)| *revision)
                 .collect();
-            ensure(*received == expected, || {
+            assert!(*received == expected, "{}", {
                 let at = received
                     .iter()
                     .zip(&expected)
@@ -294,14 +285,14 @@ impl Stream {
                     received.len(),
                     expected.len()
                 )
-            })?;
+            });
         }
         Ok(received.iter().map(Vec::len).sum())
     }
 }
 
 /// Reads the stream until it is complete, and returns the event revisions that each watcher received.
-fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result<Vec<Vec<i64>>, Failure> {
+fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result<Vec<Vec<i64>>> {
     let mut received = vec![Vec::new(); count];
     loop {
         if stalls && shared.stalled.load(Ordering::Relaxed) {
@@ -316,7 +307,7 @@ fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result
             }
             continue;
         };
-        ensure(!response.canceled, || format!("a watcher was canceled: {response:?}"))?;
+        assert!(!response.canceled, "a watcher was canceled: {response:?}");
         let revisions = &mut received[response.watch_id as usize];
         let last = revisions.last().copied().unwrap_or(0);
         for event in &response.events {
@@ -324,7 +315,7 @@ fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result
         }
         let first =
             response.events.first().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
-        ensure(first > last, || format!("a response starts at revision {first} after {last} was sent"))?;
+        assert!(first > last, "a response starts at revision {first} after {last} was sent");
     }
 }
 

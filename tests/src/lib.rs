@@ -8,8 +8,8 @@
 //!   use it too.
 //! - [`differential`] sends the same requests to etcd and to the server under test, and compares the
 //!   responses. Run it with `cargo xtask diff`.
-//! - [`process`] subjects real server processes to kills, power cuts, network partitions, floods and resource
-//!   limits. Run it with `cargo xtask process`.
+//! - The test target in `tests/process` subjects real server processes to kills, power cuts, network
+//!   partitions, floods and resource limits. Run it with `cargo xtask process`.
 //!
 //! The deterministic simulator, which does link Kontiki's engine, is the separate crate in `tests/sim`.
 //! `docs/internals/testing/README.md` describes all the test layers.
@@ -36,4 +36,3 @@
 
 pub mod differential;
 pub mod harness;
-pub mod process;

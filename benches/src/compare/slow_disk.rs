@@ -5,7 +5,7 @@ use std::error::Error;
 use std::thread;
 
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::process::cluster::disk::Disk;
+use kontiki_tests::harness::disk::Disk;
 use load::{Method, Plan, Summary, run};
 
 use super::cluster;

@@ -2,15 +2,15 @@
 
 use super::PROGRESS_TIMEOUT;
 use super::storage::Storage;
-use crate::harness::client::Client;
-use crate::harness::proto::authpb::Permission;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::server::{Binary, Server};
-use crate::process::reopen::call_auth;
-use crate::process::{Failure, ensure};
+use crate::reopen::call_auth;
+use crate::{Failure, ensure};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::authpb::Permission;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::server::{Binary, Server};
 
 /// Runs `tool` with one wrong setting after another, against a member of `source` that has authentication.
-pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Storage) -> Result<(), Failure> {
+pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Storage) -> Result<()> {
     let server = Server::start(source, &["--bcrypt-cost=4"])?;
     enable_auth(&mut Client::open(server.client())?)?;
     let (url, endpoint) = (storage.url(), server.client().to_string());
@@ -18,9 +18,12 @@ pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Stor
     let expect_exit = |tool: &Binary, user: &str, url: &str, text: &str| {
         let result = tool.run(&[&args[..], &["--user", user, "--to", url]].concat(), PROGRESS_TIMEOUT)?;
         let output = result.output.join("\n");
-        ensure(result.status.code() == Some(1) && output.contains(text), || {
-            format!("a backup that should fail with {text:?} ended with {}: {output}", result.status)
-        })
+        assert!(
+            result.status.code() == Some(1) && output.contains(text),
+            "a backup that should fail with {text:?} ended with {}: {output}",
+            result.status
+        );
+        Ok(())
     };
     let with_variable = |variable: &str| {
         let mut tool = tool.clone();
@@ -45,13 +48,16 @@ pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Stor
 
     // A cluster that cannot be reached may still come up. Nothing listens on port 1.
     let process = tool.spawn(["backup", "run", "--endpoints=127.0.0.1:1", "--to", &url])?;
-    ensure(process.wait_for_line("will be retried", PROGRESS_TIMEOUT), || {
-        format!("a backup did not wait for its cluster: {:?}", process.lines())
-    })
+    assert!(
+        process.wait_for_line("will be retried", PROGRESS_TIMEOUT),
+        "a backup did not wait for its cluster: {:?}",
+        process.lines()
+    );
+    Ok(())
 }
 
 /// Enables authentication with the users `root` and `reader`. The latter may read keys but not take a snapshot.
-fn enable_auth(client: &mut Client) -> Result<(), Failure> {
+fn enable_auth(client: &mut Client) -> Result<()> {
     call_auth(client, "RoleAdd", &pb::AuthRoleAddRequest { name: "reader".into() })?;
     let all = Permission { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
     let grant = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(all) };

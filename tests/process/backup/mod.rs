@@ -18,13 +18,13 @@ use serde_json::Value;
 use self::storage::Storage;
 use self::workload::{LEASE_TTL, Sample, Workload};
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests::{del_range, op, put, range, txn};
-use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::server::{Binary, Process, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{del_range, op, put, range, txn};
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::server::{Binary, Process, Server, Site};
 
 /// The time after which a backup that should have made progress is considered to hang. It exceeds the time for
 /// which a process waits before it takes over from another one.
@@ -50,10 +50,6 @@ pub struct Options {
 }
 
 /// Runs the check.
-///
-/// # Errors
-///
-/// Fails if a backup does not recover from a fault or is damaged by it, or if a restored member differs from the source.
 pub fn run(subject: &Binary, options: Options) -> CheckResult {
     if options.is_large {
         storage::run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
@@ -75,9 +71,7 @@ pub fn run(subject: &Binary, options: Options) -> CheckResult {
 
     mistakes::end_the_first_start(&check.tool, &source, &check.storage)?;
     let (succeeded, output) = check.try_command("list", &[])?;
-    ensure(!succeeded && output.contains("holds no backup"), || {
-        format!("the list of an empty target: {output}")
-    })?;
+    assert!(!succeeded && output.contains("holds no backup"), "the list of an empty target: {output}");
 
     let mut backup = check.start_backup(&[FREQUENT])?;
     backup.wait_for_revision(1)?;
@@ -93,7 +87,7 @@ pub fn run(subject: &Binary, options: Options) -> CheckResult {
         backup = check.compete(backup)?;
     }
     check.stop(backup)?;
-    ensure(check.ranges()?.len() == 1, || format!("a fault has left a gap: {:?}", check.ranges()))?;
+    assert!(check.ranges()?.len() == 1, "a fault has left a gap: {:?}", check.ranges());
     check.overtake_with_a_compaction()?;
     let restores = if options.is_large { 20 } else { 3 };
     for _ in 0..restores {
@@ -124,16 +118,16 @@ impl Backup {
             .find_map(|line| line.strip_prefix("kontiki_backup_")?.strip_prefix(name)?.trim().parse().ok())
     }
 
-    fn wait(&self, what: &str, holds: impl FnMut() -> bool) -> Result<(), Failure> {
-        ensure(wait_until(PROGRESS_TIMEOUT, holds).is_some(), || {
-            format!(
-                "timed out waiting for {what}. The backup has logged:\n{}",
-                self.process.lines().join("\n")
-            )
-        })
+    fn wait(&self, what: &str, holds: impl FnMut() -> bool) -> Result<()> {
+        assert!(
+            wait_until(PROGRESS_TIMEOUT, holds).is_some(),
+            "timed out waiting for {what}. The backup has logged:\n{}",
+            self.process.lines().join("\n")
+        );
+        Ok(())
     }
 
-    fn wait_for_revision(&self, revision: i64) -> Result<(), Failure> {
+    fn wait_for_revision(&self, revision: i64) -> Result<()> {
         self.wait(&format!("revision {revision}"), || self.metric("revision") >= Some(revision as f64))
     }
 
@@ -141,7 +135,7 @@ impl Backup {
         self.process.lines().iter().filter(|line| line.contains(text)).count()
     }
 
-    fn wait_for_line(&self, text: &str) -> Result<(), Failure> {
+    fn wait_for_line(&self, text: &str) -> Result<()> {
         self.wait(&format!("{text:?}"), || self.count_lines(text) > 0)
     }
 }
@@ -158,7 +152,7 @@ struct Check {
 }
 
 impl Check {
-    fn start_backup(&self, flags: &[&str]) -> Result<Backup, Failure> {
+    fn start_backup(&self, flags: &[&str]) -> Result<Backup> {
         let metrics = SocketAddr::from(([127, 0, 0, 1], free_ports::<1>()?[0]));
         let endpoints: Vec<String> = self.cluster.clients().iter().map(SocketAddr::to_string).collect();
         let (to, endpoints, address) = (self.storage.url(), endpoints.join(","), metrics.to_string());
@@ -169,33 +163,33 @@ impl Check {
     }
 
     /// Runs a subcommand of `kontiki backup`, and returns whether it succeeded and its output.
-    fn try_command(&self, name: &str, flags: &[&str]) -> Result<(bool, String), Failure> {
+    fn try_command(&self, name: &str, flags: &[&str]) -> Result<(bool, String)> {
         let url = self.storage.url();
         let result = self.tool.run(&[&["backup", name, "--from", &url], flags].concat(), PROGRESS_TIMEOUT)?;
         Ok((result.status.success(), result.output.join("\n")))
     }
 
-    fn command(&self, name: &str, flags: &[&str]) -> Result<String, Failure> {
+    fn command(&self, name: &str, flags: &[&str]) -> Result<String> {
         let (succeeded, output) = self.try_command(name, flags)?;
-        ensure(succeeded, || format!("backup {name} {flags:?} failed: {output}"))?;
+        assert!(succeeded, "backup {name} {flags:?} failed: {output}");
         Ok(output)
     }
 
-    fn listed(&self, field: &str) -> Result<Vec<Value>, Failure> {
+    fn listed(&self, field: &str) -> Result<Vec<Value>> {
         let list: Value = serde_json::from_str(&self.command("list", &["-w", "json"])?)?;
         let chains = list["chains"].as_array().into_iter().flatten();
         Ok(chains.filter_map(|chain| chain[field].as_array()).flatten().cloned().collect())
     }
 
     /// Returns the first and last revision of each restorable range.
-    fn ranges(&self) -> Result<Vec<[i64; 2]>, Failure> {
+    fn ranges(&self) -> Result<Vec<[i64; 2]>> {
         let bounds =
             |range: &Value| ["first_revision", "last_revision"].map(|name| range[name].as_i64().unwrap_or(0));
         Ok(self.listed("restorable")?.iter().map(bounds).collect())
     }
 
     /// Writes, waits for the backup, verifies it, and compacts a part of what it holds.
-    fn write_and_verify(&mut self, backup: &Backup) -> Result<(), Failure> {
+    fn write_and_verify(&mut self, backup: &Backup) -> Result<()> {
         self.workload.write(60)?;
         backup.wait_for_revision(self.workload.revision)?;
         self.command("verify", &[])?;
@@ -204,23 +198,24 @@ impl Check {
     }
 
     /// Stops the backup with SIGTERM right after a write, which must then be in the target.
-    fn stop(&mut self, mut backup: Backup) -> Result<(), Failure> {
+    fn stop(&mut self, mut backup: Backup) -> Result<()> {
         self.workload.sample()?;
         let status = backup.process.terminate()?;
         let last = self.ranges()?.last().map(|range| range[1]);
-        ensure(
+        assert!(
             status.is_some_and(|status| status.success()) && last == Some(self.workload.revision),
-            || {
+            "{}",
+            {
                 let (revision, log) = (self.workload.revision, backup.process.lines().join("\n"));
                 format!(
                     "after SIGTERM, the status is {status:?} and the backup ends at {last:?}, not {revision}:\n{log}"
                 )
-            },
-        )?;
+            }
+        );
         self.command("verify", &[]).map(drop)
     }
 
-    fn kill_the_backup(&mut self, mut backup: Backup) -> Result<Backup, Failure> {
+    fn kill_the_backup(&mut self, mut backup: Backup) -> Result<Backup> {
         self.workload.write(30)?;
         backup.process.kill()?;
         self.workload.write(30)?;
@@ -236,19 +231,19 @@ impl Check {
         &mut self,
         backup: &Backup,
         text: &str,
-        set_faulty: impl Fn(&mut Storage, bool) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        set_faulty: impl Fn(&mut Storage, bool) -> Result<()>,
+    ) -> Result<()> {
         set_faulty(&mut self.storage, true)?;
         self.workload.write(30)?;
         backup.wait_for_line(text)?;
-        ensure(backup.metric("errors_total") > Some(0.0), || "the failure was not counted".into())?;
+        assert!(backup.metric("errors_total") > Some(0.0), "the failure was not counted");
         self.workload.write(30)?;
         set_faulty(&mut self.storage, false)?;
         self.write_and_verify(backup)
     }
 
     /// Makes each member the leader and kills it, so that the one that the backup watches is among them.
-    fn kill_each_leader(&mut self, backup: &Backup) -> Result<(), Failure> {
+    fn kill_each_leader(&mut self, backup: &Backup) -> Result<()> {
         for index in 0..3 {
             backup.wait("a leader transfer", || {
                 self.cluster.leader().is_some_and(|leader| {
@@ -267,7 +262,7 @@ impl Check {
     }
 
     /// Starts a second process. One of the two must yield, and take over when the other is killed.
-    fn compete(&mut self, first: Backup) -> Result<Backup, Failure> {
+    fn compete(&mut self, first: Backup) -> Result<Backup> {
         let mut both = vec![first, self.start_backup(&[FREQUENT])?];
         both[1].wait_for_line("continuing chain 1")?;
         self.workload.write(30)?;
@@ -280,7 +275,7 @@ impl Check {
         Ok(waiting)
     }
 
-    fn overtake_with_a_compaction(&mut self) -> Result<(), Failure> {
+    fn overtake_with_a_compaction(&mut self) -> Result<()> {
         let (end, samples) = (self.workload.revision, self.workload.samples.len());
         self.workload.write(30)?;
         self.workload.samples.truncate(samples);
@@ -291,37 +286,37 @@ impl Check {
         self.workload.write(60)?;
         self.stop(backup)?;
         let (succeeded, output) = self.try_command("restore", &[&format!("--to-revision={}", end + 1)])?;
-        ensure(!succeeded && output.contains("is not in the backup"), || {
-            format!("a restore into the gap: {output}")
-        })
+        assert!(!succeeded && output.contains("is not in the backup"), "a restore into the gap: {output}");
+        Ok(())
     }
 
     /// Restores a single member with `flag`, and checks that it has the hash of `sample`.
-    fn restore_and_compare(&self, sample: Sample, flag: &str) -> Result<Server, Failure> {
+    fn restore_and_compare(&self, sample: Sample, flag: &str) -> Result<Server> {
         let site = Site::new("backup-restored")?;
         let output =
             self.command("restore", &[flag, &format!("--data-dir={}", site.data_dir().display())])?;
-        ensure(!output.contains(SAME_ID), || format!("a restore with a new ID has warned: {output}"))?;
+        assert!(!output.contains(SAME_ID), "a restore with a new ID has warned: {output}");
         let server = Server::start_at(&self.server, site, &[]).map_err(|(error, _)| error)?;
         let mut client = Client::open(server.client())?;
         if expect_ok(client.hash_kv(0))?.compact_revision < sample.compact_revision {
             expect_ok(client.compact(sample.compact_revision, true))?;
         }
         let found = expect_ok(client.hash_kv(sample.revision))?;
-        ensure((found.hash, found.compact_revision) == (sample.hash, sample.compact_revision), || {
-            format!("the source had {sample:?}, but a restore with {flag} has {found:?}")
-        })?;
+        assert!(
+            (found.hash, found.compact_revision) == (sample.hash, sample.compact_revision),
+            "the source had {sample:?}, but a restore with {flag} has {found:?}"
+        );
         Ok(server)
     }
 
-    fn auth(&mut self, method: &str, request: &impl prost::Message) -> Result<(), Failure> {
+    fn auth(&mut self, method: &str, request: &impl prost::Message) -> Result<()> {
         // The responses of these methods have only a header.
         let reply = self.workload.client.call(&format!("/etcdserverpb.Auth/{method}"), request);
         expect_ok::<pb::AuthEnableResponse>(reply).map(drop)
     }
 
     /// Adds a user and a leased key, deletes all keys, and restores to the time before the deletion.
-    fn change_users_and_restore_to_a_time(&mut self) -> Result<(), Failure> {
+    fn change_users_and_restore_to_a_time(&mut self) -> Result<()> {
         self.auth(
             "UserAdd",
             &pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() },
@@ -368,15 +363,17 @@ impl Check {
             expect_ok(client.call("/etcdserverpb.Lease/LeaseTimeToLive", &request))?;
         let found = (revision, users.users.len(), lease.granted_ttl, lease.keys.len());
         let expected = (sample.revision + 1, 1, LEASE_TTL, 1);
-        ensure(found == expected, || {
-            format!("the revision, users, TTL and leased keys are {found:?}, not {expected:?}")
-        })
+        assert!(
+            found == expected,
+            "the revision, users, TTL and leased keys are {found:?}, not {expected:?}"
+        );
+        Ok(())
     }
 
     /// Restores all members in place with their old cluster ID, and lets the cluster pass its old revision and Raft
     /// index. Only the contents of the revisions then show that the history is another one. In the large variant, a
     /// backup runs all the time instead, and must notice the restore when it reconnects.
-    fn restore_the_source(&mut self) -> Result<(), Failure> {
+    fn restore_the_source(&mut self) -> Result<()> {
         let (old, [first, end]) =
             (*self.workload.samples.last().expect("there are samples"), self.ranges()?[1]);
         let old_index = expect_ok(self.workload.client.status())?.raft_index;
@@ -407,7 +404,7 @@ impl Check {
                 etcdutl(&[&["snapshot", "restore", &file], &flags[..]].concat())?;
             } else {
                 let output = self.command("restore", &[&[point.as_str()], &flags[..]].concat())?;
-                ensure(output.contains(SAME_ID), || format!("a restore reused the ID silently: {output}"))?;
+                assert!(output.contains(SAME_ID), "a restore reused the ID silently: {output}");
             }
         }
         (0..count).try_for_each(|index| self.cluster.launch(index))?;
@@ -430,12 +427,10 @@ impl Check {
     }
 
     /// Checks that the files are private, that etcd accepts a snapshot, and that `verify` notices damage.
-    fn inspect_the_files(&self) -> Result<(), Failure> {
+    fn inspect_the_files(&self) -> Result<()> {
         let files = self.storage.plain_files();
         for file in &files {
-            ensure(file.metadata()?.permissions().mode() & 0o077 == 0, || {
-                format!("others can read {}", file.display())
-            })?;
+            assert!(file.metadata()?.permissions().mode() & 0o077 == 0, "others can read {}", file.display());
         }
         let Some(snapshot) =
             files.iter().find(|file| file.extension().is_some_and(|extension| extension == "db"))
@@ -454,14 +449,13 @@ impl Check {
         std::fs::write(snapshot, &bytes[1..])?;
         let (succeeded, output) = self.try_command("verify", &[])?;
         std::fs::write(snapshot, bytes)?;
-        ensure(!succeeded && output.contains("is damaged"), || {
-            format!("verify missed a damaged snapshot: {output}")
-        })
+        assert!(!succeeded && output.contains("is damaged"), "verify missed a damaged snapshot: {output}");
+        Ok(())
     }
 
     /// Kills the backup while it uploads a snapshot of several parts. The next process must remove what is left, and
     /// apply a short retention. Returns the highest lag in seconds while it takes one snapshot after another.
-    fn kill_during_a_snapshot(&mut self) -> Result<f64, Failure> {
+    fn kill_during_a_snapshot(&mut self) -> Result<f64> {
         for number in 0..24 {
             let value: Vec<u8> =
                 (0..1 << 17).flat_map(|_| self.workload.random.bits().to_le_bytes()).collect();
@@ -469,7 +463,7 @@ impl Check {
         }
         let started = Instant::now();
         let partial = loop {
-            ensure(started.elapsed() < 3 * PROGRESS_TIMEOUT, || "no kill hit an upload".into())?;
+            assert!(started.elapsed() < 3 * PROGRESS_TIMEOUT, "no kill hit an upload");
             let mut backup = self.start_backup(&["--snapshot-interval=1s"])?;
             backup.wait_for_line("saved a snapshot")?;
             let has_begun = || match self.options.uses_s3 {
@@ -489,7 +483,7 @@ impl Check {
         backup.wait("the removal of the partial snapshot", || !partial.iter().any(|file| file.exists()))?;
         let (mut lag, started) = (0f64, Instant::now());
         while backup.count_lines("saved a snapshot") < 4 {
-            ensure(started.elapsed() < 3 * PROGRESS_TIMEOUT, || "the snapshots do not finish".into())?;
+            assert!(started.elapsed() < 3 * PROGRESS_TIMEOUT, "the snapshots do not finish");
             self.workload.put("busy", b"")?;
             let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
             lag = lag.max(now - backup.metric("last_success_timestamp_seconds").unwrap_or(now));
@@ -503,10 +497,11 @@ impl Check {
     }
 }
 
-fn etcdutl(args: &[&str]) -> Result<(), Failure> {
+fn etcdutl(args: &[&str]) -> Result<()> {
     let path = Binary::etcd()?.path.with_file_name("etcdutl");
     let result = Binary::at("etcdutl", &path, "run tests/borrowed/get-etcd.sh")?.run(args, HANG_TIMEOUT)?;
-    ensure(result.status.success(), || format!("etcdutl {args:?} failed: {}", result.output.join("\n")))
+    assert!(result.status.success(), "etcdutl {args:?} failed: {}", result.output.join("\n"));
+    Ok(())
 }
 
 fn text(path: &Path) -> String {

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::harness::scratch::free_ports;
-use crate::harness::server::{Binary, Process};
-use crate::process::{Failure, HANG_TIMEOUT, ensure, http_get, wait_until};
+use crate::{Failure, HANG_TIMEOUT, ensure, http_get, wait_until};
+use kontiki_tests::harness::scratch::free_ports;
+use kontiki_tests::harness::server::{Binary, Process};
 
 const ACCESS_KEY: &str = "backup-test";
 const SECRET_KEY: &str = "backup-test-secret";
@@ -31,7 +31,7 @@ struct Minio {
 impl Storage {
     /// Creates a storage in `dir`. `is_mounted` gives it a file system of its own, which needs a private mount
     /// namespace.
-    pub fn start(dir: PathBuf, is_mounted: bool, uses_s3: bool) -> Result<Storage, Failure> {
+    pub fn start(dir: PathBuf, is_mounted: bool, uses_s3: bool) -> Result<Storage> {
         fs::create_dir(&dir)?;
         if is_mounted {
             run(Command::new("mount").args(["-t", "tmpfs", "-o", CAPACITY, "tmpfs"]).arg(&dir))?;
@@ -68,7 +68,7 @@ impl Storage {
     }
 
     /// Kills or starts MinIO. A directory is replaced with a file instead, and put back.
-    pub fn set_reachable(&mut self, is_reachable: bool) -> Result<(), Failure> {
+    pub fn set_reachable(&mut self, is_reachable: bool) -> Result<()> {
         let (bucket, moved) = (self.dir.join("bucket"), self.dir.join("moved"));
         match &mut self.minio {
             None => {
@@ -85,7 +85,7 @@ impl Storage {
     }
 
     /// Shrinks the file system to the space that is in use, or gives it its capacity back.
-    pub fn set_full(&self, is_full: bool) -> Result<(), Failure> {
+    pub fn set_full(&self, is_full: bool) -> Result<()> {
         let remount = || {
             let usage = rustix::fs::statvfs(&self.dir)?;
             let size = if is_full {
@@ -125,7 +125,7 @@ impl Drop for Storage {
 }
 
 impl Minio {
-    fn start(&mut self, dir: &Path) -> Result<(), Failure> {
+    fn start(&mut self, dir: &Path) -> Result<()> {
         let search = std::env::var_os("PATH").unwrap_or_default();
         let path = std::env::split_paths(&search).map(|dir| dir.join("minio")).find(|path| path.is_file());
         let hint = "put it on PATH, for example with `micromamba install -c conda-forge minio-server`";
@@ -142,17 +142,20 @@ impl Minio {
             binary.spawn(["server", "--address", &self.address.to_string(), &dir.display().to_string()])?;
         let is_ready =
             || http_get(self.address, "/minio/health/cluster").is_ok_and(|text| text.contains(" 200 "));
-        ensure(wait_until(3 * HANG_TIMEOUT, is_ready).is_some(), || {
-            format!("MinIO did not start: {:?}", process.lines())
-        })?;
+        assert!(
+            wait_until(3 * HANG_TIMEOUT, is_ready).is_some(),
+            "MinIO did not start: {:?}",
+            process.lines()
+        );
         self.process = Some(process);
         Ok(())
     }
 }
 
-pub(super) fn run(command: &mut Command) -> Result<(), Failure> {
+pub(super) fn run(command: &mut Command) -> Result<()> {
     let output = command.output()?;
-    ensure(output.status.success(), || format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr)))
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::requests::{del, del_range, op, put, txn};
-use crate::process::{Failure, expect_ok};
+use crate::{Failure, expect_ok};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{del, del_range, op, put, txn};
 
 /// The TTL in seconds of the leases of the workload. They end only by being revoked.
 pub(super) const LEASE_TTL: i64 = 3600;
@@ -30,19 +30,19 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub fn new(address: SocketAddr, seed: u64) -> Result<Workload, Failure> {
+    pub fn new(address: SocketAddr, seed: u64) -> Result<Workload> {
         let (client, random) = (Client::open(address)?, Random::new(seed));
         Ok(Workload { client, random, revision: 1, samples: Vec::new(), leases: Vec::new(), compacted: 0 })
     }
 
-    pub fn put(&mut self, key: &str, value: &[u8]) -> Result<(), Failure> {
+    pub fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
         self.revision =
             expect_ok(self.client.put(key.as_bytes(), value))?.header.unwrap_or_default().revision;
         Ok(())
     }
 
     /// Makes `count` random requests, and takes samples at random revisions and at the end.
-    pub fn write(&mut self, count: u64) -> Result<(), Failure> {
+    pub fn write(&mut self, count: u64) -> Result<()> {
         for _ in 0..count {
             self.step()?;
             if self.random.percent(10) {
@@ -56,7 +56,7 @@ impl Workload {
         format!("{}/{}", self.random.below(5), self.random.below(10))
     }
 
-    fn step(&mut self) -> Result<(), Failure> {
+    fn step(&mut self) -> Result<()> {
         let (key, other, value) = (self.key(), self.key(), self.random.bits().to_string());
         let request = match self.random.weighted([8, 2, 1, 3, 1, 3, 1]) {
             0 => txn([], [op(put(key, value))], []),
@@ -87,7 +87,7 @@ impl Workload {
         expect_ok(self.client.txn(&request)).map(drop)
     }
 
-    pub fn grant(&mut self) -> Result<i64, Failure> {
+    pub fn grant(&mut self) -> Result<i64> {
         let request = pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 };
         Ok(expect_ok::<pb::LeaseGrantResponse>(self.client.call("/etcdserverpb.Lease/LeaseGrant", &request))?
             .id)
@@ -95,7 +95,7 @@ impl Workload {
 
     /// Records the hash of the current revision. A write follows, so that no snapshot of that revision can have a
     /// later compaction than the sample.
-    pub fn sample(&mut self) -> Result<Sample, Failure> {
+    pub fn sample(&mut self) -> Result<Sample> {
         let pb::HashKvResponse { header, hash, compact_revision, .. } = expect_ok(self.client.hash_kv(0))?;
         let sample = Sample { revision: header.unwrap_or_default().revision, compact_revision, hash };
         if sample.revision > compact_revision {
@@ -106,7 +106,7 @@ impl Workload {
     }
 
     /// Compacts at `revision`, unless that is compacted already.
-    pub fn compact(&mut self, revision: i64) -> Result<(), Failure> {
+    pub fn compact(&mut self, revision: i64) -> Result<()> {
         if revision > self.compacted {
             expect_ok(self.client.compact(revision, true))?;
             self.compacted = revision;

@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
-use crate::harness::proto::mvccpb::event::EventType;
-use crate::harness::proto::mvccpb::{Event, KeyValue};
-use crate::process::model::{Change, apply};
+use crate::model::{Change, apply};
+use kontiki_tests::harness::proto::mvccpb::event::EventType;
+use kontiki_tests::harness::proto::mvccpb::{Event, KeyValue};
 
 use super::load::{Call, Operation, Outcome};
 
@@ -68,10 +68,6 @@ impl Checker {
     /// Verifies `calls` against `history`, which covers the revisions after `self.revision` up to `newest`.
     ///
     /// `bulk_revisions` changed only keys outside the checked prefix, and therefore have no events.
-    ///
-    /// # Errors
-    ///
-    /// Returns a description of the first violation.
     pub fn verify(
         &mut self,
         history: &History,

@@ -39,10 +39,6 @@ impl Clocks {
     }
 
     /// Sets the wall clock to `hours` ahead of the real time, or behind it if `hours` is negative.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the offset file cannot be written.
     pub fn jump(&self, hours: i32) -> io::Result<()> {
         // Replace the file atomically, so that a member never reads a partial offset.
         let next = self.file.with_extension("next");

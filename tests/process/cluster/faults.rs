@@ -4,11 +4,11 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::server::Process;
-use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use crate::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::server::Process;
 
 use super::clocks::Clocks;
 use super::disk::Disk;
@@ -187,15 +187,7 @@ impl Fault {
     }
 
     /// Injects the fault and then repairs it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the fault cannot be injected or the cluster does not react as required.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `tools` lacks the disk or the clocks that the fault needs.
-    pub fn inject(self, cluster: &mut Cluster, tools: &mut FaultTools, load: &Load) -> Result<(), Failure> {
+    pub fn inject(self, cluster: &mut Cluster, tools: &mut FaultTools, load: &Load) -> Result<()> {
         let disk = tools.disk.as_mut();
         match self {
             Fault::KillLeader | Fault::KillFollower => {
@@ -288,7 +280,7 @@ impl Fault {
         }
     }
 
-    fn partition(self, cluster: &mut Cluster) -> Result<(), Failure> {
+    fn partition(self, cluster: &mut Cluster) -> Result<()> {
         let leader = cluster.wait_leader()?;
         let places: Vec<_> = cluster.members().iter().map(|member| member.addrs.clone()).collect();
         let others: Vec<usize> = (0..places.len()).filter(|index| *index != leader).collect();
@@ -324,18 +316,18 @@ fn disk_owner(cluster: &mut Cluster) -> usize {
         .expect("the disk owner is always a member")
 }
 
-fn start(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+fn start(cluster: &mut Cluster, index: usize) -> Result<()> {
     cluster.launch(index)?;
     Ok(cluster.wait_ready(index)?)
 }
 
-fn kill_and_start(cluster: &mut Cluster, index: usize) -> Result<(), Failure> {
+fn kill_and_start(cluster: &mut Cluster, index: usize) -> Result<()> {
     cluster.kill(index)?;
     start(cluster, index)
 }
 
 /// Stops a member with SIGTERM, starts it through `launcher`, and waits until it has caught up.
-pub fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<(), Failure> {
+pub fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<()> {
     cluster.stop(index)?;
     cluster.launch_with_wrapper(index, launcher)?;
     cluster.wait_ready(index)?;
@@ -343,7 +335,7 @@ pub fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Resu
 }
 
 /// Removes the oldest member other than the one with the dedicated disk.
-fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<(), Failure> {
+fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<()> {
     let old = cluster
         .members()
         .iter()
@@ -357,7 +349,7 @@ fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<(), Failure> {
 }
 
 /// Restarts the members with wrong clocks, and checks that a clock jump neither shortens nor extends a lease.
-fn set_clocks_wrong(cluster: &mut Cluster, clocks: &Clocks) -> Result<(), Failure> {
+fn set_clocks_wrong(cluster: &mut Cluster, clocks: &Clocks) -> Result<()> {
     clocks.jump(0)?;
     let launchers = [clocks.jumping(), clocks.drifting(1.1), clocks.drifting(0.9)];
     launchers.iter().enumerate().try_for_each(|(index, launcher)| restart(cluster, index, launcher))?;
@@ -373,14 +365,16 @@ fn set_clocks_wrong(cluster: &mut Cluster, clocks: &Clocks) -> Result<(), Failur
             expect_ok(client.call("/etcdserverpb.Lease/LeaseTimeToLive", &request))?;
         // The TTL is rounded down to seconds, and a new leader would add an election timeout.
         let expected = LEASE_TTL - started.elapsed().as_secs() as i64 - 1..=LEASE_TTL + 1;
-        ensure(expected.contains(&response.ttl), || {
-            format!("after a jump of {hours} h the lease has {} s left, expected {expected:?}", response.ttl)
-        })?;
+        assert!(
+            expected.contains(&response.ttl),
+            "after a jump of {hours} h the lease has {} s left, expected {expected:?}",
+            response.ttl
+        );
     }
     (0..launchers.len()).try_for_each(|index| restart(cluster, index, &[]))
 }
 
-fn flap_links(cluster: &mut Cluster) -> Result<(), Failure> {
+fn flap_links(cluster: &mut Cluster) -> Result<()> {
     let places: Vec<_> = cluster.members().iter().map(|member| member.addrs.clone()).collect();
     let links = places.iter().flat_map(|from| places.iter().map(move |to| (from, to)));
     let links = links.filter(|(from, to)| from.peer != to.peer).cycle();
@@ -399,16 +393,18 @@ fn flap_links(cluster: &mut Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<(), Failure> {
+fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<()> {
     let index = disk_owner(cluster);
     make_leader(cluster, index)?;
     disk.fail()?;
     let process = cluster.members()[index].process().expect("the member is running");
     let code = process.wait(EXIT_TIMEOUT)?.and_then(|status| status.code());
     let is_logged = process.wait_for_line(r#""level":"fatal""#, EXIT_TIMEOUT);
-    ensure(code == Some(1) && is_logged, || {
-        format!("expected a fatal error, got exit code {code:?}: {:?}", process.lines().last())
-    })?;
+    assert!(
+        code == Some(1) && is_logged,
+        "expected a fatal error, got exit code {code:?}: {:?}",
+        process.lines().last()
+    );
     let mut repaired = Ok(());
     wait_until(EXIT_TIMEOUT, || {
         repaired = disk.repair();
@@ -419,7 +415,7 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<(), Failure> {
 }
 
 /// Transfers leadership to the member with the given index.
-pub fn make_leader(cluster: &Cluster, index: usize) -> Result<(), Failure> {
+pub fn make_leader(cluster: &Cluster, index: usize) -> Result<()> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let leader = cluster.wait_leader()?;
@@ -434,7 +430,7 @@ pub fn make_leader(cluster: &Cluster, index: usize) -> Result<(), Failure> {
 }
 
 /// Writes bulk values until all are written, the disk owner exits, or `BULK_DURATION_MAX` has passed.
-fn write_bulk(cluster: &mut Cluster) -> Result<(), Failure> {
+fn write_bulk(cluster: &mut Cluster) -> Result<()> {
     let (members, index) = (cluster.clients(), disk_owner(cluster));
     let value = vec![b'b'; BULK_LEN];
     let deadline = Instant::now() + BULK_DURATION_MAX;

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::mvccpb::KeyValue;
-use crate::harness::random::Random;
-use crate::harness::requests::{compare, del, get, op, put, range, txn};
-use crate::process::model::Change;
-use crate::process::monotonic_ns;
+use crate::model::Change;
+use crate::monotonic_ns;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::mvccpb::KeyValue;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{compare, del, get, op, put, range, txn};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
@@ -345,7 +345,7 @@ fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-fn classify<R>(reply: crate::harness::client::Reply<R>) -> Result<R, CallError> {
+fn classify<R>(reply: kontiki_tests::harness::client::Reply<R>) -> Result<R, CallError> {
     match reply {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) if TRANSIENT_CODES.contains(&status.code) || status.message == STOPPED => {

@@ -11,7 +11,6 @@
 
 mod checker;
 mod clocks;
-pub mod disk;
 mod faults;
 mod load;
 mod porcupine;
@@ -24,14 +23,14 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::requests::{del_range, op, range, txn};
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{del_range, op, range, txn};
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
 
 use checker::{CallStats, Checker};
 use clocks::Clocks;
@@ -75,10 +74,6 @@ pub struct Options {
 ///
 /// Call this before entering the network namespaces: the build may download modules, and the namespaces have
 /// no external connectivity.
-///
-/// # Errors
-///
-/// Fails if Go is installed but the build fails.
 pub fn prepare() -> io::Result<()> {
     Porcupine::build().map(drop)
 }
@@ -86,11 +81,6 @@ pub fn prepare() -> io::Result<()> {
 /// Runs the check on `network`, which must be a bridge for network faults to be possible.
 ///
 /// `only` is a comma-separated list that selects the faults whose names contain one of its items.
-///
-/// # Errors
-///
-/// Fails if the cluster does not recover from a fault or violates an invariant. The data directories and logs
-/// of the members are kept.
 pub fn run(
     binary: &Binary,
     network: Network,
@@ -124,7 +114,7 @@ struct Check {
 }
 
 impl Check {
-    fn start(binary: &Binary, network: Network, scratch: &Scratch) -> Result<Check, Failure> {
+    fn start(binary: &Binary, network: Network, scratch: &Scratch) -> Result<Check> {
         let disk = match network.can_cut().then(|| Disk::mount(&scratch.path().join(DISK_OWNER))) {
             Some(Ok(disk)) => Some(disk),
             Some(Err(error)) => {
@@ -139,7 +129,7 @@ impl Check {
         Check::new(cluster, FaultTools { disk, clocks: Clocks::find(scratch.path()) })
     }
 
-    fn new(cluster: Cluster, tools: FaultTools) -> Result<Check, Failure> {
+    fn new(cluster: Cluster, tools: FaultTools) -> Result<Check> {
         let porcupine = Porcupine::build()?;
         if porcupine.is_none() {
             println!("cluster: skipping Porcupine, which needs Go (https://go.dev/dl)");
@@ -179,7 +169,7 @@ impl Check {
                 fault.name()
             );
         }
-        ensure(!faults.is_empty(), || format!("no available fault matches {only:?}"))?;
+        assert!(!faults.is_empty(), "no available fault matches {only:?}");
         let mut random = Random::new(options.seed);
         let started = Instant::now();
         let mut rounds = 0;
@@ -235,7 +225,7 @@ impl Check {
 
     /// Injects one fault under load and verifies the results. If `strict` is set, no call may fail twice in a
     /// row.
-    fn run_round(&mut self, fault: Fault, number: u64, compacts: bool, strict: bool) -> Result<(), Failure> {
+    fn run_round(&mut self, fault: Fault, number: u64, compacts: bool, strict: bool) -> Result<()> {
         let members = self.cluster.clients();
         let watchers = Watchers::start(&members, self.checker.revision);
         let load = Load::start(members, &fault.retry_policies(), number);
@@ -259,7 +249,7 @@ impl Check {
     }
 
     /// Waits until the members agree, and verifies the calls and watch events against their history.
-    fn verify(&mut self, watchers: Watchers, calls: Vec<Call>) -> Result<(), Failure> {
+    fn verify(&mut self, watchers: Watchers, calls: Vec<Call>) -> Result<()> {
         let leader = self.cluster.wait_leader()?;
         let members = self.cluster.clients();
         let (newest, bulk_revisions) = clear_bulk(&mut Client::open(members[leader])?)?;
@@ -268,24 +258,20 @@ impl Check {
         let history = watchers::history(members[leader], self.checker.revision, newest)?;
         for (at, &member) in members.iter().enumerate() {
             let other = watchers::history(member, self.checker.revision, newest)?;
-            ensure(other == history, || {
-                format!(
-                    "the history of member {at} differs from the leader's: {}",
-                    first_difference(&other, &history)
-                )
-            })?;
+            assert!(
+                other == history,
+                "the history of member {at} differs from the leader's: {}",
+                first_difference(&other, &history)
+            );
         }
         let hashes = members.iter().map(|&member| hash(member, newest)).collect::<Result<Vec<_>, _>>()?;
-        ensure(hashes.iter().all(|hash| *hash == hashes[0]), || {
-            format!("hashes differ at {newest}: {hashes:?}")
-        })?;
+        assert!(hashes.iter().all(|hash| *hash == hashes[0]), "hashes differ at {newest}: {hashes:?}");
         for (at, received) in received.iter().enumerate() {
-            ensure(received.history == history, || {
-                format!(
-                    "the events of watcher {at} differ from the history: {}",
-                    first_difference(&received.history, &history)
-                )
-            })?;
+            assert!(
+                received.history == history,
+                "the events of watcher {at} differ from the history: {}",
+                first_difference(&received.history, &history)
+            );
             self.resumed += received.resumed;
         }
         self.events += history.values().map(Vec::len).sum::<usize>();
@@ -324,15 +310,16 @@ fn longest_write_gap(records: &[ClientRecord], started: u64) -> Duration {
 
 /// Returns the calls of all clients. Fails if a client got an error that no fault explains or, if `strict` is
 /// set, two errors in a row.
-fn collect_calls(records: Vec<ClientRecord>, strict: bool) -> Result<Vec<Call>, Failure> {
+fn collect_calls(records: Vec<ClientRecord>, strict: bool) -> Result<Vec<Call>> {
     let mut calls = Vec::new();
     for ClientRecord { calls: client_calls, failed_twice, unexpected_error: error } in records {
         if let Some(error) = error {
             return Err(Failure::Violation(error));
         }
-        ensure(failed_twice.is_empty() || !strict, || {
-            format!("calls failed again when they were retried: {failed_twice:?}")
-        })?;
+        assert!(
+            failed_twice.is_empty() || !strict,
+            "calls failed again when they were retried: {failed_twice:?}"
+        );
         calls.extend(client_calls);
     }
     Ok(calls)
@@ -340,7 +327,7 @@ fn collect_calls(records: Vec<ClientRecord>, strict: bool) -> Result<Vec<Call>, 
 
 /// Deletes the values that were written to fill a disk. Returns the current revision, and the revisions that
 /// wrote or deleted those values.
-fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>), Failure> {
+fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>)> {
     let end = [&BULK_PREFIX.as_bytes()[..BULK_PREFIX.len() - 1], b"0"].concat();
     let list = pb::RangeRequest { keys_only: true, ..range(BULK_PREFIX, end.clone()) };
     let request = txn([], [op(list), op(del_range(BULK_PREFIX, end))], []);
@@ -359,7 +346,7 @@ fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>), Failure> {
 }
 
 /// Returns a member's hash, compaction revision and hashed revision at `revision`.
-fn hash(member: std::net::SocketAddr, revision: i64) -> Result<(u32, i64, i64), Failure> {
+fn hash(member: std::net::SocketAddr, revision: i64) -> Result<(u32, i64, i64)> {
     let reply = Client::open(member)?.hash_kv(revision)?;
     let reply = reply.map_err(|status| Failure::Violation(format!("HashKV at {revision}: {status:?}")))?;
     Ok((reply.hash, reply.compact_revision, reply.hash_revision))

@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::harness::proto::mvccpb::KeyValue;
-use crate::harness::scratch::workspace;
+use kontiki_tests::harness::proto::mvccpb::KeyValue;
+use kontiki_tests::harness::scratch::workspace;
 
 use super::checker::History;
 use super::load::{Call, Operation};
@@ -47,10 +47,6 @@ pub struct Porcupine {
 
 impl Porcupine {
     /// Builds the program, or returns `None` if Go is not installed.
-    ///
-    /// # Errors
-    ///
-    /// Fails with the compiler's output if the build fails.
     pub fn build() -> io::Result<Option<Porcupine>> {
         let program = workspace().join("target/clients/porcupine");
         let mut command = Command::new("go");
@@ -67,10 +63,6 @@ impl Porcupine {
 
     /// Checks that `calls` are linearizable, starting from `state`. Returns true if they are, and false if
     /// the search timed out.
-    ///
-    /// # Errors
-    ///
-    /// Fails with Porcupine's output if the calls are not linearizable, or if the program cannot be run.
     pub fn verify(
         &self,
         state: &BTreeMap<Bytes, KeyValue>,

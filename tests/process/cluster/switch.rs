@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::random::Random;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
-use crate::process::bootstrap::http_get;
-use crate::process::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use crate::bootstrap::http_get;
+use crate::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
 
 use super::faults::{BULK_PREFIX, FaultTools};
 use super::load::{Load, RetryPolicy};
@@ -59,11 +59,6 @@ impl Plan {
 }
 
 /// Runs `count` switches of three voters, and a fifth as many of five voters.
-///
-/// # Errors
-///
-/// Fails if etcd has not been built, or if a switch violates an invariant. The data directories and logs of
-/// that switch are kept.
 pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     let (etcd, mut subject) = (Binary::etcd()?, binary.clone());
     // Rollback would close without a quorum if a waiting member obeyed this flag.
@@ -85,7 +80,7 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
         println!("switch: passed {plan:?}");
         let was_repaired = |log: &Vec<String>| log.iter().any(|line| line.contains(MISMATCH));
         let repaired = cluster.members().iter().map(|member| member.log()).filter(was_repaired).count();
-        ensure(plan.diverges || repaired == 0, || format!("{plan:?}: equal members found a mismatch"))?;
+        assert!(plan.diverges || repaired == 0, "{plan:?}: equal members found a mismatch");
         (calls, events) = (calls + stats.completed, events + *switch_events);
         (rollbacks, repairs) = (rollbacks + u64::from(plan.rolls_back), repairs + repaired);
     }
@@ -105,7 +100,7 @@ struct Switch<'a> {
 }
 
 impl Switch<'_> {
-    fn run(&mut self) -> Result<(), Failure> {
+    fn run(&mut self) -> Result<()> {
         let (plan, voters) = (self.plan, self.check.cluster.clients());
         if plan.has_learner {
             let learner = self.check.cluster.add_without_waiting(None, true)?;
@@ -125,14 +120,15 @@ impl Switch<'_> {
             self.check.cluster.promote(plan.voters)?;
             self.check.cluster.wait_applied(0)?;
             let is_voter = || self.check.cluster.status(plan.voters).is_some_and(|status| !status.is_learner);
-            ensure(wait_until(HANG_TIMEOUT, is_voter).is_some(), || "the learner was not promoted".into())?;
+            assert!(wait_until(HANG_TIMEOUT, is_voter).is_some(), "the learner was not promoted");
         }
         self.check.verify(watchers, collect_calls(records, false)?)?;
         self.check.cluster.kill(0)?;
-        ensure(!self.roll_back(0)?, || "rollback succeeded on a member that has served".into())
+        assert!(!self.roll_back(0)?, "rollback succeeded on a member that has served");
+        Ok(())
     }
 
-    fn switch_all(&mut self) -> Result<(), Failure> {
+    fn switch_all(&mut self) -> Result<()> {
         let plan = self.plan;
         let mut order: Vec<usize> = (0..plan.voters).collect();
         for last in 1..order.len() {
@@ -150,7 +146,7 @@ impl Switch<'_> {
             // Every waiting member has now been through an election timeout.
             thread::sleep(2 * ELECTION_TIMEOUT);
             self.check.cluster.kill(trial[0])?;
-            ensure(self.roll_back(trial[0])?, || "rollback failed on a member that has only waited".into())?;
+            assert!(self.roll_back(trial[0])?, "rollback failed on a member that has only waited");
             self.check.cluster.use_binary(self.etcd.clone());
             self.check.cluster.launch(trial[0])?;
             self.check.cluster.wait_ready(trial[0])?;
@@ -171,7 +167,7 @@ impl Switch<'_> {
         for index in 0..self.check.cluster.members().len() {
             let member = self.data_dir(index).join("member");
             let is_done = || ["rollback-open", "unverified"].iter().all(|name| !member.join(name).exists());
-            ensure(wait_until(HANG_TIMEOUT, is_done).is_some(), || format!("member {index} kept a marker"))?;
+            assert!(wait_until(HANG_TIMEOUT, is_done).is_some(), "member {index} kept a marker");
         }
         Ok(())
     }
@@ -180,13 +176,13 @@ impl Switch<'_> {
         self.check.cluster.members()[index].dir().join("data")
     }
 
-    fn stop_etcd(&mut self, index: usize) -> Result<(), Failure> {
+    fn stop_etcd(&mut self, index: usize) -> Result<()> {
         let cluster = &mut self.check.cluster;
         Ok(if self.plan.kills { cluster.kill(index) } else { cluster.stop(index) }?)
     }
 
     /// Starts the server under test. A kill may interrupt its import, its wait or its verification.
-    fn launch_subject(&mut self, index: usize) -> Result<(), Failure> {
+    fn launch_subject(&mut self, index: usize) -> Result<()> {
         let cluster = &mut self.check.cluster;
         cluster.use_binary(self.subject.clone());
         if self.plan.kills {
@@ -198,36 +194,39 @@ impl Switch<'_> {
     }
 
     /// Checks that a member without a quorum says so, is live but not ready, and serves no client.
-    fn expect_waiting(&mut self, index: usize) -> Result<(), Failure> {
+    fn expect_waiting(&mut self, index: usize) -> Result<()> {
         let cluster = &mut self.check.cluster;
         let has_logged =
             cluster.members()[index].process().is_some_and(|it| it.wait_for_line(WAITING, HANG_TIMEOUT));
-        ensure(has_logged, || format!("member {index} did not log that it is waiting"))?;
+        assert!(has_logged, "member {index} did not log that it is waiting");
         for (path, status) in [("/livez", " 200 "), ("/readyz", " 503 ")] {
             let response = http_get(cluster.clients()[index], path)?;
-            ensure(response.contains(status), || format!("{path} of a waiting member returned {response}"))?;
+            assert!(response.contains(status), "{path} of a waiting member returned {response}");
         }
-        ensure(cluster.status(index).is_none(), || format!("waiting member {index} served a client"))
+        assert!(cluster.status(index).is_none(), "waiting member {index} served a client");
+        Ok(())
     }
 
     /// Checks that the etcd members `indexes` still have a quorum.
-    fn expect_linearizable_read(&self, indexes: &[usize]) -> Result<(), Failure> {
+    fn expect_linearizable_read(&self, indexes: &[usize]) -> Result<()> {
         let clients = self.check.cluster.clients();
         let is_ready =
             |index: &usize| http_get(clients[*index], "/readyz").is_ok_and(|text| text.contains(" 200 "));
-        ensure(wait_until(HANG_TIMEOUT, || indexes.iter().all(is_ready)).is_some(), || {
-            "the etcd members are not ready beside the waiting ones".into()
-        })
+        assert!(
+            wait_until(HANG_TIMEOUT, || indexes.iter().all(is_ready)).is_some(),
+            "the etcd members are not ready beside the waiting ones"
+        );
+        Ok(())
     }
 
     /// Runs `kontiki utl rollback` on a stopped member, and returns whether it succeeded.
-    fn roll_back(&mut self, index: usize) -> Result<bool, Failure> {
+    fn roll_back(&mut self, index: usize) -> Result<bool> {
         let dir = self.data_dir(index).display().to_string();
         Ok(self.subject.run(&["utl", "rollback", &dir], HANG_TIMEOUT)?.status.success())
     }
 
     /// Changes a value in the bbolt file of a stopped etcd member, which has no checksums.
-    fn change_stored_value(&mut self, index: usize) -> Result<(), Failure> {
+    fn change_stored_value(&mut self, index: usize) -> Result<()> {
         let path = self.data_dir(index).join("member/snap/db");
         let (mut bytes, len) = (std::fs::read(&path)?, VALUES[0].len());
         for at in 0..bytes.len().saturating_sub(len) {

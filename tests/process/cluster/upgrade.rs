@@ -7,11 +7,11 @@
 use std::path::Path;
 use std::thread;
 
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
-use crate::process::{CheckResult, Failure, ensure, require_kontiki};
+use crate::{CheckResult, Failure, ensure, require_kontiki};
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
 
 use super::faults::{Fault, FaultTools, make_leader, restart};
 use super::load::Load;
@@ -24,11 +24,6 @@ const VERSION_RAISED: &str = "raised the Kontiki cluster version";
 /// Upgrades a majority from the server at `from` to `subject` and rolls it back, and then does the same with
 /// all members. The second rollback is left out if the upgrade has raised the cluster version, which forbids
 /// it.
-///
-/// # Errors
-///
-/// Fails if a member does not start or an invariant is violated. The data directories and logs of the members
-/// are kept.
 pub fn run(subject: &Binary, from: &Path, seed: u64) -> CheckResult {
     let mut new = subject.clone();
     new.flags.extend(FLAGS.map(str::to_owned));
@@ -79,7 +74,7 @@ impl Upgrade {
     }
 
     /// Restarts `members` one at a time with `binary` under load, and verifies the results.
-    fn step(&mut self, name: &str, binary: &Binary, members: &[usize]) -> Result<(), Failure> {
+    fn step(&mut self, name: &str, binary: &Binary, members: &[usize]) -> Result<()> {
         self.seed += 1;
         let cluster = &mut self.check.cluster;
         let watchers = Watchers::start(&cluster.clients(), self.check.checker.revision);
@@ -100,7 +95,7 @@ impl Upgrade {
     }
 
     /// Returns the indexes of all members, with the leader last.
-    fn followers_first(&self) -> Result<Vec<usize>, Failure> {
+    fn followers_first(&self) -> Result<Vec<usize>> {
         let leader = self.check.cluster.wait_leader()?;
         Ok((1..=MEMBERS).map(|offset| (leader + offset) % MEMBERS).collect())
     }
@@ -114,10 +109,13 @@ impl Upgrade {
 }
 
 /// Checks that a member is still running, and that it runs `binary`.
-fn expect_program(cluster: &mut Cluster, index: usize, binary: &Binary) -> Result<(), Failure> {
+fn expect_program(cluster: &mut Cluster, index: usize, binary: &Binary) -> Result<()> {
     let id = cluster.members()[index].process().expect("the member has been started").id();
     let program = std::fs::read_link(format!("/proc/{id}/exe")).ok();
-    ensure(program == Some(binary.path.canonicalize()?), || {
-        format!("member {index} runs {program:?} instead of {}", binary.path.display())
-    })
+    assert!(
+        program == Some(binary.path.canonicalize()?),
+        "member {index} runs {program:?} instead of {}",
+        binary.path.display()
+    );
+    Ok(())
 }

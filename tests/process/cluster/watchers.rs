@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::watch::{Watch, watch_range};
-use crate::process::{Failure, ensure};
+use crate::{Failure, ensure};
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::watch::{Watch, watch_range};
 
 use super::checker::History;
 use super::load::{PREFIX, PREFIX_END};
@@ -39,7 +39,7 @@ const UNKNOWN_REVISION: i64 = i64::MAX;
 pub struct Watchers {
     /// The final revision that the watchers must reach, or [`UNKNOWN_REVISION`].
     last: Arc<AtomicI64>,
-    workers: Vec<JoinHandle<Result<Received, Failure>>>,
+    workers: Vec<JoinHandle<Result<Received>>>,
 }
 
 /// Everything that one watcher received.
@@ -63,31 +63,18 @@ impl Watchers {
     }
 
     /// Waits until every watcher has reached the revision `last`, and returns what each received.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a watcher received events out of order or did not reach `last`.
-    pub fn stop(self, last: i64) -> Result<Vec<Received>, Failure> {
+    pub fn stop(self, last: i64) -> Result<Vec<Received>> {
         self.last.store(last, Ordering::Relaxed);
         self.workers.into_iter().map(|worker| worker.join().expect("a watcher thread panicked")).collect()
     }
 }
 
 /// Reads the events of the revisions in `(revision, last]` from one member.
-///
-/// # Errors
-///
-/// Fails if the member sends events out of order or does not reach `last`.
-pub fn history(member: SocketAddr, revision: i64, last: i64) -> Result<History, Failure> {
+pub fn history(member: SocketAddr, revision: i64, last: i64) -> Result<History> {
     watch(&[member], 0, revision, &AtomicI64::new(last)).map(|received| received.history)
 }
 
-fn watch(
-    members: &[SocketAddr],
-    first: usize,
-    mut revision: i64,
-    last: &AtomicI64,
-) -> Result<Received, Failure> {
+fn watch(members: &[SocketAddr], first: usize, mut revision: i64, last: &AtomicI64) -> Result<Received> {
     let mut received = Received::default();
     let mut waiting_since = None;
     for member in members.iter().cycle().skip(first) {
@@ -101,9 +88,10 @@ fn watch(
         }
         if end != UNKNOWN_REVISION {
             let since = *waiting_since.get_or_insert_with(Instant::now);
-            ensure(since.elapsed() < CATCH_UP_TIMEOUT, || {
-                format!("a watcher of {members:?} is stuck at revision {revision} of {end}")
-            })?;
+            assert!(
+                since.elapsed() < CATCH_UP_TIMEOUT,
+                "a watcher of {members:?} is stuck at revision {revision} of {end}"
+            );
         }
         received.resumed += 1;
         thread::sleep(RECONNECT_DELAY);
@@ -118,7 +106,7 @@ fn read_stream(
     revision: &mut i64,
     last: &AtomicI64,
     history: &mut History,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let Ok(mut watch) = Watch::open(member) else { return Ok(()) };
     let create = pb::WatchCreateRequest {
         start_revision: *revision + 1,
@@ -145,7 +133,7 @@ fn read_stream(
         last_response = Instant::now();
         if response.canceled {
             // The check never compacts a revision that a watcher still needs.
-            ensure(response.compact_revision == 0, || format!("compacted after {revision}: {response:?}"))?;
+            assert!(response.compact_revision == 0, "compacted after {revision}: {response:?}");
             return Ok(());
         }
         record_response(response, revision, history)?;
@@ -154,11 +142,7 @@ fn read_stream(
 }
 
 /// Adds the events of `response` to `history`, checks their order, and advances `revision`.
-fn record_response(
-    response: pb::WatchResponse,
-    revision: &mut i64,
-    history: &mut History,
-) -> Result<(), Failure> {
+fn record_response(response: pb::WatchResponse, revision: &mut i64, history: &mut History) -> Result<()> {
     let header_revision = response.header.map_or(0, |header| header.revision);
     if response.events.is_empty() {
         // A progress notification means that all events up to its revision have been sent. The response to a
@@ -171,17 +155,18 @@ fn record_response(
     let before = *revision;
     for event in response.events {
         let event_revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        ensure(event_revision > before && event_revision >= *revision, || {
-            format!(
-                "an event at revision {event_revision} is repeated or out of order; it must be above \
+        assert!(
+            event_revision > before && event_revision >= *revision,
+            "an event at revision {event_revision} is repeated or out of order; it must be above \
                  {before}, which earlier responses completed, and at least {revision}, the newest revision \
                  received: {event:?}"
-            )
-        })?;
+        );
         *revision = event_revision;
         history.entry(event_revision).or_default().push(event);
     }
-    ensure(*revision <= header_revision, || {
-        format!("a response at revision {header_revision} has an event at {revision}")
-    })
+    assert!(
+        *revision <= header_revision,
+        "a response at revision {header_revision} has an event at {revision}"
+    );
+    Ok(())
 }

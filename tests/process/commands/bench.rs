@@ -2,12 +2,12 @@
 
 use rustix::process::Signal;
 
-use crate::harness::server::{Binary, Server};
-use crate::process::{Failure, HANG_TIMEOUT, ensure};
+use crate::{Failure, HANG_TIMEOUT, ensure};
+use kontiki_tests::harness::server::{Binary, Server};
 
 use super::{Tools, ensure_equal, eventually};
 
-pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
+pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<()> {
     let server = Server::start(binary, &["--quota-backend-bytes=8388608"])?;
     let shell = tools.with(format!("--endpoints {}", server.client()));
     let no_keys_are_left = || shell.kontiki("get '' --prefix --count-only")?.prints("0\n");
@@ -19,7 +19,7 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
     // A slow machine may not sustain even this rate, so the exit status is not checked.
     shell.kontiki("bench put --rate 10 --seconds 1")?.mentions("at most 10 writes")?;
     let writes = shell.revision()? - 1;
-    ensure(writes <= 11, || format!("10 puts and their deletion took {writes} revisions"))?;
+    assert!(writes <= 11, "10 puts and their deletion took {writes} revisions");
     no_keys_are_left()?;
 
     let mut bench = shell.spawn("bench get --rate 10 --keys 5000")?;
@@ -32,9 +32,7 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
     bench.signal(Signal::INT)?;
     let status = bench.wait(HANG_TIMEOUT)?.and_then(|status| status.code());
     let output = bench.lines().join("\n");
-    ensure(status == Some(1) && output.contains("interrupted"), || {
-        format!("after Ctrl-C: {status:?}: {output}")
-    })?;
+    assert!(status == Some(1) && output.contains("interrupted"), "after Ctrl-C: {status:?}: {output}");
     no_keys_are_left()?;
 
     // Values of a little more than half a page waste the most space in etcd.

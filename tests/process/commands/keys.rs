@@ -4,14 +4,14 @@ use std::io::Read;
 
 use serde_json::{Value, json};
 
-use crate::harness::client::Client;
-use crate::harness::requests::{op, put, txn};
-use crate::harness::server::{Binary, Process, Server};
-use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok};
+use crate::{Failure, HANG_TIMEOUT, ensure, expect_ok};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::requests::{op, put, txn};
+use kontiki_tests::harness::server::{Binary, Process, Server};
 
 use super::{Outcome, Shell, Tools, ensure_equal, eventually};
 
-pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
+pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<()> {
     let server = Server::start(binary, &[])?;
     // Nothing listens on the first endpoint.
     let shell = tools.with(format!("--endpoints 127.0.0.1:1,{}", server.client()));
@@ -32,7 +32,7 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
 }
 
 /// Checks that a command keeps its exit status if nothing reads its output or its errors.
-fn check_closed_pipes(shell: &Shell<'_>) -> Result<(), Failure> {
+fn check_closed_pipes(shell: &Shell<'_>) -> Result<()> {
     for (line, expected) in [("get a", 0), ("get a --rev 2", 1), ("watch a --rev 2", 1), ("member list", 2)] {
         let (_, pipe) = std::io::pipe()?;
         let mut command = shell.command(&shell.tools.kontiki.path, line);
@@ -46,7 +46,7 @@ fn check_closed_pipes(shell: &Shell<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-fn check_text(shell: &Shell<'_>) -> Result<(), Failure> {
+fn check_text(shell: &Shell<'_>) -> Result<()> {
     shell.kontiki("put a 1")?.prints("Wrote 1 key at revision 2\n")?;
     shell
         .kontiki_with_input("put a --prev-kv", b"two\nlines")?
@@ -82,7 +82,7 @@ fn check_text(shell: &Shell<'_>) -> Result<(), Failure> {
 }
 
 /// Reads 300 keys of 1 kB, which takes several pages and fills a pipe.
-fn check_pages(shell: &Shell<'_>, server: &Server) -> Result<(), Failure> {
+fn check_pages(shell: &Shell<'_>, server: &Server) -> Result<()> {
     let mut client = Client::open(server.client())?;
     for batch in 0..30 {
         let puts: [_; 10] =
@@ -107,7 +107,7 @@ fn check_pages(shell: &Shell<'_>, server: &Server) -> Result<(), Failure> {
     outcome.require(|outcome| outcome.stderr.is_empty(), "end quietly").map(drop)
 }
 
-fn check_json(shell: &Shell<'_>) -> Result<(), Failure> {
+fn check_json(shell: &Shell<'_>) -> Result<()> {
     let lease = shell.etcdctl("lease grant 3600 -w json")?.json()?["ID"].as_i64().unwrap_or(0);
     shell.kontiki(&format!("put leased x --lease {lease:x}"))?.succeeds()?;
     for line in
@@ -138,8 +138,8 @@ fn check_json(shell: &Shell<'_>) -> Result<(), Failure> {
     ensure_equal(&line, found?, expected?)
 }
 
-fn first_response(watch: Process) -> Result<Value, Failure> {
-    ensure(watch.wait_for_line("Events", HANG_TIMEOUT), || format!("no events in {:?}", watch.lines()))?;
+fn first_response(watch: Process) -> Result<Value> {
+    assert!(watch.wait_for_line("Events", HANG_TIMEOUT), "no events in {:?}", watch.lines());
     Ok(serde_json::from_str(&watch.lines()[0])?)
 }
 

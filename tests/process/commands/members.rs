@@ -1,15 +1,15 @@
 //! Checks `status`, `watch` and `put` while the members of a cluster fail one after the other.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
-use crate::process::{Failure, HANG_TIMEOUT};
+use crate::{Failure, HANG_TIMEOUT};
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
 
 use super::security::{enable_auth, reader_token};
 use super::{Tools, ensure_equal, eventually};
 
-pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
+pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<()> {
     let mut binary = binary.clone();
     binary.flags.push("--bcrypt-cost=4".into());
     let scratch = Scratch::new("commands-cluster")?;

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::server::{Binary, Process};
+use kontiki_tests::harness::server::{Binary, Process};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, wait_until};
 
@@ -22,10 +22,6 @@ use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, wait_until};
 const TIMEOUTS: &str = "--dial-timeout=30s --command-timeout=30s";
 
 /// Runs every scenario against `subject` and against each of `etcds`, which must not be empty.
-///
-/// # Errors
-///
-/// Fails if a command has the wrong output, exit status or effect.
 pub fn run(subject: &Binary, etcds: &[Binary]) -> CheckResult {
     let tools = Tools { kontiki: subject.clone(), etcdctl: etcds[0].path.with_file_name("etcdctl") };
     let check = |server: &Binary| {
@@ -68,22 +64,22 @@ struct Shell<'a> {
 }
 
 impl Shell<'_> {
-    fn kontiki(&self, line: &str) -> Result<Outcome, Failure> {
+    fn kontiki(&self, line: &str) -> Result<Outcome> {
         self.kontiki_with_input(line, b"")
     }
 
-    fn kontiki_with_input(&self, line: &str, input: &[u8]) -> Result<Outcome, Failure> {
+    fn kontiki_with_input(&self, line: &str, input: &[u8]) -> Result<Outcome> {
         let mut child = self.command(&self.tools.kontiki.path, line).spawn()?;
         child.stdin.take().expect("standard input is piped").write_all(input)?;
         Ok(Outcome::new(line, child.wait_with_output()?))
     }
 
-    fn etcdctl(&self, line: &str) -> Result<Outcome, Failure> {
+    fn etcdctl(&self, line: &str) -> Result<Outcome> {
         Outcome::new(line, self.command(&self.tools.etcdctl, line).output()?).succeeds()
     }
 
     /// Starts a command of `kontiki` that keeps running.
-    fn spawn(&self, line: &str) -> Result<Process, Failure> {
+    fn spawn(&self, line: &str) -> Result<Process> {
         Ok(self.tools.kontiki.spawn(self.arguments(line))?)
     }
 
@@ -99,7 +95,7 @@ impl Shell<'_> {
     }
 
     /// Returns the current revision of the store.
-    fn revision(&self) -> Result<i64, Failure> {
+    fn revision(&self) -> Result<i64> {
         Ok(self.kontiki("get any -w json")?.succeeds()?.json()?["header"]["revision"].as_i64().unwrap_or(0))
     }
 }
@@ -120,48 +116,49 @@ impl Outcome {
         Outcome { line: line.to_owned(), status: output.status.code(), stdout, stderr }
     }
 
-    fn require(self, holds: impl FnOnce(&Outcome) -> bool, expected: &str) -> Result<Outcome, Failure> {
-        ensure(holds(&self), || {
+    fn require(self, holds: impl FnOnce(&Outcome) -> bool, expected: &str) -> Result<Outcome> {
+        assert!(holds(&self), "{}", {
             let Outcome { line, status, stdout, stderr } = &self;
             format!(
                 "`{line}` should {expected}, but exited with {status:?} and printed:\n{stdout:.2000}{stderr}"
             )
-        })?;
+        });
         Ok(self)
     }
 
-    fn succeeds(self) -> Result<Outcome, Failure> {
+    fn succeeds(self) -> Result<Outcome> {
         self.require(|outcome| outcome.status == Some(0), "succeed")
     }
 
     /// Requires success, and exactly `expected` on standard output.
-    fn prints(self, expected: &str) -> Result<Outcome, Failure> {
+    fn prints(self, expected: &str) -> Result<Outcome> {
         self.succeeds()?.require(|outcome| outcome.stdout == expected, &format!("print {expected:?}"))
     }
 
     /// Requires `text` on standard output or standard error.
-    fn mentions(self, text: &str) -> Result<Outcome, Failure> {
+    fn mentions(self, text: &str) -> Result<Outcome> {
         self.require(|o| o.stdout.contains(text) || o.stderr.contains(text), &format!("mention {text:?}"))
     }
 
     /// Requires exit status 1, and `text` on standard error.
-    fn fails_with(self, text: &str) -> Result<Outcome, Failure> {
+    fn fails_with(self, text: &str) -> Result<Outcome> {
         self.require(|o| o.status == Some(1) && o.stderr.contains(text), &format!("fail with {text:?}"))
     }
 
-    fn json(&self) -> Result<Value, Failure> {
+    fn json(&self) -> Result<Value> {
         Ok(serde_json::from_str(&self.stdout)?)
     }
 }
 
 /// Repeats `attempt` until it passes. If it never does, the failure of a last attempt is returned.
-fn eventually<T>(attempt: impl Fn() -> Result<T, Failure>) -> Result<(), Failure> {
+fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<()> {
     match wait_until(HANG_TIMEOUT, || attempt().is_ok()) {
         Some(_) => Ok(()),
         None => attempt().map(drop),
     }
 }
 
-fn ensure_equal<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) -> Result<(), Failure> {
-    ensure(found == expected, || format!("{what}: found {found:?}, but expected {expected:?}"))
+fn ensure_equal<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) -> Result<()> {
+    assert!(found == expected, "{what}: found {found:?}, but expected {expected:?}");
+    Ok(())
 }

@@ -3,21 +3,21 @@
 use std::fs;
 use std::net::SocketAddr;
 
-use crate::harness::certificates::CertificateAuthority;
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::server::{Binary, Server, Site};
-use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
+use crate::{Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
+use kontiki_tests::harness::certificates::CertificateAuthority;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
 use super::{Outcome, Shell, Tools, eventually};
 
 const LOGINS_METRIC: &str = r#"grpc_server_started_total{grpc_method="Authenticate""#;
 
 /// Enables authentication, with the users `root` and `reader`, who may only read. Both have the password `pw`.
-pub(super) fn enable_auth(shell: &Shell<'_>) -> Result<(), Failure> {
+pub(super) fn enable_auth(shell: &Shell<'_>) -> Result<()> {
     [
         "user add root:pw",
         "user grant-role root root",
@@ -32,14 +32,14 @@ pub(super) fn enable_auth(shell: &Shell<'_>) -> Result<(), Failure> {
 }
 
 /// Logs in as `reader`, and returns the token.
-pub(super) fn reader_token(address: SocketAddr) -> Result<String, Failure> {
+pub(super) fn reader_token(address: SocketAddr) -> Result<String> {
     let request = AuthenticateRequest { name: "reader".into(), password: "pw".into() };
     let response: AuthenticateResponse =
         expect_ok(Client::open(address)?.call("/etcdserverpb.Auth/Authenticate", &request))?;
     Ok(response.token)
 }
 
-pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
+pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<()> {
     let (scratch, authority) = (Scratch::new("commands-tls")?, CertificateAuthority::new("test CA"));
     let ca = scratch.path().join("ca.crt");
     fs::write(&ca, authority.pem())?;
@@ -91,7 +91,7 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
     reader.kontiki("status")?.succeeds()?.mentions("leader")?;
     reader.kontiki("watch other")?.fails_with("permission denied")?;
     let watch = reader.spawn("watch k --rev 1")?;
-    ensure(watch.wait_for_line("PUT", HANG_TIMEOUT), || format!("the watch printed {:?}", watch.lines()))?;
+    assert!(watch.wait_for_line("PUT", HANG_TIMEOUT), "the watch printed {:?}", watch.lines());
 
     let mut command = tools.with("").command(&tools.kontiki.path, "get k");
     command.env("ETCDCTL_ENDPOINTS", plain.to_string()).env("ETCDCTL_AUTH_JWT_TOKEN", reader_token(plain)?);
@@ -104,7 +104,7 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<(), Failure> {
 }
 
 /// Checks that a password that is given with a TLS endpoint does not reach a member that advertises no such URL.
-pub(super) fn check_advertised_urls(tools: &Tools) -> Result<(), Failure> {
+pub(super) fn check_advertised_urls(tools: &Tools) -> Result<()> {
     let (scratch, [port]) = (Scratch::new("commands-advertised")?, free_ports()?);
     let mut binary = tools.kontiki.clone();
     binary.flags.extend(["--unsafe-no-fsync", "--bcrypt-cost=4"].map(str::to_owned));
@@ -134,5 +134,6 @@ pub(super) fn check_advertised_urls(tools: &Tools) -> Result<(), Failure> {
     bundle("enabled")?;
     let metrics = http_get(second, "/metrics")?;
     let logins = metrics.lines().find(|line| line.starts_with(LOGINS_METRIC));
-    ensure(logins.is_some_and(|line| line.ends_with(" 0")), || format!("a password was exposed: {logins:?}"))
+    assert!(logins.is_some_and(|line| line.ends_with(" 0")), "a password was exposed: {logins:?}");
+    Ok(())
 }

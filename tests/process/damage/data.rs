@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use super::WAIT_TIMEOUT;
-use crate::harness::client::{Client, Reply};
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::mvccpb::KeyValue;
-use crate::harness::requests::{compare, del, op, put, range, txn};
-use crate::harness::watch::{Watch, watch_range};
-use crate::harness::wire::Status;
-use crate::process::{Failure, ensure, wait_until};
+use crate::{Failure, ensure, wait_until};
+use kontiki_tests::harness::client::{Client, Reply};
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::mvccpb::KeyValue;
+use kontiki_tests::harness::requests::{compare, del, op, put, range, txn};
+use kontiki_tests::harness::watch::{Watch, watch_range};
+use kontiki_tests::harness::wire::Status;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 /// A text that occurs in only one key. No key near it is written after the template has been built, so its
@@ -83,11 +83,7 @@ fn require(condition: bool, message: impl FnOnce() -> String) -> Result<(), Read
 }
 
 /// Repeats a request to an intact member until it succeeds. It can fail during an election.
-fn retry<R>(
-    what: &str,
-    address: SocketAddr,
-    mut call: impl FnMut(&mut Client) -> Reply<R>,
-) -> Result<R, Failure> {
+fn retry<R>(what: &str, address: SocketAddr, mut call: impl FnMut(&mut Client) -> Reply<R>) -> Result<R> {
     let mut result = Err(ReadError::Unavailable(what.to_owned()));
     wait_until(WAIT_TIMEOUT, || {
         result = connect(address).and_then(|mut client| response(what, call(&mut client)));
@@ -119,7 +115,7 @@ impl Data {
     }
 
     /// Writes the first version of every key, and grants the lease.
-    pub fn write_initial(&mut self, address: SocketAddr) -> Result<(), Failure> {
+    pub fn write_initial(&mut self, address: SocketAddr) -> Result<()> {
         retry("grant a lease", address, |client| {
             if time_to_live(client)?.is_ok_and(|lease| lease.granted_ttl == LEASE_TTL) {
                 return Ok(Ok(pb::LeaseGrantResponse::default()));
@@ -134,7 +130,7 @@ impl Data {
     }
 
     /// Deletes two thirds of the keys and compacts, which makes reclaim start a second history segment.
-    pub fn delete_and_compact(&mut self, address: SocketAddr) -> Result<(), Failure> {
+    pub fn delete_and_compact(&mut self, address: SocketAddr) -> Result<()> {
         for number in (0..KEYS).filter(|number| number % 3 != 0) {
             self.write(address, &key(number), None, 0)?;
         }
@@ -147,7 +143,7 @@ impl Data {
     }
 
     /// Waits until the member at `address` has reclaimed the compacted data.
-    pub fn wait_reclaimed(&self, address: SocketAddr) -> Result<(), Failure> {
+    pub fn wait_reclaimed(&self, address: SocketAddr) -> Result<()> {
         self.hash(address)?;
         let path = "/etcdserverpb.Maintenance/Defragment";
         retry::<pb::DefragmentResponse>("defragment", address, |client| {
@@ -158,7 +154,7 @@ impl Data {
 
     /// Makes `count` writes to a few keys, so that each has several versions. Some are deletes, and some
     /// attach the lease.
-    pub fn write_versions(&mut self, address: SocketAddr, phase: Phase, count: usize) -> Result<(), Failure> {
+    pub fn write_versions(&mut self, address: SocketAddr, phase: Phase, count: usize) -> Result<()> {
         for _ in 0..count {
             let revision = self.revision();
             let key = format!("versions/{}", revision % 7);
@@ -175,13 +171,7 @@ impl Data {
 
     /// Puts a value of `phase`, or deletes the key if there is none. The write is conditional on the key's
     /// previous revision, so it takes effect once even if it has to be repeated.
-    fn write(
-        &mut self,
-        address: SocketAddr,
-        key: &str,
-        phase: Option<Phase>,
-        lease: i64,
-    ) -> Result<(), Failure> {
+    fn write(&mut self, address: SocketAddr, key: &str, phase: Option<Phase>, lease: i64) -> Result<()> {
         let (revision, previous) = (self.revision() + 1, self.current(key));
         let mut event = KeyValue { key: key.to_owned().into(), mod_revision: revision, ..Default::default() };
         let mut operation = op(del(key));
@@ -197,9 +187,11 @@ impl Data {
         let request =
             txn([compare(key, CompareTarget::Mod, CompareResult::Equal, expected)], [operation], []);
         let header = retry("write", address, |client| client.txn(&request))?.header.unwrap_or_default();
-        ensure(header.revision == revision, || {
-            format!("a write of {key} returned revision {}, and should have {revision}", header.revision)
-        })?;
+        assert!(
+            header.revision == revision,
+            "a write of {key} returned revision {}, and should have {revision}",
+            header.revision
+        );
         self.events.push(event);
         Ok(())
     }
@@ -211,7 +203,7 @@ impl Data {
     }
 
     /// Returns the hash of the current revision from an intact member, after that member has applied it.
-    pub fn hash(&self, address: SocketAddr) -> Result<u32, Failure> {
+    pub fn hash(&self, address: SocketAddr) -> Result<u32> {
         retry("count", address, |client| client.range(&pb::RangeRequest { count_only: true, ..all_keys() }))?;
         Ok(retry("hash", address, |client| client.hash_kv(self.revision()))?.hash)
     }

@@ -10,8 +10,8 @@ use super::image::Image;
 use super::members::Members;
 use super::table::{Cell, Damage, Moment, Outcome, Part, Role};
 use super::template::Template;
-use crate::harness::server::ProcessOutput;
-use crate::process::{Failure, ensure, wait_until};
+use crate::{Failure, ensure, wait_until};
+use kontiki_tests::harness::server::ProcessOutput;
 
 const REPAIR_STARTED: &str = "repair from peers started";
 const REPAIR_COMPLETED: &str = "repair from peers completed";
@@ -49,7 +49,7 @@ pub(super) struct Experiment<'a> {
 
 impl<'a> Experiment<'a> {
     /// Starts `members` on a copy of `template`, and chooses a member that has the role of `cell`.
-    pub fn start(cell: Cell, template: &'a Template, members: &'a mut Members) -> Result<Self, Failure> {
+    pub fn start(cell: Cell, template: &'a Template, members: &'a mut Members) -> Result<Self> {
         for (member, image) in template.images.iter().enumerate() {
             image.restore(&members.member_dir(member), Path::new(""))?;
         }
@@ -61,7 +61,7 @@ impl<'a> Experiment<'a> {
     }
 
     /// Damages the member, and checks what it and the other members do.
-    pub fn run(mut self) -> Result<Verdict, Failure> {
+    pub fn run(mut self) -> Result<Verdict> {
         let (cell, dir) = (self.cell, self.members.member_dir(self.damaged));
         let older = self.write_recent()?;
         if cell.part == Part::WalUnused {
@@ -124,9 +124,11 @@ impl<'a> Experiment<'a> {
             return Ok(Verdict::Disturbed("the leader that knew of the lost entries was replaced"));
         }
         let message = self.fatal_message();
-        ensure(outcome == cell.expected, || {
-            format!("the outcome is {outcome}, and should be {}; error: {message:?}", cell.expected)
-        })?;
+        assert!(
+            outcome == cell.expected,
+            "the outcome is {outcome}, and should be {}; error: {message:?}",
+            cell.expected
+        );
         match outcome {
             Outcome::Refuses => self.check_refusal(&location, hash)?,
             Outcome::Serves | Outcome::Repairs => self.check_service()?,
@@ -137,19 +139,19 @@ impl<'a> Experiment<'a> {
         }
         if matches!(outcome, Outcome::Refuses | Outcome::Repairs) && !cell.is_rollback() {
             let missed = verified.filter(|verified| verified.status.success());
-            ensure(missed.is_none(), || format!("`utl verify` found no damage: {missed:?}"))?;
+            assert!(missed.is_none(), "`utl verify` found no damage: {missed:?}");
         }
         if outcome == Outcome::Repairs {
             self.members.stop(self.damaged)?;
             let after = self.verify()?;
-            ensure(after.status.success(), || format!("`utl verify` fails after the repair: {after:?}"))?;
+            assert!(after.status.success(), "`utl verify` fails after the repair: {after:?}");
         }
         Ok(Verdict::Passed(message))
     }
 
     /// Makes the writes that are not in a checkpoint. Returns a copy of the directory from that time if the
     /// cell needs one, because the template has no older copy of a WAL segment that is created later.
-    fn write_recent(&mut self) -> Result<Option<Image>, Failure> {
+    fn write_recent(&mut self) -> Result<Option<Image>> {
         let mut older = None;
         for (count, part) in
             RECENT_WRITES.into_iter().zip([Some(Part::WalNeeded), Some(Part::WalActive), None])
@@ -167,7 +169,7 @@ impl<'a> Experiment<'a> {
     }
 
     /// Checks that each intact member accepts a write.
-    fn write_to_intact(&mut self) -> Result<(), Failure> {
+    fn write_to_intact(&mut self) -> Result<()> {
         if !self.intact.is_empty() && self.members.exit_status(self.damaged)?.is_some() {
             // A write that is forwarded to a dead leader would wait for its timeout.
             self.members.wait_leader(&self.intact)?;
@@ -177,9 +179,9 @@ impl<'a> Experiment<'a> {
     }
 
     /// Runs `kontiki utl verify` on the damaged member, which must be stopped. The command must not crash.
-    fn verify(&self) -> Result<ProcessOutput, Failure> {
+    fn verify(&self) -> Result<ProcessOutput> {
         let result = self.members.verify(self.damaged)?;
-        ensure(!has_crashed(result.status, &result.output), || format!("`utl verify` crashed: {result:?}"))?;
+        assert!(!has_crashed(result.status, &result.output), "`utl verify` crashed: {result:?}");
         Ok(result)
     }
 
@@ -187,15 +189,16 @@ impl<'a> Experiment<'a> {
         self.members.process(self.damaged).lines().iter().any(|line| line.contains(text))
     }
 
-    fn wait_for_scrub(&mut self) -> Result<(), Failure> {
+    fn wait_for_scrub(&mut self) -> Result<()> {
         let found = wait_until(WAIT_TIMEOUT, || {
             self.has_logged(REPAIR_STARTED) || !self.members.process(self.damaged).is_running()
         });
-        ensure(found.is_some(), || "the scrub did not find the damage".to_owned())
+        assert!(found.is_some(), "the scrub did not find the damage");
+        Ok(())
     }
 
     /// Reads from the damaged member until it has served everything or has exited.
-    fn observe(&mut self, hash: u32) -> Result<Outcome, Failure> {
+    fn observe(&mut self, hash: u32) -> Result<Outcome> {
         let address = self.members.client(self.damaged);
         let mut result = Err(ReadError::Unavailable(String::new()));
         wait_until(WAIT_TIMEOUT, || {
@@ -221,7 +224,7 @@ impl<'a> Experiment<'a> {
 
     /// Waits until no repair is in progress, and returns whether there was one. The log and the metrics must
     /// agree on that.
-    fn has_repaired(&mut self) -> Result<bool, Failure> {
+    fn has_repaired(&mut self) -> Result<bool> {
         let mut repairs = None;
         wait_until(WAIT_TIMEOUT, || {
             let sums = self.metric_sums(["kontiki_repair_in_progress", "kontiki_repairs_total"]);
@@ -232,7 +235,7 @@ impl<'a> Experiment<'a> {
         let process = self.members.process(self.damaged);
         let is_logged = repairs > 0.0 && process.wait_for_line(REPAIR_COMPLETED, WAIT_TIMEOUT);
         let is_consistent = is_logged == (repairs > 0.0) && is_logged == self.has_logged(REPAIR_STARTED);
-        ensure(is_consistent, || format!("the metrics count {repairs} repairs, but the log disagrees"))?;
+        assert!(is_consistent, "the metrics count {repairs} repairs, but the log disagrees");
         Ok(is_logged)
     }
 
@@ -258,43 +261,46 @@ impl<'a> Experiment<'a> {
     }
 
     /// Checks the exit of the member, that a second start ends in the same way, and that the others serve.
-    fn check_refusal(&mut self, location: &Location, hash: u32) -> Result<(), Failure> {
+    fn check_refusal(&mut self, location: &Location, hash: u32) -> Result<()> {
         self.check_exit(location)?;
         self.members.launch(self.damaged, &[])?;
         let outcome = self.observe(hash)?;
-        ensure(outcome == Outcome::Refuses, || format!("the outcome of a second start is {outcome}"))?;
+        assert!(outcome == Outcome::Refuses, "the outcome of a second start is {outcome}");
         self.check_exit(location)?;
         self.write_to_intact()
     }
 
-    fn check_exit(&mut self, location: &Location) -> Result<(), Failure> {
+    fn check_exit(&mut self, location: &Location) -> Result<()> {
         let status = self.members.exit_status(self.damaged)?.expect("the member has exited");
         let log = self.members.process(self.damaged).lines();
-        ensure(!status.success() && !has_crashed(status, &log), || {
-            format!("the member ended with {status}: {:?}", log.last())
-        })?;
+        assert!(
+            !status.success() && !has_crashed(status, &log),
+            "the member ended with {status}: {:?}",
+            log.last()
+        );
         let message = self.fatal_message().unwrap_or_default();
         let name = location.path.display().to_string();
-        ensure(message.contains(&name), || format!("the error does not name {name}: {message}"))?;
-        ensure(COMMANDS.iter().any(|command| message.contains(command)), || {
-            format!("the error names no command: {message}")
-        })
+        assert!(message.contains(&name), "the error does not name {name}: {message}");
+        assert!(
+            COMMANDS.iter().any(|command| message.contains(command)),
+            "the error names no command: {message}"
+        );
+        Ok(())
     }
 
     /// Checks that every member accepts a write and then serves all data.
-    fn check_service(&mut self) -> Result<(), Failure> {
+    fn check_service(&mut self) -> Result<()> {
         let address = self.members.client(self.damaged);
         self.write_to_intact()?;
         self.data.write_versions(address, Phase::AfterDamage, 1)?;
         let hash = self.data.hash(address)?;
         for &member in &self.intact {
             let other = self.data.hash(self.members.client(member))?;
-            ensure(other == hash, || {
-                format!("m{member} has the hash {other}, and the damaged member {hash}")
-            })?;
+            assert!(other == hash, "m{member} has the hash {other}, and the damaged member {hash}");
         }
         let outcome = self.observe(hash)?;
-        ensure(outcome == self.cell.expected, || format!("the outcome after further writes is {outcome}"))
+        assert!(outcome == self.cell.expected, "the outcome after further writes is {outcome}");
+        Ok(())
     }
 }
 

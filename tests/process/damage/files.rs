@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use super::data::{Phase, UNCHANGED_KEY_TEXT};
 use super::image::{BLOCK_BYTES, Contents, Image};
 use super::table::{Damage, Part};
-use crate::process::Failure;
+use crate::Failure;
 
 const INDEX: &str = "index.db";
 const MANIFEST: &str = "wal.manifest";
@@ -55,7 +55,7 @@ impl FileKind {
 }
 
 /// Fails if `image` has a file of a kind that the table does not cover.
-pub(super) fn check_kinds(image: &Image) -> Result<(), Failure> {
+pub(super) fn check_kinds(image: &Image) -> Result<()> {
     match image.files().find(|(path, _)| FileKind::of(path).is_none()) {
         None => Ok(()),
         Some((path, _)) => Err(Failure::Violation(format!(
@@ -225,7 +225,7 @@ pub(super) fn apply(member: &Path, location: &Location, damage: Damage, older: &
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::harness::scratch::Scratch;
+    use kontiki_tests::harness::scratch::Scratch;
 
     #[test]
     fn file_of_an_unknown_kind_fails_the_check() {

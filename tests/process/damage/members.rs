@@ -10,11 +10,11 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use super::WAIT_TIMEOUT;
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::server::{Binary, Process, ProcessOutput};
-use crate::process::{Failure, ensure, wait_until};
+use crate::{Failure, ensure, wait_until};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::server::{Binary, Process, ProcessOutput};
 
 /// Short timeouts, because many cells wait for an election.
 const FLAGS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
@@ -71,19 +71,20 @@ impl Members {
     }
 
     /// Starts all members with the additional `flags`, and waits until they are ready.
-    pub fn start_all(&mut self, flags: &[&str]) -> Result<(), Failure> {
+    pub fn start_all(&mut self, flags: &[&str]) -> Result<()> {
         (0..self.count()).try_for_each(|member| self.launch(member, flags))?;
         Ok((0..self.count()).try_for_each(|member| self.process(member).wait_ready(WAIT_TIMEOUT))?)
     }
 
     /// Stops a member with SIGTERM, which makes it write a checkpoint.
-    pub fn stop(&mut self, member: usize) -> Result<(), Failure> {
+    pub fn stop(&mut self, member: usize) -> Result<()> {
         let status = self.process(member).terminate()?;
-        ensure(status.is_some(), || format!("m{member} did not exit after SIGTERM"))
+        assert!(status.is_some(), "m{member} did not exit after SIGTERM");
+        Ok(())
     }
 
     /// Stops all members. The leader is last, so that no election adds an entry that a stopped member lacks.
-    pub fn stop_all(&mut self) -> Result<(), Failure> {
+    pub fn stop_all(&mut self) -> Result<()> {
         let mut order: Vec<usize> = (0..self.count()).collect();
         let (leader, _) = self.wait_leader(&order)?;
         order.rotate_left(leader + 1);
@@ -114,7 +115,7 @@ impl Members {
     }
 
     /// Waits until one of `candidates` is the leader, and returns that member and its term.
-    pub fn wait_leader(&self, candidates: &[usize]) -> Result<(usize, u64), Failure> {
+    pub fn wait_leader(&self, candidates: &[usize]) -> Result<(usize, u64)> {
         let mut leader = None;
         wait_until(WAIT_TIMEOUT, || {
             let statuses = candidates.iter().filter_map(|&member| Some((member, self.status(member)?)));

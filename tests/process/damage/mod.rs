@@ -21,7 +21,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use crate::harness::server::Binary;
+use kontiki_tests::harness::server::Binary;
 
 use super::{CheckResult, Failure, ensure, require_kontiki};
 use experiment::{Experiment, Verdict};
@@ -42,18 +42,15 @@ const ATTEMPTS_MAX: usize = 8;
 ///
 /// A cell has a name such as `wal-active/flipped/leader/stopped`. The filter `wal/leader,identity` selects
 /// the cells for a leader's WAL files, and those for the identity file.
-///
-/// # Errors
-///
-/// Fails without starting a server if `binary` is not Kontiki or the filter selects nothing. Otherwise fails
-/// after all cells have run if any had another outcome than the table states. Their directories are kept.
 pub fn run(binary: &Binary, filter: Option<&str>) -> CheckResult {
     require_kontiki(binary, "damage")?;
     let mut cells = table::cells();
     for alternative in filter.iter().flat_map(|filter| filter.split(',')) {
-        ensure(cells.iter().any(|cell| cell.matches(alternative)), || {
-            format!("{alternative:?} selects no cell; cells have names such as {}", cells[0])
-        })?;
+        assert!(
+            cells.iter().any(|cell| cell.matches(alternative)),
+            "{alternative:?} selects no cell; cells have names such as {}",
+            cells[0]
+        );
     }
     cells.retain(|cell| filter.is_none_or(|filter| cell.matches(filter)));
     let (single, cluster) = thread::scope(|scope| {
@@ -79,7 +76,7 @@ pub fn run(binary: &Binary, filter: Option<&str>) -> CheckResult {
     };
     thread::scope(|scope| (0..CONCURRENT_CELLS).for_each(|_| drop(scope.spawn(work))));
     let failed = failed.into_inner().expect("the lock should not be poisoned");
-    ensure(failed.is_empty(), || format!("{} of {} cells: {}", failed.len(), cells.len(), failed.join(",")))?;
+    assert!(failed.is_empty(), "{} of {} cells: {}", failed.len(), cells.len(), failed.join(","));
 
     let counts = [Outcome::Serves, Outcome::Repairs, Outcome::Refuses, Outcome::Undetected]
         .map(|outcome| format!("{outcome} {}", cells.iter().filter(|cell| cell.expected == outcome).count()));
@@ -87,7 +84,7 @@ pub fn run(binary: &Binary, filter: Option<&str>) -> CheckResult {
 }
 
 /// Runs one cell, and returns the member's error message if it refused to run.
-fn run_cell(binary: &Binary, cell: Cell, shared: &Template) -> Result<Option<String>, Failure> {
+fn run_cell(binary: &Binary, cell: Cell, shared: &Template) -> Result<Option<String>> {
     for attempt in 0..ATTEMPTS_MAX {
         // The sizes of a template's WAL files depend on timing, and can rule out the state that a cell needs.
         let fresh = (attempt >= 2).then(|| Template::build(binary, shared.images.len())).transpose()?;

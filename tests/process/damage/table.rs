@@ -272,7 +272,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::harness::scratch::workspace;
+    use kontiki_tests::harness::scratch::workspace;
 
     fn markdown(rows: &[Row]) -> String {
         let mut text =

@@ -8,8 +8,8 @@ use super::files::{check_kinds, locate};
 use super::image::Image;
 use super::members::Members;
 use super::table::Part;
-use crate::harness::server::Binary;
-use crate::process::Failure;
+use crate::Failure;
+use kontiki_tests::harness::server::Binary;
 
 /// The number of writes in each run of the members after the compaction. Their values fill a history chunk.
 const WRITES_PER_RUN: usize = 100;
@@ -28,7 +28,7 @@ impl Template {
     ///
     /// After an untimely election, a member may catch up by a snapshot and then lack some kinds of files. The
     /// template is built again in that case.
-    pub fn build(binary: &Binary, count: usize) -> Result<Template, Failure> {
+    pub fn build(binary: &Binary, count: usize) -> Result<Template> {
         const PARTS: [Part; 3] = [Part::WalObsolete, Part::HistoryOld, Part::IndexTree];
         for _ in 0..ATTEMPTS_MAX {
             let template = Template::populate(binary, count)?;
@@ -42,7 +42,7 @@ impl Template {
     }
 
     /// Runs a new cluster four times. Each run ends with a checkpoint.
-    fn populate(binary: &Binary, count: usize) -> Result<Template, Failure> {
+    fn populate(binary: &Binary, count: usize) -> Result<Template> {
         let mut members = Members::new(binary, count)?;
         let (mut data, address) = (Data::default(), members.client(0));
         let capture = |members: &Members| -> io::Result<Vec<Image>> {

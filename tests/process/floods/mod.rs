@@ -17,15 +17,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::remote_clients::{AffinityGuard, use_idle_priority, with_realtime_priority};
-use crate::harness::requests::get;
-use crate::harness::server::{Binary, Server};
-use crate::harness::wire::{Frame, FrameKind};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::remote_clients::{AffinityGuard, use_idle_priority, with_realtime_priority};
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::wire::{Frame, FrameKind};
 
-use super::memory::resident_bytes;
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure, require_kontiki};
+use kontiki_tests::harness::memory::resident_bytes;
 use patterns::Flood;
 
 /// The number of connections that one Kubernetes API server opens.
@@ -54,11 +54,6 @@ const DEFAULT: Settings =
     Settings { duration: Duration::from_secs(2), factor: 10, noise: Duration::from_millis(150) };
 
 /// Runs each flood in turn, for 30 s if `full` is set and for 2 s otherwise.
-///
-/// # Errors
-///
-/// Fails without starting a server if `binary` is not Kontiki. Otherwise fails if a well-behaved client gets
-/// an error, if the server exits or uses too much memory, or if it logs too little or too much.
 pub fn run(binary: &Binary, full: bool, targets: &mut Targets) -> CheckResult {
     require_kontiki(binary, "floods")?;
     let settings = if full { FULL } else { DEFAULT };
@@ -81,15 +76,15 @@ pub fn run(binary: &Binary, full: bool, targets: &mut Targets) -> CheckResult {
             .map_err(|failure| add_context(kind, &failure))?;
         let growth = resident_bytes(process)?.saturating_sub(before + count * written);
         println!("{:20} {during}, memory growth {} MiB", kind.name, growth >> 20);
-        ensure(server.is_running(), || format!("{}: the server exited", kind.name))?;
+        assert!(server.is_running(), "{}: the server exited", kind.name);
         let bound = baseline.p99 * settings.factor + settings.noise;
         targets.at_most(&format!("p99 during flood ({})", kind.name), during.p99, bound);
-        ensure(growth <= GROWTH_BYTES_MAX, || format!("{}: memory grew by {} MiB", kind.name, growth >> 20))?;
+        assert!(growth <= GROWTH_BYTES_MAX, "{}: memory grew by {} MiB", kind.name, growth >> 20);
         (worst, peak) = (worst.max(during.p99), peak.max(growth));
     }
     for mut client in idle {
         let response = client.range(&get("a"))?;
-        ensure(response.is_ok(), || format!("a request on an idle connection failed: {response:?}"))?;
+        assert!(response.is_ok(), "a request on an idle connection failed: {response:?}");
     }
     let lines = check_log(&server.log(), started.elapsed())?;
     Ok(format!(
@@ -105,7 +100,7 @@ fn add_context(kind: &Flood, failure: &Failure) -> Failure {
 }
 
 /// Measures the well-behaved client for the duration `time` while the flood `kind` runs.
-fn measure_during(address: SocketAddr, kind: &Flood, time: Duration) -> Result<ClientLatency, Failure> {
+fn measure_during(address: SocketAddr, kind: &Flood, time: Duration) -> Result<ClientLatency> {
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         let flooder = scope.spawn(|| {
@@ -135,11 +130,11 @@ impl std::fmt::Display for ClientLatency {
 
 impl ClientLatency {
     /// Alternates puts and gets on one connection for the duration `time`. Every call must succeed.
-    fn measure(address: SocketAddr, time: Duration) -> Result<ClientLatency, Failure> {
+    fn measure(address: SocketAddr, time: Duration) -> Result<ClientLatency> {
         with_realtime_priority(|| ClientLatency::run_calls(address, time))
     }
 
-    fn run_calls(address: SocketAddr, time: Duration) -> Result<ClientLatency, Failure> {
+    fn run_calls(address: SocketAddr, time: Duration) -> Result<ClientLatency> {
         let mut client = Client::open(address)?;
         let mut times = Vec::new();
         let end = Instant::now() + time;
@@ -148,37 +143,37 @@ impl ClientLatency {
             client.conn().send(&Frame::new(FrameKind::Ping, 0, 0, *b"grpc-go!"))?;
             if times.len() % 2 == 0 {
                 let response = client.put(b"key", &(times.len() as u64).to_be_bytes())?;
-                ensure(response.is_ok(), || format!("{response:?}"))?;
+                assert!(response.is_ok(), "{response:?}");
             } else {
                 let response = client.range(&get("key"))?;
-                ensure(response.is_ok(), || format!("{response:?}"))?;
+                assert!(response.is_ok(), "{response:?}");
             }
             times.push(started.elapsed());
         }
         times.sort();
         let (calls, max) = (times.len(), times.last().copied().unwrap_or_default());
-        ensure(calls > 0, || "no call completed".to_owned())?;
+        assert!(calls > 0, "no call completed");
         Ok(ClientLatency { p99: times[calls * 99 / 100], max, calls })
     }
 }
 
 /// Checks that each exceeded limit is logged with the client's address and a remedy, and at most once a
 /// minute. Returns the number of such messages.
-fn check_log(log: &[String], time: Duration) -> Result<usize, Failure> {
+fn check_log(log: &[String], time: Duration) -> Result<usize> {
     let mut counts = BTreeMap::new();
     for line in log.iter().filter(|line| line.contains(LIMIT_MESSAGE)) {
         let line: serde_json::Value = serde_json::from_str(line)?;
         let text = |key: &str| line[key].as_str().unwrap_or_default().to_owned();
-        ensure(text("remote-addr").starts_with("127.0.0.1:"), || line.to_string())?;
-        ensure(!text("remedy").is_empty(), || line.to_string())?;
+        assert!(text("remote-addr").starts_with("127.0.0.1:"), "{}", line.to_string());
+        assert!(!text("remedy").is_empty(), "{}", line.to_string());
         *counts.entry(text("reason")).or_insert(0) += 1;
     }
     let max = 1 + (time.as_secs() / LOG_INTERVAL.as_secs()) as usize;
     for (reason, count) in &counts {
-        ensure(*count <= max, || format!("{reason} was logged {count} times within {time:?}"))?;
+        assert!(*count <= max, "{reason} was logged {count} times within {time:?}");
     }
     for reason in patterns::FLOODS.iter().filter_map(|kind| kind.reason) {
-        ensure(counts.contains_key(reason), || format!("{reason} was never logged: {counts:?}"))?;
+        assert!(counts.contains_key(reason), "{reason} was never logged: {counts:?}");
     }
     Ok(counts.values().sum())
 }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::harness::client::Client;
-use crate::harness::wire::{
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::wire::{
     Frame, FrameKind, PREFACE, Request, compress, flag, frame_message, header_frames,
 };
 
@@ -57,10 +57,6 @@ const PAUSE: Duration = Duration::from_millis(2);
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Writes the large value that some patterns read.
-///
-/// # Errors
-///
-/// Fails if the put fails.
 pub fn prepare(address: SocketAddr) -> io::Result<()> {
     let response = Client::open(address)?.put(LARGE_KEY.as_bytes(), &vec![b'v'; LARGE_VALUE_LEN])?;
     response.map(drop).map_err(|status| io::Error::other(format!("{status:?}")))

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
-use crate::process::cluster::switch::{MISMATCH, WAITING};
-use crate::process::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use crate::cluster::switch::{MISMATCH, WAITING};
+use crate::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
 
 use super::{load, rewind_database, save_snapshot};
 
@@ -27,7 +27,7 @@ const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--strict-reconfig-check=false"];
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs each scenario on a new cluster of three etcd members. The data and logs of a failure are kept.
-pub fn run(binary: &Binary, etcd: &Binary) -> Result<(), Failure> {
+pub fn run(binary: &Binary, etcd: &Binary) -> Result<()> {
     let [subject, etcd] = [binary, etcd].map(|binary| Binary {
         flags: [&binary.flags[..], &FLAGS.map(String::from)].concat(),
         ..binary.clone()
@@ -55,7 +55,7 @@ struct Switch {
 
 impl Switch {
     /// Kills the members at different points of their log, and starts Kontiki on all three.
-    fn after_kills(&mut self) -> Result<(), Failure> {
+    fn after_kills(&mut self) -> Result<()> {
         let leader = self.cluster.wait_leader()?;
         let mut client = self.connect(leader)?;
         let mut acknowledged = Vec::new();
@@ -70,7 +70,7 @@ impl Switch {
 
     /// Adds and promotes a learner, removes a voter, and adds a learner that stays one. Two voters are imported
     /// with all four changes unapplied, so their checkpoints do not know the new members.
-    fn with_membership_changes(&mut self) -> Result<(), Failure> {
+    fn with_membership_changes(&mut self) -> Result<()> {
         let mut acknowledged = load::run(&mut self.connect(0)?, 1, 10, &AtomicU64::new(0));
         [0, 1].into_iter().try_for_each(|index| self.save_database(index))?;
         let promoted = self.cluster.add_without_waiting(None, true)?;
@@ -92,19 +92,17 @@ impl Switch {
         self.start_subject(&[1, learner])?;
         for index in 0..learner {
             let found = load::describe_members(&mut self.connect(index)?)?;
-            ensure(found == expected, || {
-                format!("member {index} has {found:#?}, but etcd had {expected:#?}")
-            })?;
+            assert!(found == expected, "member {index} has {found:#?}, but etcd had {expected:#?}");
         }
         self.cluster.promote(learner)?;
         let is_voter = || self.cluster.status(learner).is_some_and(|status| !status.is_learner);
-        ensure(wait_until(HANG_TIMEOUT, is_voter).is_some(), || "the learner was not promoted".into())?;
+        assert!(wait_until(HANG_TIMEOUT, is_voter).is_some(), "the learner was not promoted");
         self.check_members_agree(&[0, 1, 2, learner], &acknowledged)
     }
 
     /// Follows the recommended procedure while `root` and a user with changing permissions write to every
     /// member. One member is imported with everything unapplied, including the enabling of authentication.
-    fn with_auth(&mut self) -> Result<(), Failure> {
+    fn with_auth(&mut self) -> Result<()> {
         self.save_database(1)?;
         load::enable_auth(&mut self.connect(0)?)?;
         let (acknowledged, is_done) = (Mutex::new(Vec::new()), AtomicBool::new(false));
@@ -125,29 +123,32 @@ impl Switch {
                 (load::connect(address, "limited")?, "etcdserver: permission denied"),
             ] {
                 let response = client.put(b"zz", b"")?;
-                ensure(response.as_ref().is_err_and(|status| status.message == expected), || {
-                    format!("expected {expected:?} from {address}, got {response:?}")
-                })?;
+                assert!(
+                    response.as_ref().is_err_and(|status| status.message == expected),
+                    "expected {expected:?} from {address}, got {response:?}"
+                );
             }
         }
         self.check_members_agree(&[0, 1, 2], &acknowledged.into_inner().expect("no writer panics"))
     }
 
     /// Switches member 0 and then the others, and waits for `write_count` to grow in each phase.
-    fn switch_under_load(&mut self, write_count: impl Fn() -> usize) -> Result<(), Failure> {
+    fn switch_under_load(&mut self, write_count: impl Fn() -> usize) -> Result<()> {
         let wait_for_writes = |phase: &str| {
             let target = write_count() + 50;
             let waited = wait_until(HANG_TIMEOUT, || write_count() >= target);
-            ensure(waited.is_some(), || format!("the cluster accepted no writes {phase}"))
+            assert!(waited.is_some(), "the cluster accepted no writes {phase}");
+            Ok(())
         };
         wait_for_writes("before the switch")?;
         self.cluster.kill(0)?;
         self.cluster.use_binary(self.subject.clone());
         self.cluster.launch(0)?;
         let process = self.cluster.members()[0].process();
-        ensure(process.is_some_and(|process| process.wait_for_line(WAITING, HANG_TIMEOUT)), || {
-            "the first member did not log that it is waiting".into()
-        })?;
+        assert!(
+            process.is_some_and(|process| process.wait_for_line(WAITING, HANG_TIMEOUT)),
+            "the first member did not log that it is waiting"
+        );
         wait_for_writes("during the trial")?;
         [1, 2].into_iter().try_for_each(|index| self.cluster.kill(index))?;
         self.rewind_database(1)?;
@@ -164,17 +165,17 @@ impl Switch {
         self.cluster.members()[index].dir().join(name)
     }
 
-    fn save_database(&mut self, index: usize) -> Result<(), Failure> {
+    fn save_database(&mut self, index: usize) -> Result<()> {
         let path = self.path(index, "snapshot.db");
         save_snapshot(&self.etcd, self.cluster.clients()[index], &path)
     }
 
-    fn rewind_database(&mut self, index: usize) -> Result<(), Failure> {
+    fn rewind_database(&mut self, index: usize) -> Result<()> {
         rewind_database(&self.path(index, "data"), &self.path(index, "snapshot.db"))
     }
 
     /// Starts Kontiki on the members `indexes`, and waits until they are ready.
-    fn start_subject(&mut self, indexes: &[usize]) -> Result<(), Failure> {
+    fn start_subject(&mut self, indexes: &[usize]) -> Result<()> {
         self.cluster.use_binary(self.subject.clone());
         indexes.iter().try_for_each(|&index| self.cluster.launch(index))?;
         Ok(indexes.iter().try_for_each(|&index| self.cluster.wait_ready(index))?)
@@ -182,7 +183,7 @@ impl Switch {
 
     /// Checks that the members `indexes` have every acknowledged write and the same state, and that none of them
     /// had to be repaired for that.
-    fn check_members_agree(&mut self, indexes: &[usize], acknowledged: &[String]) -> Result<(), Failure> {
+    fn check_members_agree(&mut self, indexes: &[usize], acknowledged: &[String]) -> Result<()> {
         let mut states = Vec::new();
         for &index in indexes {
             let mut client = self.connect(index)?;
@@ -190,9 +191,10 @@ impl Switch {
             states.push(load::describe_replicated_state(&mut client)?);
             let log = self.cluster.members()[index].log();
             let mismatch = log.iter().find(|line| line.contains(MISMATCH));
-            ensure(mismatch.is_none(), || format!("member {index} was repaired: {mismatch:?}"))?;
+            assert!(mismatch.is_none(), "member {index} was repaired: {mismatch:?}");
         }
-        ensure(states.iter().all(|state| *state == states[0]), || format!("the members differ: {states:#?}"))
+        assert!(states.iter().all(|state| *state == states[0]), "the members differ: {states:#?}");
+        Ok(())
     }
 }
 

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use prost::Message;
 
-use crate::harness::client::{Client, Reply};
-use crate::harness::proto::{authpb, etcdserverpb as pb};
-use crate::harness::random::Random;
-use crate::harness::requests::{compare, del_range, get, op, put, range, txn};
-use crate::process::{Failure, ensure, expect_ok};
+use crate::{Failure, ensure, expect_ok};
+use kontiki_tests::harness::client::{Client, Reply};
+use kontiki_tests::harness::proto::{authpb, etcdserverpb as pb};
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{compare, del_range, get, op, put, range, txn};
 
 const PASSWORD: &str = "password";
 
@@ -38,7 +38,7 @@ fn add_user(client: &mut Client, name: &str) -> Reply<()> {
 }
 
 /// Enables authentication, with the users `root` and `limited`. Each has a role of the same name.
-pub fn enable_auth(client: &mut Client) -> Result<(), Failure> {
+pub fn enable_auth(client: &mut Client) -> Result<()> {
     for name in ["root", "limited"] {
         expect_ok(add_user(client, name))?;
         expect_ok(call(client, "Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.into() }))?;
@@ -109,15 +109,16 @@ fn send_random(client: &mut Client, random: &mut Random) -> Reply<()> {
 }
 
 /// Checks that every key of `acknowledged` exists.
-pub fn check_acknowledged(client: &mut Client, acknowledged: &[String]) -> Result<(), Failure> {
+pub fn check_acknowledged(client: &mut Client, acknowledged: &[String]) -> Result<()> {
     let stored = expect_ok(client.range(&range(RECORDED, "recorded0")))?.kvs;
     let is_lost = |key: &&String| stored.binary_search_by(|kv| kv.key[..].cmp(key.as_bytes())).is_err();
     let lost: Vec<&String> = acknowledged.iter().filter(is_lost).collect();
-    ensure(lost.is_empty(), || format!("acknowledged writes are missing: {lost:?}"))
+    assert!(lost.is_empty(), "acknowledged writes are missing: {lost:?}");
+    Ok(())
 }
 
 /// Writes one key, and then describes everything that an import must preserve, one item in each line.
-pub fn describe_state(client: &mut Client) -> Result<Vec<String>, Failure> {
+pub fn describe_state(client: &mut Client) -> Result<Vec<String>> {
     // etcd responds from a cache if the current revision is that of a compaction.
     let header = expect_ok(client.put(b"last", b""))?.header.unwrap_or_default();
     let mut lines = vec![format!("member {:x} of cluster {:x}", header.member_id, header.cluster_id)];
@@ -126,12 +127,8 @@ pub fn describe_state(client: &mut Client) -> Result<Vec<String>, Failure> {
 }
 
 /// Describes the state that all members share, one item in each line.
-pub fn describe_replicated_state(client: &mut Client) -> Result<Vec<String>, Failure> {
-    fn ask<R: Message + Default>(
-        client: &mut Client,
-        method: &str,
-        request: &impl Message,
-    ) -> Result<R, Failure> {
+pub fn describe_replicated_state(client: &mut Client) -> Result<Vec<String>> {
+    fn ask<R: Message + Default>(client: &mut Client, method: &str, request: &impl Message) -> Result<R> {
         expect_ok(client.call(&format!("/etcdserverpb.{method}"), request))
     }
     // The linearizable read makes the member catch up.
@@ -162,7 +159,7 @@ pub fn describe_replicated_state(client: &mut Client) -> Result<Vec<String>, Fai
 }
 
 /// Describes the members of the cluster, one in each line.
-pub fn describe_members(client: &mut Client) -> Result<Vec<String>, Failure> {
+pub fn describe_members(client: &mut Client) -> Result<Vec<String>> {
     let request = pb::MemberListRequest { linearizable: true };
     let mut list: pb::MemberListResponse =
         expect_ok(client.call("/etcdserverpb.Cluster/MemberList", &request))?;
@@ -174,7 +171,7 @@ pub fn describe_members(client: &mut Client) -> Result<Vec<String>, Failure> {
 }
 
 /// Adds two learners that never start, and removes the first. The cluster keeps its quorum.
-pub fn change_members(client: &mut Client) -> Result<(), Failure> {
+pub fn change_members(client: &mut Client) -> Result<()> {
     for port in [1, 2] {
         let request =
             pb::MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner: true };

@@ -13,8 +13,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::harness::random::Random;
-use crate::harness::server::{Binary, Server, Site, StartError};
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::server::{Binary, Server, Site, StartError};
 
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
@@ -51,10 +51,6 @@ struct Round {
 /// Imports `imports` killed members, which are divided among the releases `etcds`. Half of them have their
 /// first import killed as well. For each release, it also imports a stopped member and a restored one, and
 /// switches three clusters.
-///
-/// # Errors
-///
-/// Returns the failure of the first round that does not pass.
 pub fn run(binary: &Binary, etcds: &[Binary], imports: u64, seed: u64) -> CheckResult {
     let mut random = Random::new(seed);
     let (mut kills, mut etcd_runs) = (0, 0);
@@ -97,21 +93,22 @@ fn try_start(binary: &Binary, site: Site, round: Round) -> Result<Server, (Start
     Server::start_at(binary, site, &as_strs(&flags))
 }
 
-fn start(binary: &Binary, site: Site, round: Round) -> Result<Server, Failure> {
+fn start(binary: &Binary, site: Site, round: Round) -> Result<Server> {
     Ok(try_start(binary, site, round).map_err(|(error, _)| error)?)
 }
 
 /// Runs a command, and checks its exit code.
-fn run_tool(tool: &Binary, args: &[String], code: i32) -> Result<(), Failure> {
+fn run_tool(tool: &Binary, args: &[String], code: i32) -> Result<()> {
     let exit = tool.run(&as_strs(args), HANG_TIMEOUT)?;
-    ensure(exit.status.code() == Some(code), || format!("{} {args:?} ended with {exit:?}", tool.name))
+    assert!(exit.status.code() == Some(code), "{} {args:?} ended with {exit:?}", tool.name);
+    Ok(())
 }
 
 fn etcd_tool(etcd: &Binary, name: &str) -> Result<Binary, StartError> {
     Binary::at(name, &etcd.path.with_file_name(name), "run tests/borrowed/get-etcd.sh")
 }
 
-fn save_snapshot(etcd: &Binary, address: SocketAddr, path: &Path) -> Result<(), Failure> {
+fn save_snapshot(etcd: &Binary, address: SocketAddr, path: &Path) -> Result<()> {
     let args =
         [format!("--endpoints={address}"), "snapshot".into(), "save".into(), path.display().to_string()];
     run_tool(&etcd_tool(etcd, "etcdctl")?, &args, 0)
@@ -119,18 +116,18 @@ fn save_snapshot(etcd: &Binary, address: SocketAddr, path: &Path) -> Result<(), 
 
 /// Replaces the database of a stopped etcd member with a `snapshot` that was saved from that member. All later
 /// entries in its WAL are then unapplied.
-fn rewind_database(data_dir: &Path, snapshot: &Path) -> Result<(), Failure> {
+fn rewind_database(data_dir: &Path, snapshot: &Path) -> Result<()> {
     let file = fs::read(snapshot)?;
     Ok(fs::write(data_dir.join("member/snap/db"), &file[..file.len() - SNAPSHOT_HASH_BYTES])?)
 }
 
 /// Returns whether etcd ran again after a killed import.
-fn run_round(binary: &Binary, etcd: &Binary, round: Round) -> Result<bool, Failure> {
+fn run_round(binary: &Binary, etcd: &Binary, round: Round) -> Result<bool> {
     let (mut site, mut acknowledged) = prepare_directory(etcd, round)?;
     let mut copy = Site::new("import-copy")?;
     let mut cp = Command::new("cp");
     cp.args(["-a", "--sparse=always"]).arg(site.scratch().path().join(".")).arg(copy.scratch().path());
-    ensure(cp.status()?.success(), || "cannot copy etcd's directory".into())?;
+    assert!(cp.status()?.success(), "cannot copy etcd's directory");
     let reference = start(etcd, copy, round)?;
     let mut reference_client = load::connect(reference.client(), "root")?;
 
@@ -155,7 +152,7 @@ fn run_round(binary: &Binary, etcd: &Binary, round: Round) -> Result<bool, Failu
     load::check_acknowledged(&mut client, &acknowledged)?;
     let (found, expected) =
         (load::describe_state(&mut client)?, load::describe_state(&mut reference_client)?);
-    ensure(found == expected, || format!("Kontiki has {found:#?}, but etcd has {expected:#?}"))?;
+    assert!(found == expected, "Kontiki has {found:#?}, but etcd has {expected:#?}");
     if !round.is_interrupted {
         check_after_import(binary, etcd, server.kill()?, round, &acknowledged)?;
     }
@@ -163,7 +160,7 @@ fn run_round(binary: &Binary, etcd: &Binary, round: Round) -> Result<bool, Failu
 }
 
 /// Runs etcd under load and ends it. Returns its site and the recorded keys that it must have.
-fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>), Failure> {
+fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>)> {
     let mut random = Random::new(round.seed);
     let server = start(etcd, Site::new("import")?, round)?;
     let (address, sent) = (server.client(), AtomicU64::new(0));
@@ -209,7 +206,7 @@ fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>),
 }
 
 /// Starts an import, and kills it soon after a randomly chosen file has appeared.
-fn interrupt_import(binary: &Binary, site: Site, round: Round) -> Result<Site, Failure> {
+fn interrupt_import(binary: &Binary, site: Site, round: Round) -> Result<Site> {
     let (mut random, member, flags) = (Random::new(!round.seed), site.member_dir(), flags(&site, round));
     let files = ["identity.import", "index.db", "wal.manifest", "rollback-open", "snap.etcd", "identity"];
     let file = *random.pick(&files);
@@ -218,9 +215,11 @@ fn interrupt_import(binary: &Binary, site: Site, round: Round) -> Result<Site, F
     let started = std::time::Instant::now();
     // The steps take less time than the polling interval of `wait_until`.
     while !has_appeared(file) && !has_appeared("identity") {
-        ensure(server.is_running() && started.elapsed() < HANG_TIMEOUT, || {
-            format!("the import did not create {file}: {:?}", server.log())
-        })?;
+        assert!(
+            server.is_running() && started.elapsed() < HANG_TIMEOUT,
+            "the import did not create {file}: {:?}",
+            server.log()
+        );
         std::thread::sleep(Duration::from_micros(100));
     }
     std::thread::sleep(Duration::from_micros(random.below(2000)));
@@ -228,10 +227,11 @@ fn interrupt_import(binary: &Binary, site: Site, round: Round) -> Result<Site, F
 }
 
 /// Checks that etcd failed to start because of the guard file.
-fn check_etcd_was_stopped(error: StartError) -> Result<(), Failure> {
+fn check_etcd_was_stopped(error: StartError) -> Result<()> {
     let is_guarded = matches!(&error, StartError::Exited { log, .. }
         if log.iter().any(|line| line.contains("failed to create snapshot directory")));
-    ensure(is_guarded, || format!("etcd neither ran nor exited because of the guard file: {error}"))
+    assert!(is_guarded, "etcd neither ran nor exited because of the guard file: {error}");
+    Ok(())
 }
 
 /// Checks a member that has served: there is no way back to etcd, and it does not need etcd's files.
@@ -241,7 +241,7 @@ fn check_after_import(
     site: Site,
     round: Round,
     acknowledged: &[String],
-) -> Result<(), Failure> {
+) -> Result<()> {
     for (command, code) in [("rollback", 1), ("delete-etcd-files", 0), ("verify", 0)] {
         let mut args = vec!["utl".into(), command.into(), site.data_dir().display().to_string()];
         args.extend(round.has_wal_dir.then(|| wal_flag(&site)));

@@ -18,7 +18,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::harness::random::Random;
+use kontiki_tests::harness::random::Random;
 
 use super::recording::{Event, EventKind, Op};
 
@@ -199,11 +199,6 @@ impl DiskModel {
     ///
     /// Operations that were in flight take the effect that is found in the files. Everything else must be
     /// exactly as recorded.
-    ///
-    /// # Errors
-    ///
-    /// The outer error is a failure to read `directory`. The inner error names the first file that differs
-    /// from the recording.
     pub fn reconcile(&mut self, directory: &Path) -> io::Result<Result<(), String>> {
         let found = read_tree(directory)?;
         for (id, operation) in std::mem::take(&mut self.in_flight) {
@@ -423,10 +418,6 @@ impl DirChange {
 }
 
 /// Reads all files under `directory`, keyed by their relative paths.
-///
-/// # Errors
-///
-/// Fails if a directory or file cannot be read.
 pub fn read_tree(directory: &Path) -> io::Result<Image> {
     let mut image = Image::new();
     for entry in fs::read_dir(directory)? {
@@ -443,10 +434,6 @@ pub fn read_tree(directory: &Path) -> io::Result<Image> {
 }
 
 /// Writes `image` to the new directory `target`.
-///
-/// # Errors
-///
-/// Fails if a file already exists or cannot be written.
 pub fn write_tree(image: &Image, target: &Path) -> io::Result<()> {
     for directory in ["log", "history"] {
         fs::create_dir_all(target.join(directory))?;

@@ -23,13 +23,13 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::harness::random::Random;
-use crate::harness::requests::range;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::etcdserverpb::alarm_request::AlarmAction;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::range;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Server, Site};
 
 use disk_model::DiskModel;
 use recording::Event;
@@ -59,11 +59,6 @@ const OUT_OF_RANGE: i32 = 11;
 const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 
 /// Records a run and verifies `images` images of it. `seed` chooses the times and the data that is lost.
-///
-/// # Errors
-///
-/// Fails if an image violates one of the requirements, or if the recording does not match the real files. The
-/// run and the failing image are kept.
 pub fn run(binary: &Binary, images: u64, seed: u64) -> CheckResult {
     let mut random = Random::new(seed);
     let mut run = Run::record(binary)?;
@@ -101,7 +96,7 @@ struct TimedRequest<T> {
 
 impl Run {
     /// Runs all incarnations under load and collects their recordings.
-    fn record(binary: &Binary) -> Result<Run, Failure> {
+    fn record(binary: &Binary) -> Result<Run> {
         let mut run = Run {
             site: Site::new("power")?,
             recordings: Vec::new(),
@@ -116,11 +111,11 @@ impl Run {
         }
         let newest = run.model.newest();
         let gaps = run.model.gaps(newest);
-        ensure(gaps.is_empty(), || format!("revisions {gaps:?} match no acknowledged write"))?;
+        assert!(gaps.is_empty(), "revisions {gaps:?} match no acknowledged write");
         Ok(run)
     }
 
-    fn run_incarnation(mut self, binary: &Binary, incarnation: u64) -> Result<Run, Failure> {
+    fn run_incarnation(mut self, binary: &Binary, incarnation: u64) -> Result<Run> {
         let scratch = self.site.scratch().path().to_path_buf();
         let recording = scratch.join(format!("{incarnation}.recording"));
         let flag = format!("--kontiki-record-disk={}", recording.display());
@@ -137,9 +132,7 @@ impl Run {
         thread::sleep(Duration::from_millis(LOAD_MS));
         for client in load.stop() {
             let finished = client.unexpected_error.is_none() && client.unknown.is_empty();
-            ensure(finished, || {
-                format!("writes failed although the server was running: {:?}", client.unexpected_error)
-            })?;
+            assert!(finished, "writes failed although the server was running: {:?}", client.unexpected_error);
             for acknowledged_write in client.acknowledged {
                 self.acknowledged.push((acknowledged_write.acknowledged_ns, acknowledged_write.revision));
                 self.model
@@ -213,7 +206,7 @@ impl Run {
     }
 
     /// Returns the files that the server wrote before the recording began, which hold the member's identity.
-    fn initial_files(&self) -> Result<disk_model::Image, Failure> {
+    fn initial_files(&self) -> Result<disk_model::Image> {
         let mut files = disk_model::read_tree(&self.final_dirs[0])?;
         files.retain(|name, _| name == "snap" || name.ends_with(".stamp"));
         files.insert("identity.new".to_owned(), fs::read(self.final_dirs[0].join("identity"))?);
@@ -222,13 +215,7 @@ impl Run {
 
     /// Builds and verifies the image for time `at`. Returns the number of unacknowledged writes that it
     /// contains.
-    fn verify_image(
-        &self,
-        binary: &Binary,
-        disk: &DiskModel,
-        at: u64,
-        random: &mut Random,
-    ) -> Result<u64, Failure> {
+    fn verify_image(&self, binary: &Binary, disk: &DiskModel, at: u64, random: &mut Random) -> Result<u64> {
         let site = Site::with_scratch(Scratch::new("image")?)?;
         let image = disk.power_failure(random);
         disk_model::write_tree(&image, &site.member_dir())?;
@@ -246,32 +233,27 @@ impl Run {
         checked
     }
 
-    fn check(&self, server: &Server, at: u64, random: &mut Random) -> Result<u64, Failure> {
+    fn check(&self, server: &Server, at: u64, random: &mut Random) -> Result<u64> {
         let mut client = Client::open(server.client())?;
         let acknowledged = &self.acknowledged[..self.acknowledged.partition_point(|(time, _)| *time <= at)];
         let acknowledged = acknowledged.iter().map(|(_, revision)| *revision).max().unwrap_or(1);
         let current = revision(&mut client)?;
-        ensure(current >= acknowledged, || {
-            format!("revision {acknowledged} was acknowledged, but the store is at {current}")
-        })?;
+        assert!(
+            current >= acknowledged,
+            "revision {acknowledged} was acknowledged, but the store is at {current}"
+        );
         let newest = self.model.newest();
-        ensure(current <= newest, || format!("the store is at {current}, but the run ended at {newest}"))?;
+        assert!(current <= newest, "the store is at {current}, but the run ended at {newest}");
         self.check_revisions(&mut client, at, current, random)?;
         self.check_alarm(server, at)?;
         let response =
             client.put(b"after", b"the cut")?.map_err(|status| Failure::Violation(format!("{status:?}")))?;
         let next = response.header.unwrap_or_default().revision;
-        ensure(next == current + 1, || format!("the first write after revision {current} got {next}"))?;
+        assert!(next == current + 1, "the first write after revision {current} got {next}");
         Ok((current - acknowledged) as u64)
     }
 
-    fn check_revisions(
-        &self,
-        client: &mut Client,
-        at: u64,
-        current: i64,
-        random: &mut Random,
-    ) -> Result<(), Failure> {
+    fn check_revisions(&self, client: &mut Client, at: u64, current: i64, random: &mut Random) -> Result<()> {
         let requested = self
             .compactions
             .iter()
@@ -282,9 +264,11 @@ impl Run {
             self.compactions.iter().filter(|request| request.ended <= at).map(|request| request.value).max();
         if let Some(compacted) = done {
             let old = client.range(&pb::RangeRequest { revision: compacted - 1, ..all_keys() })?;
-            ensure(old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE), || {
-                format!("revision {} is readable after compaction at {compacted}", compacted - 1)
-            })?;
+            assert!(
+                old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE),
+                "revision {} is readable after compaction at {compacted}",
+                compacted - 1
+            );
         }
         let oldest = requested.unwrap_or(1);
         for sample in 0..=SAMPLES {
@@ -293,7 +277,7 @@ impl Run {
             let found =
                 found.map_err(|status| Failure::Violation(format!("revision {revision}: {status:?}")))?.kvs;
             let expected = self.model.at(revision).into_values().collect::<Vec<_>>();
-            ensure(found == expected, || {
+            assert!(found == expected, "{}", {
                 let differs = found.iter().zip(&expected).position(|(a, b)| a != b);
                 format!(
                     "revision {revision} of {current} differs from the recorded run: {} pairs, expected \
@@ -301,14 +285,14 @@ impl Run {
                     found.len(),
                     expected.len()
                 )
-            })?;
+            });
         }
         Ok(())
     }
 
     /// Checks that NOSPACE is in the state that was last acknowledged or last requested before `at`, and
     /// deactivates it so that the caller can write.
-    fn check_alarm(&self, server: &Server, at: u64) -> Result<(), Failure> {
+    fn check_alarm(&self, server: &Server, at: u64) -> Result<()> {
         let response = set_alarm(server, AlarmAction::Get)?;
         let found = response.alarms.iter().any(|alarm| alarm.alarm == NOSPACE);
         let last = |is: fn(&TimedRequest<bool>, u64) -> bool| {
@@ -316,9 +300,10 @@ impl Run {
         };
         let (requested, done) =
             (last(|request, at| request.started <= at), last(|request, at| request.ended <= at));
-        ensure(found == requested || found == done, || {
-            format!("NOSPACE was acknowledged as {done} and requested as {requested}, but is {found}")
-        })?;
+        assert!(
+            found == requested || found == done,
+            "NOSPACE was acknowledged as {done} and requested as {requested}, but is {found}"
+        );
         if found {
             set_alarm(server, AlarmAction::Deactivate)?;
         }
@@ -326,7 +311,7 @@ impl Run {
     }
 }
 
-fn compact(server: &Server) -> Result<TimedRequest<i64>, Failure> {
+fn compact(server: &Server) -> Result<TimedRequest<i64>> {
     let mut client = Client::open(server.client())?;
     let at = revision(&mut client)? - KEPT_REVISIONS;
     let started = monotonic_ns();
@@ -340,7 +325,7 @@ fn all_keys() -> pb::RangeRequest {
     range("load/", "load0")
 }
 
-fn revision(client: &mut Client) -> Result<i64, Failure> {
+fn revision(client: &mut Client) -> Result<i64> {
     let response = client.range(&pb::RangeRequest { limit: 1, ..all_keys() })?;
     let response = response.map_err(|status| Failure::Violation(format!("{status:?}")))?;
     Ok(response.header.unwrap_or_default().revision)

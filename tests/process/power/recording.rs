@@ -64,10 +64,6 @@ pub enum EventKind {
 }
 
 /// Parses all complete records. An incomplete last record is ignored, because a kill may have truncated it.
-///
-/// # Errors
-///
-/// Returns [`io::ErrorKind::InvalidData`] if a complete record is malformed.
 pub fn parse(mut bytes: &[u8]) -> io::Result<Vec<Event>> {
     let mut events = Vec::new();
     while let Some((len, rest)) = bytes.split_first_chunk() {

@@ -43,10 +43,6 @@ pub struct Sample {
 
 impl Probe {
     /// Starts the probe thread, which writes to a new file at `path` until the run stops.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be created.
     pub fn start(path: &Path, shared: &Arc<Shared>) -> io::Result<Probe> {
         let file = File::create(path)?;
         let probe = Probe::default();

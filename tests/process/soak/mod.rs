@@ -21,9 +21,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Reply;
-use crate::harness::scratch::scratch_root;
-use crate::harness::server::{Binary, Server};
+use kontiki_tests::harness::client::Reply;
+use kontiki_tests::harness::scratch::scratch_root;
+use kontiki_tests::harness::server::{Binary, Server};
 
 use super::targets::Targets;
 use super::{CheckResult, Failure, ensure};
@@ -53,10 +53,6 @@ pub struct Options {
 }
 
 /// Runs the workload for `plan.minutes` minutes.
-///
-/// # Errors
-///
-/// Fails if a response is wrong, if the server exits, or if its use of a resource grows.
 pub fn run(binary: &Binary, plan: &Options, targets: &mut Targets) -> CheckResult {
     let mut server = Server::start(binary, &FLAGS)?;
     let address = server.client();
@@ -96,7 +92,7 @@ pub fn run(binary: &Binary, plan: &Options, targets: &mut Targets) -> CheckResul
     for line in log.iter().filter(|line| line.contains(r#""level":"warn""#)) {
         table.write_line(line)?;
     }
-    ensure(server.is_running(), || format!("the server exited: {:?}", log.last()))?;
+    assert!(server.is_running(), "the server exited: {:?}", log.last());
     outcomes.into_iter().collect::<Result<(), _>>()?;
     let growth = table.growth();
     let summary = format!(
@@ -110,14 +106,14 @@ pub fn run(binary: &Binary, plan: &Options, targets: &mut Targets) -> CheckResul
     );
     table.write_line(&summary)?;
     targets.at_most("stalls on an idle host", unexplained_stalls, 0);
-    ensure(growth.is_stable(), || summary.clone())?;
+    assert!(growth.is_stable(), "{}", summary.clone());
     Ok(summary)
 }
 
 /// The handle of a client thread.
-type ClientThread = JoinHandle<Result<(), Failure>>;
+type ClientThread = JoinHandle<Result<()>>;
 
-fn join(client: ClientThread) -> Result<(), Failure> {
+fn join(client: ClientThread) -> Result<()> {
     client.join().expect("a client thread panicked")
 }
 
@@ -151,7 +147,7 @@ impl Shared {
     /// Spawns a client thread. If `work` fails, the whole run stops.
     fn spawn(
         self: &Arc<Shared>,
-        work: impl FnOnce(&Arc<Shared>) -> Result<(), Failure> + Send + 'static,
+        work: impl FnOnce(&Arc<Shared>) -> Result<()> + Send + 'static,
     ) -> ClientThread {
         let shared = Arc::clone(self);
         thread::spawn(move || {
@@ -180,7 +176,7 @@ impl Shared {
     }
 
     /// Makes a call and records its latency under the name `operation`.
-    fn timed<R>(&self, operation: &'static str, call: impl FnOnce() -> Reply<R>) -> Result<R, Failure> {
+    fn timed<R>(&self, operation: &'static str, call: impl FnOnce() -> Reply<R>) -> Result<R> {
         let sent = Instant::now();
         let response = call()?;
         if sent >= self.started {

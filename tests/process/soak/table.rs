@@ -8,8 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::process::Failure;
-use crate::process::memory::{mapped_bytes, resident_bytes};
+use crate::Failure;
+use kontiki_tests::harness::memory::{mapped_bytes, resident_bytes};
 
 use super::latency_log::Minute;
 
@@ -28,11 +28,7 @@ const RESOURCES: [Resource; 5] =
 
 impl Usage {
     /// Measures the server `process` and its data directory.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `/proc` or the data directory cannot be read.
-    pub fn read(process: u32, data_dir: &Path) -> Result<Usage, Failure> {
+    pub fn read(process: u32, data_dir: &Path) -> Result<Usage> {
         let proc = Path::new("/proc").join(process.to_string());
         let mib = |bytes: u64| bytes >> 20;
         Ok(Usage([
@@ -79,10 +75,6 @@ pub struct Table {
 
 impl Table {
     /// Creates the file at `path` and writes the table header.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn create(path: &Path) -> io::Result<Table> {
         let mut table = Table { file: File::create(path)?, rows: Vec::new() };
         let resources = RESOURCES.map(|(name, _)| name).join(" | ");
@@ -95,20 +87,12 @@ impl Table {
     }
 
     /// Writes `line` to standard output and to the file.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn write_line(&mut self, line: &str) -> io::Result<()> {
         println!("{line}");
         writeln!(self.file, "{line}")
     }
 
     /// Adds the row for `minute`. The last argument holds the host's longest wakeup delay and sync time.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn add(
         &mut self,
         minute: u64,

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::proto::mvccpb::event::EventType;
-use crate::harness::requests::get;
-use crate::harness::watch::{Watch, watch_key, watch_range};
-use crate::process::{Failure, HANG_TIMEOUT, ensure};
+use crate::{Failure, HANG_TIMEOUT, ensure};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::mvccpb::event::EventType;
+use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::watch::{Watch, watch_key, watch_range};
 use pb::watch_request::RequestUnion;
 
 use super::Shared;
@@ -37,11 +37,7 @@ const IDLE_TIMEOUT: Duration = HANG_TIMEOUT;
 const STREAM_LIFETIME: Duration = Duration::from_secs(180);
 
 /// Spawns all watchers.
-///
-/// # Errors
-///
-/// Currently never fails. A watcher reports its failure through its thread handle.
-pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::ClientThread>, Failure> {
+pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::ClientThread>> {
     let active = ACTIVE_PREFIXES.iter().map(|prefix| watch_range(*prefix, end_of(prefix)));
     let idle = (0..IDLE_WATCHERS).map(|number| {
         let prefix = format!("/registry/example.com/kind-{number}/");
@@ -54,12 +50,7 @@ pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::Cli
         .collect())
 }
 
-fn watch(
-    address: SocketAddr,
-    number: usize,
-    create: &pb::WatchCreateRequest,
-    shared: &Shared,
-) -> Result<(), Failure> {
+fn watch(address: SocketAddr, number: usize, create: &pb::WatchCreateRequest, shared: &Shared) -> Result<()> {
     let first = Client::open(address)?.range(&get("/registry/health"))?;
     let header = first.map_err(|status| Failure::Violation(format!("get: {status:?}")))?.header;
     let mut known = header.unwrap_or_default().revision;
@@ -80,7 +71,7 @@ fn watch(
 }
 
 /// Reads and checks responses until the time `until`, and returns the newest revision seen.
-fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -> Result<i64, Failure> {
+fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -> Result<i64> {
     let (mut last_response, mut last_request) = (Instant::now(), Instant::now());
     while Instant::now() < until && !shared.is_stopped() {
         if last_request.elapsed() >= PROGRESS_INTERVAL {
@@ -89,31 +80,32 @@ fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -
             stream.send(&pb::WatchRequest { request_union: Some(request) })?;
         }
         let Some(response) = stream.recv(PROGRESS_INTERVAL / 2)? else {
-            ensure(!stream.has_ended() && last_response.elapsed() < IDLE_TIMEOUT, || {
-                format!(
-                    "a watcher received nothing for {:.0?} (stream ended: {})",
-                    last_response.elapsed(),
-                    stream.has_ended()
-                )
-            })?;
+            assert!(
+                !stream.has_ended() && last_response.elapsed() < IDLE_TIMEOUT,
+                "a watcher received nothing for {:.0?} (stream ended: {})",
+                last_response.elapsed(),
+                stream.has_ended()
+            );
             continue;
         };
         last_response = Instant::now();
-        ensure(!response.canceled, || format!("a watcher was canceled at {known}: {response:?}"))?;
+        assert!(!response.canceled, "a watcher was canceled at {known}: {response:?}");
         let revisions: Vec<_> = response
             .events
             .iter()
             .map(|event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision))
             .collect();
-        ensure(revisions.first().is_none_or(|first| *first > known) && revisions.is_sorted(), || {
-            format!("revisions {revisions:?} arrived out of order after {known}")
-        })?;
+        assert!(
+            revisions.first().is_none_or(|first| *first > known) && revisions.is_sorted(),
+            "revisions {revisions:?} arrived out of order after {known}"
+        );
         for event in &response.events {
             let created = event.kv.as_ref().is_some_and(|pair| pair.create_revision == pair.mod_revision);
             // An API server ends its watch if an update or delete lacks the previous value.
-            ensure(created && event.r#type() == EventType::Put || event.prev_kv.is_some(), || {
-                format!("an event has no previous value: {event:?}")
-            })?;
+            assert!(
+                created && event.r#type() == EventType::Put || event.prev_kv.is_some(),
+                "an event has no previous value: {event:?}"
+            );
         }
         let newest = revisions.last().copied();
         let progress = response.header.filter(|_| response.events.is_empty() && !response.created);

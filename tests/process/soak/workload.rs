@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::harness::client::Client;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::random::Random;
-use crate::harness::requests::{compact, compare, del, get, op, put, range, txn};
-use crate::process::{Failure, ensure, range_reader};
+use crate::{Failure, ensure, range_reader};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::{compact, compare, del, get, op, put, range, txn};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
 
@@ -111,7 +111,7 @@ struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    fn fill(&mut self) -> Result<(), Failure> {
+    fn fill(&mut self) -> Result<()> {
         for kind in [&NODE_LEASES, &PODS, &CONFIG_MAPS] {
             for _ in 0..kind.per_client {
                 self.create(kind)?;
@@ -120,14 +120,15 @@ impl Worker<'_> {
         Ok(())
     }
 
-    fn step(&mut self) -> Result<(), Failure> {
+    fn step(&mut self) -> Result<()> {
         let (action, _) = ACTIONS[self.random.weighted(ACTIONS.iter().map(|(_, weight)| *weight))];
         match action {
             Action::Get => self.read(),
             Action::GetMissing => {
                 let request = pb::RangeRequest { limit: 1, ..get("/registry/pods") };
                 let reply = self.shared.timed("get of a missing key", || self.client.range(&request))?;
-                ensure(reply.kvs.is_empty(), || format!("{reply:?}"))
+                assert!(reply.kvs.is_empty(), "{reply:?}");
+                Ok(())
             }
             Action::RenewNodeLease => self.update(&NODE_LEASES),
             Action::Update(kind) => self.update(kind),
@@ -162,20 +163,20 @@ impl Worker<'_> {
         value
     }
 
-    fn read(&mut self) -> Result<(), Failure> {
+    fn read(&mut self) -> Result<()> {
         let index = self.random_index(&PODS);
         let Object { key, revision } = &self.objects[1].1[index];
         let request = pb::RangeRequest { limit: 1, ..get(key.as_str()) };
         let reply = self.shared.timed("get", || self.client.range(&request))?;
-        ensure(reply.kvs.first().is_some_and(|pair| pair.mod_revision == *revision), || {
-            format!(
-                "{key} should be at {revision}, found {:?}",
-                reply.kvs.first().map(|pair| pair.mod_revision)
-            )
-        })
+        assert!(
+            reply.kvs.first().is_some_and(|pair| pair.mod_revision == *revision),
+            "{key} should be at {revision}, found {:?}",
+            reply.kvs.first().map(|pair| pair.mod_revision)
+        );
+        Ok(())
     }
 
-    fn create(&mut self, kind: &'static ObjectKind) -> Result<(), Failure> {
+    fn create(&mut self, kind: &'static ObjectKind) -> Result<()> {
         let (key, value) = (self.name(kind), self.value(kind));
         let request = txn([mod_revision_is(&key, 0)], [op(put(key.as_str(), value))], []);
         let revision = self.commit("create", &request)?;
@@ -183,7 +184,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    fn update(&mut self, kind: &'static ObjectKind) -> Result<(), Failure> {
+    fn update(&mut self, kind: &'static ObjectKind) -> Result<()> {
         let (index, value) = (self.random_index(kind), self.value(kind));
         let Object { key, revision } = &self.objects(kind)[index];
         let request =
@@ -192,7 +193,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    fn delete(&mut self, kind: &'static ObjectKind) -> Result<(), Failure> {
+    fn delete(&mut self, kind: &'static ObjectKind) -> Result<()> {
         let index = self.random_index(kind);
         let Object { key, revision } = self.objects(kind).swap_remove(index);
         let request =
@@ -200,14 +201,14 @@ impl Worker<'_> {
         self.commit("delete", &request).map(drop)
     }
 
-    fn create_event(&mut self) -> Result<(), Failure> {
+    fn create_event(&mut self) -> Result<()> {
         let lease = self.shared.event_lease.take(&mut self.client, self.shared)?;
         let (key, value) = (self.name(&EVENTS), self.value(&EVENTS));
         let event = pb::PutRequest { lease, ..put(key.as_str(), value) };
         self.commit("create with a lease", &txn([mod_revision_is(&key, 0)], [op(event)], [])).map(drop)
     }
 
-    fn stale_update(&mut self) -> Result<(), Failure> {
+    fn stale_update(&mut self) -> Result<()> {
         let index = self.random_index(&PODS);
         let Object { key, revision } = &self.objects[1].1[index];
         let request = txn(
@@ -220,29 +221,31 @@ impl Worker<'_> {
             Some(Response::ResponseRange(range)) => range.kvs.first().map(|pair| pair.mod_revision),
             _ => None,
         };
-        ensure(!reply.succeeded && returned == Some(*revision), || {
-            format!("stale update of {key} at {revision} returned {returned:?}")
-        })
+        assert!(
+            !reply.succeeded && returned == Some(*revision),
+            "stale update of {key} at {revision} returned {returned:?}"
+        );
+        Ok(())
     }
 
-    fn page(&mut self) -> Result<(), Failure> {
+    fn page(&mut self) -> Result<()> {
         let from = format!("{}namespace-{}/", PODS.prefix, self.random.below(super::WORKERS));
         let request = pb::RangeRequest { limit: 500, ..range(from, end_of(PODS.prefix)) };
         let reply = self.shared.timed("page of 500", || self.client.range(&request))?;
-        ensure(reply.count >= reply.kvs.len() as i64 && reply.more == (reply.count > 500), || {
-            format!(
-                "inconsistent page: {} pods, count {}, more: {}",
-                reply.kvs.len(),
-                reply.count,
-                reply.more
-            )
-        })
+        assert!(
+            reply.count >= reply.kvs.len() as i64 && reply.more == (reply.count > 500),
+            "inconsistent page: {} pods, count {}, more: {}",
+            reply.kvs.len(),
+            reply.count,
+            reply.more
+        );
+        Ok(())
     }
 
     /// Sends a transaction whose compare must succeed, and returns its revision.
-    fn commit(&mut self, operation: &'static str, request: &pb::TxnRequest) -> Result<i64, Failure> {
+    fn commit(&mut self, operation: &'static str, request: &pb::TxnRequest) -> Result<i64> {
         let reply = self.shared.timed(operation, || self.client.txn(request))?;
-        ensure(reply.succeeded, || format!("{operation}: {request:?} got {reply:?}"))?;
+        assert!(reply.succeeded, "{operation}: {request:?} got {reply:?}");
         Ok(reply.header.unwrap_or_default().revision)
     }
 }
@@ -262,7 +265,7 @@ const EVENTS_PER_LEASE_MAX: u32 = 1000;
 
 impl EventLease {
     /// Returns the lease ID for one more event, granting a new lease if necessary.
-    fn take(&self, client: &mut Client, shared: &Shared) -> Result<i64, Failure> {
+    fn take(&self, client: &mut Client, shared: &Shared) -> Result<i64> {
         let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let usable = current.as_mut().filter(|lease| lease.uses_left > 0 && Instant::now() < lease.until);
         if let Some(lease) = usable {
@@ -277,7 +280,7 @@ impl EventLease {
     }
 }
 
-fn grant(client: &mut Client, shared: &Shared, ttl: i64) -> Result<i64, Failure> {
+fn grant(client: &mut Client, shared: &Shared, ttl: i64) -> Result<i64> {
     let request = pb::LeaseGrantRequest { ttl, id: 0 };
     let call = || client.call::<_, pb::LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &request);
     Ok(shared.timed("grant", call)?.id)
@@ -354,7 +357,7 @@ pub fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThre
             let request =
                 txn([unchanged], [op(put(COMPACT_REV_KEY, last.to_string()))], [op(get(COMPACT_REV_KEY))]);
             let claim = shared.timed("claim compaction", || client.txn(&request))?;
-            ensure(claim.succeeded, || format!("another client changed the compaction key: {claim:?}"))?;
+            assert!(claim.succeeded, "another client changed the compaction key: {claim:?}");
             version += 1;
             if last > 0 {
                 shared

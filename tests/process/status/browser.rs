@@ -7,10 +7,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::harness::scratch::Scratch;
-use crate::harness::server::{Binary, Process};
-use crate::harness::websocket::WebSocketClient;
-use crate::process::{Failure, HANG_TIMEOUT, ensure, wait_until};
+use crate::{Failure, HANG_TIMEOUT, ensure, wait_until};
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::websocket::WebSocketClient;
 
 /// The flags with which Chromium shows no window and contacts nothing but the pages that it is told to open.
 const FLAGS: [&str; 14] = [
@@ -47,7 +47,7 @@ pub(super) struct Browser {
 
 impl Browser {
     /// Starts the `chromium` on `PATH`, and opens an empty tab.
-    pub fn start() -> Result<Browser, Failure> {
+    pub fn start() -> Result<Browser> {
         let dirs = std::env::var_os("PATH").unwrap_or_default();
         let found = std::env::split_paths(&dirs).map(|dir| dir.join("chromium")).find(|path| path.exists());
         let hint = "install it, for example with `apt install chromium`";
@@ -77,7 +77,7 @@ impl Browser {
     }
 
     /// Sends a command and returns its result.
-    fn call(&mut self, method: &str, params: Value) -> Result<Value, Failure> {
+    fn call(&mut self, method: &str, params: Value) -> Result<Value> {
         self.commands += 1;
         let mut command = json!({ "id": self.commands, "method": method, "params": params });
         if let Some(session) = &self.session {
@@ -87,7 +87,7 @@ impl Browser {
         loop {
             let mut message = self.socket.receive()?;
             if message["id"] == self.commands {
-                ensure(message["error"].is_null(), || format!("{method} failed: {message}"))?;
+                assert!(message["error"].is_null(), "{method} failed: {message}");
                 return Ok(message["result"].take());
             }
             if message["method"] == "Runtime.exceptionThrown"
@@ -99,15 +99,15 @@ impl Browser {
     }
 
     /// Loads `url` in the tab.
-    pub fn open(&mut self, url: &str) -> Result<(), Failure> {
+    pub fn open(&mut self, url: &str) -> Result<()> {
         self.call("Page.navigate", json!({ "url": url })).map(drop)
     }
 
     /// Runs `script` in the page, waits for it if it is a promise, and returns its value.
-    pub fn evaluate(&mut self, script: &str) -> Result<Value, Failure> {
+    pub fn evaluate(&mut self, script: &str) -> Result<Value> {
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         let mut result = self.call("Runtime.evaluate", params)?;
-        ensure(result["exceptionDetails"].is_null(), || format!("{script} failed: {result}"))?;
+        assert!(result["exceptionDetails"].is_null(), "{script} failed: {result}");
         Ok(result["result"]["value"].take())
     }
 
@@ -118,19 +118,18 @@ impl Browser {
     }
 
     /// Waits until the page shows all of `texts` at once.
-    pub fn wait_for(&mut self, texts: &[&str]) -> Result<(), Failure> {
+    pub fn wait_for(&mut self, texts: &[&str]) -> Result<()> {
         let found = wait_until(2 * HANG_TIMEOUT, || {
             std::thread::sleep(std::time::Duration::from_millis(200));
             let shown = self.text();
             texts.iter().all(|text| shown.contains(text))
         });
-        ensure(found.is_some(), || {
-            format!("the page does not show {texts:?}:\n{}\n{:?}", self.text(), self.errors)
-        })
+        assert!(found.is_some(), "the page does not show {texts:?}:\n{}\n{:?}", self.text(), self.errors);
+        Ok(())
     }
 
     /// Sets the width of the window in pixels, and the preferred color scheme: `light` or `dark`.
-    pub fn set_screen(&mut self, width: u32, scheme: &str) -> Result<(), Failure> {
+    pub fn set_screen(&mut self, width: u32, scheme: &str) -> Result<()> {
         let metrics = json!({ "width": width, "height": 640, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", metrics)?;
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
@@ -138,7 +137,7 @@ impl Browser {
     }
 
     /// Checks that the page is no wider than the window, and writes a picture of all of it to `file`.
-    pub fn screenshot(&mut self, file: &Path) -> Result<(), Failure> {
+    pub fn screenshot(&mut self, file: &Path) -> Result<()> {
         // The charts take on a new width with the next report.
         self.evaluate("new Promise(done => setTimeout(done, 1200))")?;
         let size = self.evaluate(
@@ -148,7 +147,8 @@ impl Browser {
         let picture =
             self.call("Page.captureScreenshot", json!({ "clip": clip, "captureBeyondViewport": true }))?;
         std::fs::write(file, STANDARD.decode(picture["data"].as_str().unwrap_or_default())?)?;
-        ensure(size[0] == size[1], || format!("the page in {} is wider than the window", file.display()))
+        assert!(size[0] == size[1], "the page in {} is wider than the window", file.display());
+        Ok(())
     }
 }
 

@@ -10,16 +10,16 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::certificates::{self, CertificateAuthority};
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::secure::HttpsConn;
-use crate::harness::server::{Binary, Server, Site};
-use crate::harness::tunnel::Tunnel;
-use crate::harness::wire::{Conn, Request};
+use kontiki_tests::harness::certificates::{self, CertificateAuthority};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::secure::HttpsConn;
+use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::tunnel::Tunnel;
+use kontiki_tests::harness::wire::{Conn, Request};
 
 use super::reopen::call_auth;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, require_kontiki, wait_until};
@@ -31,10 +31,6 @@ const SECRET: &str = "hunter2";
 const SECRET_BASE64: &str = "aHVudGVyMg";
 
 /// Checks the access rules on one member, the reports of a cluster that loses its members, and a bundle of etcd.
-///
-/// # Errors
-///
-/// Fails if a report is served to the wrong caller, contains a secret, or misdescribes the cluster.
 pub fn run(binary: &Binary) -> CheckResult {
     require_kontiki(binary, "status")?;
     let mut binary = binary.clone();
@@ -48,12 +44,7 @@ pub fn run(binary: &Binary) -> CheckResult {
 }
 
 /// Sends a `POST` of `body` if it is given, and otherwise a `GET`. Returns the status code and the body.
-fn http(
-    address: SocketAddr,
-    path: &str,
-    token: &str,
-    body: Option<&Value>,
-) -> Result<(u16, String), Failure> {
+fn http(address: SocketAddr, path: &str, token: &str, body: Option<&Value>) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(HANG_TIMEOUT))?;
     let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
@@ -66,9 +57,9 @@ fn http(
     parse().ok_or_else(|| Failure::Violation(format!("{path}: malformed response {response:?}")))
 }
 
-fn report(address: SocketAddr, token: &str) -> Result<Value, Failure> {
+fn report(address: SocketAddr, token: &str) -> Result<Value> {
     let (status, body) = http(address, "/status/data", token, None)?;
-    ensure(status == 200, || format!("/status/data responded with {status}: {body}"))?;
+    assert!(status == 200, "/status/data responded with {status}: {body}");
     ensure_no_secret("the report", &body)?;
     Ok(serde_json::from_str(&body)?)
 }
@@ -79,19 +70,19 @@ fn wait_for_report(
     token: &str,
     what: &str,
     holds: impl Fn(&Value) -> bool,
-) -> Result<(), Failure> {
+) -> Result<()> {
     let found = wait_until(HANG_TIMEOUT, || report(address, token).is_ok_and(|report| holds(&report)));
-    ensure(found.is_some(), || format!("the report does not show {what}: {:?}", report(address, token)))
+    assert!(found.is_some(), "the report does not show {what}: {:?}", report(address, token));
+    Ok(())
 }
 
-fn ensure_no_secret(what: &str, text: &str) -> Result<(), Failure> {
-    ensure(!text.contains(SECRET) && !text.contains(SECRET_BASE64), || {
-        format!("{what} contains a secret: {text}")
-    })
+fn ensure_no_secret(what: &str, text: &str) -> Result<()> {
+    assert!(!text.contains(SECRET) && !text.contains(SECRET_BASE64), "{what} contains a secret: {text}");
+    Ok(())
 }
 
 /// Enables authentication with the users `root` and `ann`, who has no role. Both have the password [`SECRET`].
-fn enable_auth(address: SocketAddr) -> Result<(), Failure> {
+fn enable_auth(address: SocketAddr) -> Result<()> {
     let mut client = Client::open(address)?;
     for name in ["root", "ann"] {
         let user =
@@ -103,7 +94,7 @@ fn enable_auth(address: SocketAddr) -> Result<(), Failure> {
     call_auth(&mut client, "AuthEnable", &pb::AuthEnableRequest {})
 }
 
-fn login(address: SocketAddr, user: &str) -> Result<String, Failure> {
+fn login(address: SocketAddr, user: &str) -> Result<String> {
     let (_, body) = http(address, "/status/login", "", Some(&json!({ "name": user, "password": SECRET })))?;
     let token = serde_json::from_str::<Value>(&body)?["token"].as_str().map(str::to_owned);
     token.ok_or_else(|| Failure::Violation(format!("{user} cannot log in: {body}")))
@@ -118,7 +109,7 @@ fn backup_report(revision: i64, unix_ms: u64) -> Value {
     })
 }
 
-fn only_root_sees_the_report(binary: &Binary) -> Result<(), Failure> {
+fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
     let mut site = Site::new("status")?;
     let (dir, address, peer) = (site.scratch().path().to_owned(), site.client(), site.peer());
     let [secure, metrics] = free_ports()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
@@ -141,14 +132,15 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<(), Failure> {
     })?;
 
     let backup = backup_report(7, 1);
-    let statuses = |address, token: &str| -> Result<[u16; 4], Failure> {
+    let statuses = |address, token: &str| -> Result<[u16; 4]> {
         let status = |path, body| http(address, path, token, body).map(|(status, _)| status);
         let gets = [status("/status", None)?, status("/status/data", None)?, status("/status/config", None)?];
         Ok([gets[0], gets[1], gets[2], status("/status/backup", Some(&backup))?])
     };
     let check = |who: &str, address, token: &str, expected: [u16; 4]| {
         let found = statuses(address, token)?;
-        ensure(found == expected, || format!("{who} got the status codes {found:?} instead of {expected:?}"))
+        assert!(found == expected, "{who} got the status codes {found:?} instead of {expected:?}");
+        Ok(())
     };
     check("a client of the metrics port", metrics, "", [404; 4])?;
     check("a client of the peer port", peer, "", [404; 4])?;
@@ -157,17 +149,15 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<(), Failure> {
     check("a client without a token", address, "", [200, 401, 401, 401])?;
     check("a client with an unknown token", address, "unknown.999999", [200, 401, 401, 401])?;
     check("a user without the root role", address, &ann, [200, 403, 403, 403])?;
-    ensure(report(address, &root)?["backup"].is_null(), || "a rejected backup report was stored".to_owned())?;
+    assert!(report(address, &root)?["backup"].is_null(), "a rejected backup report was stored");
     check("root", address, &root, [200, 200, 200, 204])?;
-    ensure(report(address, &root)?["backup"]["revision"] == 7, || {
-        "the backup report was not stored".to_owned()
-    })?;
+    assert!(report(address, &root)?["backup"]["revision"] == 7, "the backup report was not stored");
 
     for (user, expected) in [("root", 200), ("ann", 403), ("nobody", 403)] {
         let config =
             |protocol| certificates::client(&authority, Some(&authority.issue(user, &[])), &[protocol]);
         let (status, _) = HttpsConn::open(secure, &config("http/1.1"))?.get("/status/data")?;
-        ensure(status == expected, || format!("the certificate of {user} got {status} over HTTP/1.1"))?;
+        assert!(status == expected, "the certificate of {user} got {status} over HTTP/1.1");
 
         let tunnel = Tunnel::open(secure, &config("h2"))?;
         let mut conn = Conn::open(tunnel.address())?;
@@ -180,15 +170,17 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<(), Failure> {
             (post.with("authorization", &root).with("content-type", "text/plain"), 415),
         ] {
             let headers = conn.exchange(&request)?.blocks.concat();
-            ensure(headers.contains(&(":status".to_owned(), expected.to_string())), || {
-                format!("the certificate of {user} got {headers:?} over HTTP/2 for {:?}", request.headers)
-            })?;
+            assert!(
+                headers.contains(&(":status".to_owned(), expected.to_string())),
+                "the certificate of {user} got {headers:?} over HTTP/2 for {:?}",
+                request.headers
+            );
         }
     }
     Ok(())
 }
 
-fn members_report_without_a_quorum(binary: &Binary) -> Result<(), Failure> {
+fn members_report_without_a_quorum(binary: &Binary) -> Result<()> {
     let dir = Scratch::new("status")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, dir.path(), 3)?;
     let first = cluster.wait_leader()?;
@@ -221,12 +213,13 @@ fn members_report_without_a_quorum(binary: &Binary) -> Result<(), Failure> {
     for file in ["version.json", "metrics.txt", "status.json", "config.json", "raft.json"] {
         let names =
             |text: &str, member: usize| text.contains(&format!("_{}/{file}", addresses[member].port()));
-        ensure(names(written, first) && names(written, second) && names(missing, third), || {
-            format!("the bundle should have {file} of exactly the running members:\n{listing}")
-        })?;
+        assert!(
+            names(written, first) && names(written, second) && names(missing, third),
+            "the bundle should have {file} of exactly the running members:\n{listing}"
+        );
     }
     let token_flag = r#"{"name":"initial-cluster-token","value":"[redacted]","is_set":true}"#;
-    ensure(contents.contains(token_flag), || "the bundle lacks the redacted configuration".to_owned())?;
+    assert!(contents.contains(token_flag), "the bundle lacks the redacted configuration");
 
     cluster.kill(second)?;
     wait_for_report(address, &token, "the loss of the quorum", |report| {
@@ -234,23 +227,17 @@ fn members_report_without_a_quorum(binary: &Binary) -> Result<(), Failure> {
     })
 }
 
-fn bundle_works_with_etcd(binary: &Binary) -> Result<(), Failure> {
+fn bundle_works_with_etcd(binary: &Binary) -> Result<()> {
     let dir = Scratch::new("status")?;
     let etcd = Server::start(&Binary::etcd()?, &[&format!("--initial-cluster-token={SECRET}")])?;
     let (listing, _) = bundle(binary, dir.path(), etcd.client(), &[])?;
-    ensure(listing.contains("config.json: the server has no"), || {
-        format!("etcd has no configuration:\n{listing}")
-    })
+    assert!(listing.contains("config.json: the server has no"), "etcd has no configuration:\n{listing}");
+    Ok(())
 }
 
 /// Runs `kontiki debug bundle`, checks the parts that every bundle has, and returns the command's output and the
 /// contents of all files.
-fn bundle(
-    binary: &Binary,
-    dir: &Path,
-    address: SocketAddr,
-    flags: &[&str],
-) -> Result<(String, String), Failure> {
+fn bundle(binary: &Binary, dir: &Path, address: SocketAddr, flags: &[&str]) -> Result<(String, String)> {
     let file = dir.join("bundle.tar.gz");
     let own = [
         format!("--endpoints={address}"),
@@ -261,9 +248,9 @@ fn bundle(
         ["debug", "bundle", "--command-timeout=30s", "--dial-timeout=30s", &own[0], &own[1], &own[2]];
     let result = binary.run(&[&command, flags].concat(), 2 * HANG_TIMEOUT)?;
     let listing = result.output.join("\n");
-    ensure(result.status.success(), || format!("debug bundle failed:\n{listing}"))?;
+    assert!(result.status.success(), "debug bundle failed:\n{listing}");
     let extracted = Command::new("tar").arg("-xzOf").arg(&file).output()?;
-    ensure(extracted.status.success(), || format!("tar cannot read the bundle: {extracted:?}"))?;
+    assert!(extracted.status.success(), "tar cannot read the bundle: {extracted:?}");
     let contents = String::from_utf8_lossy(&extracted.stdout).into_owned();
     for text in [
         "\"etcdserver\"",
@@ -273,7 +260,7 @@ fn bundle(
         "Found ",
         "key prefixes",
     ] {
-        ensure(contents.contains(text), || format!("the bundle does not contain {text}:\n{listing}"))?;
+        assert!(contents.contains(text), "the bundle does not contain {text}:\n{listing}");
     }
     ensure_no_secret("the bundle", &contents)?;
     Ok((listing, contents))

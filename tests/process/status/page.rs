@@ -9,16 +9,16 @@ use prost::Message;
 
 use super::browser::Browser;
 use super::{SECRET, backup_report, enable_auth, ensure_no_secret, http, login};
-use crate::harness::client::Client;
-use crate::harness::cluster::Cluster;
-use crate::harness::network::Network;
-use crate::harness::proto::etcdserverpb as pb;
-use crate::harness::requests;
-use crate::harness::scratch::Scratch;
-use crate::harness::server::Binary;
-use crate::harness::watch::{Watch, watch_range};
-use crate::harness::wire::Request;
-use crate::process::{CheckResult, Failure, ensure, expect_ok, require_kontiki};
+use crate::{CheckResult, Failure, ensure, expect_ok, require_kontiki};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::watch::{Watch, watch_range};
+use kontiki_tests::harness::wire::Request;
 
 /// The time that the charts of a newly opened page cover.
 const CHART_SPAN: Duration = Duration::from_secs(30);
@@ -39,11 +39,6 @@ const CLIENTS: [(&str, &str, u32, u32); 4] = [
 
 /// Checks the page while the cluster is healthy, has lost a member, has an alarm, requires a login, has lost its quorum, and has
 /// stopped. The screenshots are written to `dir`.
-///
-/// # Errors
-///
-/// Fails if Chromium is not installed, or if the page shows the wrong state, shows a value, overflows its window
-/// or has a script error.
 pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
     require_kontiki(binary, "status-page")?;
     std::fs::create_dir_all(dir)?;
@@ -85,9 +80,7 @@ pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
         browser.wait_for(&[&unreachable, "2 of 3 voting members"])?;
         expect_ok(Client::open(address)?.put(format!("{MARKUP}key").as_bytes(), &[0; 1 << 20]))?;
         browser.wait_for(&[MARKUP])?;
-        ensure(browser.evaluate("document.getElementById('injected')")?.is_null(), || {
-            "a key became markup".to_owned()
-        })?;
+        assert!(browser.evaluate("document.getElementById('injected')")?.is_null(), "a key became markup");
         shoot(&mut browser, "member-down", DESKTOP_WIDTH, "light")
     })?;
 
@@ -111,20 +104,18 @@ pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
         let outcome = browser.evaluate(&format!(
             "fetch('http://{address}/{path}', {options}).then(() => true, () => false)"
         ))?;
-        ensure(outcome == is_allowed, || {
-            format!("a request for /{path} from another origin returned {outcome}")
-        })?;
+        assert!(outcome == is_allowed, "a request for /{path} from another origin returned {outcome}");
     }
 
     browser.open(&format!("http://{}/status/", addresses[follower]))?;
     browser.wait_for(&[&unreachable, &format!("the status page of {}", names[leader])])?;
     let link = browser.evaluate("document.querySelector('#lag-note a').href")?;
-    ensure(link == format!("http://{address}/status"), || format!("the link to the leader is {link}"))?;
+    assert!(link == format!("http://{address}/status"), "the link to the leader is {link}");
     shoot(&mut browser, "follower", DESKTOP_WIDTH, "light")?;
 
     enable_auth(address)?;
     browser.wait_for(&["Sign in"])?;
-    ensure(!browser.text().contains(&names[leader]), || "the login form shows data".to_owned())?;
+    assert!(!browser.text().contains(&names[leader]), "the login form shows data");
     sign_in(&mut browser, "root", "wrong", "the password is wrong")?;
     shoot(&mut browser, "login", DESKTOP_WIDTH, "light")?;
     sign_in(&mut browser, "ann", SECRET, "does not have the root role")?;
@@ -141,12 +132,12 @@ pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
     cluster.kill(follower)?;
     browser.wait_for(&[&format!("{} is not answering.", names[follower])])?;
     shoot(&mut browser, "not-answering", DESKTOP_WIDTH, "light")?;
-    ensure(browser.errors.is_empty(), || format!("the page had errors: {:?}", browser.errors))?;
+    assert!(browser.errors.is_empty(), "the page had errors: {:?}", browser.errors);
     Ok(format!("the page showed every state; the screenshots are in {}", dir.display()))
 }
 
 /// Submits the login form, and waits until the page shows `expected`.
-fn sign_in(browser: &mut Browser, user: &str, password: &str, expected: &str) -> Result<(), Failure> {
+fn sign_in(browser: &mut Browser, user: &str, password: &str, expected: &str) -> Result<()> {
     let fill = format!("form.elements.user.value = '{user}'; form.elements.password.value = '{password}'");
     browser.evaluate(&format!(
         "{{ const form = document.forms[0]; {fill}; form.querySelector('button').click() }}"
@@ -155,7 +146,7 @@ fn sign_in(browser: &mut Browser, user: &str, password: &str, expected: &str) ->
 }
 
 /// Runs `work` while the member at `address` serves [`CLIENTS`] and a watch, and receives backup reports.
-fn under_load(address: SocketAddr, work: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+fn under_load(address: SocketAddr, work: impl FnOnce() -> Result<()>) -> Result<()> {
     let is_done = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         let mut threads =
@@ -170,11 +161,7 @@ fn under_load(address: SocketAddr, work: impl FnOnce() -> Result<(), Failure>) -
     })
 }
 
-fn send_requests(
-    address: SocketAddr,
-    client: (&str, &str, u32, u32),
-    is_done: &AtomicBool,
-) -> Result<(), Failure> {
+fn send_requests(address: SocketAddr, client: (&str, &str, u32, u32), is_done: &AtomicBool) -> Result<()> {
     let (agent, prefix, reads, writes) = client;
     let (mut client, value, started_at) = (Client::open(address)?, SECRET.repeat(150), Instant::now());
     let mut numbers = (0..2000).cycle();
@@ -198,7 +185,7 @@ fn send_requests(
 }
 
 /// Acts like a backup process: it watches the keys, and reports its progress every second.
-fn watch_and_report(address: SocketAddr, is_done: &AtomicBool) -> Result<(), Failure> {
+fn watch_and_report(address: SocketAddr, is_done: &AtomicBool) -> Result<()> {
     let mut watch = Watch::open_with(address, &Watch::request().with("user-agent", "backup"))?;
     for (_, prefix, ..) in CLIENTS {
         watch.create(watch_range(prefix, format!("{prefix}~")))?;

@@ -6,12 +6,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{Failure, Fixture, HANG_TIMEOUT, Targets, ensure, expect_success};
-use crate::harness::certificates;
-use crate::harness::client::Client;
-use crate::harness::remote_clients::{AffinityGuard, with_realtime_priority};
-use crate::harness::secure::{HttpsConn, connect_from};
-use crate::harness::server::Binary;
-use crate::process::latency::LatencySummary;
+use kontiki_tests::harness::certificates;
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::latency::LatencySummary;
+use kontiki_tests::harness::remote_clients::{AffinityGuard, with_realtime_priority};
+use kontiki_tests::harness::secure::{HttpsConn, connect_from};
+use kontiki_tests::harness::server::Binary;
 
 /// The number of connections that never start a handshake.
 const IDLE_CONNECTIONS: usize = 3;
@@ -22,7 +22,7 @@ const CLOSE_SLACK: Duration = Duration::from_secs(4);
 
 /// Checks that the server closes idle connections after the handshake timeout, logs that, and serves other
 /// clients in the meantime.
-pub(super) fn idle_connections_time_out(binary: &Binary, targets: &mut Targets) -> Result<String, Failure> {
+pub(super) fn idle_connections_time_out(binary: &Binary, targets: &mut Targets) -> Result<String> {
     let fixture = Fixture::start(binary, |_, _| Vec::new())?;
     let started = Instant::now();
     let idle = (0..IDLE_CONNECTIONS).map(|_| connect_from([127, 0, 8, 1].into(), fixture.tls_address));
@@ -32,22 +32,20 @@ pub(super) fn idle_connections_time_out(binary: &Binary, targets: &mut Targets) 
         stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT + HANG_TIMEOUT))?;
         let result = stream.read_to_end(&mut Vec::new());
         let is_open = result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
-        ensure(!is_open, || format!("an idle connection is still open after {:?}", started.elapsed()))?;
+        assert!(!is_open, "an idle connection is still open after {:?}", started.elapsed());
     }
     let elapsed = started.elapsed();
     // A slow machine can only delay the close, so this lower bound is not a timing target.
-    ensure(elapsed >= HANDSHAKE_TIMEOUT / 2, || {
-        format!("idle connections were closed after only {elapsed:?}")
-    })?;
+    assert!(elapsed >= HANDSHAKE_TIMEOUT / 2, "idle connections were closed after only {elapsed:?}");
     targets.at_most("time to close idle connections", elapsed, HANDSHAKE_TIMEOUT + CLOSE_SLACK);
     let is_logged = fixture.server.wait_for_line("i/o timeout", HANG_TIMEOUT);
-    ensure(is_logged, || "the handshake timeout was not logged".to_owned())?;
+    assert!(is_logged, "the handshake timeout was not logged");
     Ok(format!("{IDLE_CONNECTIONS} idle connections timed out"))
 }
 
 /// Measures puts on the plain-text port while another client opens TLS connections one after the other: 1,000
 /// if `full` is set, and 200 otherwise.
-pub(super) fn reconnects(binary: &Binary, full: bool, targets: &mut Targets) -> Result<String, Failure> {
+pub(super) fn reconnects(binary: &Binary, full: bool, targets: &mut Targets) -> Result<String> {
     let (fixture, count) = (Fixture::start(binary, |_, _| Vec::new())?, if full { 1000 } else { 200 });
     let _affinity = AffinityGuard::avoid_process(fixture.server.id())?;
     let baseline = puts_while(&fixture, || {
@@ -59,7 +57,7 @@ pub(super) fn reconnects(binary: &Binary, full: bool, targets: &mut Targets) -> 
     let under_load = puts_while(&fixture, || {
         for _ in 0..count {
             let (status, _) = HttpsConn::open(fixture.tls_address, &config)?.get("/version")?;
-            ensure(status == 200, || format!("/version returned status {status}"))?;
+            assert!(status == 200, "/version returned status {status}");
         }
         Ok(())
     })?;
@@ -70,10 +68,7 @@ pub(super) fn reconnects(binary: &Binary, full: bool, targets: &mut Targets) -> 
 }
 
 /// Measures sequential puts for as long as `work` runs.
-fn puts_while(
-    fixture: &Fixture,
-    work: impl FnOnce() -> Result<(), Failure>,
-) -> Result<LatencySummary, Failure> {
+fn puts_while(fixture: &Fixture, work: impl FnOnce() -> Result<()>) -> Result<LatencySummary> {
     let mut client = Client::open(fixture.server.client())?;
     let done = AtomicBool::new(false);
     thread::scope(|scope| {

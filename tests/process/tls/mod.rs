@@ -18,23 +18,19 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::harness::certificates::{self, CertFiles, CertificateAuthority, IssuedCert};
-use crate::harness::client::Client;
-use crate::harness::scratch::{Scratch, free_ports};
-use crate::harness::secure::HttpsConn;
-use crate::harness::server::{Binary, Server, Site};
-use crate::harness::tunnel::Tunnel;
-use crate::harness::wire::Request;
+use kontiki_tests::harness::certificates::{self, CertFiles, CertificateAuthority, IssuedCert};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::secure::HttpsConn;
+use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::tunnel::Tunnel;
+use kontiki_tests::harness::wire::Request;
 
 use super::targets::Targets;
 use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
 
 /// Runs all TLS scenarios. `full` uses more connections, and `is_etcd` skips the rotation of the CA,
 /// the WebSockets and the backup.
-///
-/// # Errors
-///
-/// Returns the failure of the first scenario that does not pass.
 pub fn run(binary: &Binary, full: bool, is_etcd: bool, targets: &mut Targets) -> CheckResult {
     let mut summaries = vec![serves_all_protocols(binary)?];
     summaries.push(rejections::invalid_clients_are_rejected(binary)?);
@@ -74,7 +70,7 @@ impl Fixture {
     fn start(
         binary: &Binary,
         flags: impl Fn(&Path, &CertificateAuthority) -> Vec<String>,
-    ) -> Result<Fixture, Failure> {
+    ) -> Result<Fixture> {
         let dir = Scratch::new("tls")?;
         let authority = CertificateAuthority::new("ours");
         let client = authority.issue("root", &["client.test"]);
@@ -102,7 +98,7 @@ impl Fixture {
     }
 
     /// Runs etcdctl against the TLS port, with `identity` as its client certificate.
-    fn etcdctl(&self, identity: Option<&CertFiles>, args: &[&str]) -> Result<Output, Failure> {
+    fn etcdctl(&self, identity: Option<&CertFiles>, args: &[&str]) -> Result<Output> {
         let mut flags = vec![format!("--cacert={}", self.path("ca.crt").display())];
         if let Some(CertFiles { certificate, key }) = identity {
             flags.extend([format!("--cert={}", certificate.display()), format!("--key={}", key.display())]);
@@ -111,22 +107,22 @@ impl Fixture {
     }
 }
 
-fn etcdctl(server: SocketAddr, flags: &[String], args: &[&str]) -> Result<Output, Failure> {
+fn etcdctl(server: SocketAddr, flags: &[String], args: &[&str]) -> Result<Output> {
     let program = Binary::etcd()?.path.with_file_name("etcdctl");
     let endpoint = format!("--endpoints=https://{server}");
     let command = [&endpoint, "--command-timeout=30s"];
     Ok(Command::new(program).args(command).args(flags).args(args).output()?)
 }
 
-fn expect_success(output: Output) -> Result<String, Failure> {
+fn expect_success(output: Output) -> Result<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    ensure(output.status.success(), || format!("etcdctl: {}", text(&output.stderr)))?;
+    assert!(output.status.success(), "etcdctl: {}", text(&output.stderr));
     Ok(text(&output.stdout))
 }
 
 /// Starts `kontiki backup run` with an expired certificate and another CA. It must survive files that are
 /// half written, and connect once they have been renewed.
-fn backup_loads_renewed_files(binary: &Binary) -> Result<String, Failure> {
+fn backup_loads_renewed_files(binary: &Binary) -> Result<String> {
     let fixture = Fixture::start(binary, |dir, _| {
         vec!["--client-cert-auth".into(), format!("--trusted-ca-file={}", dir.join("ca.crt").display())]
     })?;
@@ -141,9 +137,12 @@ fn backup_loads_renewed_files(binary: &Binary) -> Result<String, Failure> {
     }
     let backup = binary.spawn(args)?;
     let wait_for = |text: &str| {
-        ensure(backup.wait_for_line(text, HANG_TIMEOUT), || {
-            format!("the backup did not log {text:?}:\n{}", backup.lines().join("\n"))
-        })
+        assert!(
+            backup.wait_for_line(text, HANG_TIMEOUT),
+            "the backup did not log {text:?}:\n{}",
+            backup.lines().join("\n")
+        );
+        Ok(())
     };
     wait_for("starting the backup failed")?;
     std::fs::write(&key, "")?;
@@ -156,7 +155,7 @@ fn backup_loads_renewed_files(binary: &Binary) -> Result<String, Failure> {
 
 /// Checks a wildcard port that is listed with both schemes. It serves both, still requires a certificate from
 /// TLS clients, and logs IPv4 clients with their IPv4 addresses.
-fn shares_a_wildcard_port(binary: &Binary) -> Result<String, Failure> {
+fn shares_a_wildcard_port(binary: &Binary) -> Result<String> {
     let [port] = free_ports()?;
     let fixture = Fixture::start(binary, |dir, _| {
         let ca = dir.join("ca.crt");
@@ -170,26 +169,27 @@ fn shares_a_wildcard_port(binary: &Binary) -> Result<String, Failure> {
     plain.set_read_timeout(Some(HANG_TIMEOUT))?;
     plain.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")?;
     let response = std::io::read_to_string(plain)?;
-    ensure(response.contains("etcdserver"), || format!("plain request on the shared port: {response}"))?;
+    assert!(response.contains("etcdserver"), "plain request on the shared port: {response}");
     let get = |identity| {
         let config = certificates::client(&fixture.authority, identity, &["http/1.1"]);
         HttpsConn::open(address, &config)?.get("/version")
     };
     let (_, body) = get(Some(&fixture.client))?;
-    ensure(body.contains("etcdserver"), || format!("TLS request on the shared port: {body}"))?;
-    ensure(get(None).is_err(), || "the shared port accepted TLS without a certificate".to_owned())?;
+    assert!(body.contains("etcdserver"), "TLS request on the shared port: {body}");
+    assert!(get(None).is_err(), "the shared port accepted TLS without a certificate");
     let is_logged = || {
         let is_rejection = |line: &String| line.contains("didn't provide a certificate");
         fixture.server.log().iter().any(|line| is_rejection(line) && !line.contains("::ffff:"))
     };
-    ensure(wait_until(HANG_TIMEOUT, is_logged).is_some(), || {
-        "the rejection was not logged with an IPv4 address".to_owned()
-    })?;
+    assert!(
+        wait_until(HANG_TIMEOUT, is_logged).is_some(),
+        "the rejection was not logged with an IPv4 address"
+    );
     Ok("http and https on one wildcard port".to_owned())
 }
 
 /// Checks mutual TLS with etcdctl, where both sides use one self-signed P-521 certificate that is its own CA.
-fn self_signed_p521(binary: &Binary) -> Result<String, Failure> {
+fn self_signed_p521(binary: &Binary) -> Result<String> {
     let fixture = Fixture::start(binary, |dir, _| {
         for name in ["server.crt", "server.key", "client.crt", "client.key", "ca.crt"] {
             let pem = include_str!("../../../../net/tests/fixtures/tls/self-signed.pem");
@@ -206,11 +206,11 @@ fn self_signed_p521(binary: &Binary) -> Result<String, Failure> {
 
 /// Checks that the TLS port serves etcdctl, gRPC, and HTTP requests over both HTTP/2 and HTTP/1.1, and that
 /// ALPN selects the right protocol.
-fn serves_all_protocols(binary: &Binary) -> Result<String, Failure> {
+fn serves_all_protocols(binary: &Binary) -> Result<String> {
     let fixture = Fixture::start(binary, |_, _| Vec::new())?;
     expect_success(fixture.etcdctl(None, &["put", "a", "b"])?)?;
     let got = expect_success(fixture.etcdctl(None, &["get", "a", "--print-value-only"])?)?;
-    ensure(got == "b\n", || format!("etcdctl got {got:?}"))?;
+    assert!(got == "b\n", "etcdctl got {got:?}");
 
     let config = certificates::client(&fixture.authority, None, &["h2"]);
     let tunnel = Tunnel::open(fixture.tls_address, &config)?;
@@ -218,10 +218,8 @@ fn serves_all_protocols(binary: &Binary) -> Result<String, Failure> {
     // The value is larger than the largest HTTP/2 frame and than a TLS record.
     let value = vec![7; 1 << 20];
     expect_ok(client.put(b"large", &value))?;
-    let got = expect_ok(client.range(&crate::harness::requests::range(b"large", b"")))?;
-    ensure(got.kvs.len() == 1 && got.kvs[0].value == value, || {
-        "a large value was corrupted in transit".to_owned()
-    })?;
+    let got = expect_ok(client.range(&kontiki_tests::harness::requests::range(b"large", b"")))?;
+    assert!(got.kvs.len() == 1 && got.kvs[0].value == value, "a large value was corrupted in transit");
     // This body is larger than the initial flow-control window of a stream.
     let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "QUFB".repeat(100_000));
     for (request, status, expected_text) in [
@@ -239,19 +237,21 @@ fn serves_all_protocols(binary: &Binary) -> Result<String, Failure> {
         let found =
             response.blocks[0].iter().find(|(name, _)| name == ":status").map(|(_, value)| value.as_str());
         let body = String::from_utf8_lossy(&response.body).into_owned();
-        ensure(found == Some(status) && body.contains(expected_text), || {
+        assert!(found == Some(status) && body.contains(expected_text), "{}", {
             let path = request.headers.iter().find(|(name, _)| name == ":path");
             format!("{path:?} over HTTP/2: {found:?} {body}")
-        })?;
+        });
     }
     for (offers, chosen) in
         [(&["h2"][..], Some("h2")), (&["http/1.1"], None), (&[], None), (&["http/1.1", "h2"], Some("h2"))]
     {
         let secure =
             HttpsConn::open(fixture.tls_address, &certificates::client(&fixture.authority, None, offers))?;
-        ensure(secure.protocol().as_deref() == chosen, || {
-            format!("ALPN offer {offers:?} selected {:?}", secure.protocol())
-        })?;
+        assert!(
+            secure.protocol().as_deref() == chosen,
+            "ALPN offer {offers:?} selected {:?}",
+            secure.protocol()
+        );
     }
     let mut http1 =
         HttpsConn::open(fixture.tls_address, &certificates::client(&fixture.authority, None, &["http/1.1"]))?;
@@ -259,16 +259,14 @@ fn serves_all_protocols(binary: &Binary) -> Result<String, Failure> {
         [("/health", 200, "true"), ("/version", 200, "etcdserver"), ("/nope", 404, "404")]
     {
         let (found, body) = http1.get(path)?;
-        ensure(found == status && body.contains(expected_text), || {
-            format!("{path} over HTTP/1.1: {found} {body}")
-        })?;
+        assert!(found == status && body.contains(expected_text), "{path} over HTTP/1.1: {found} {body}");
     }
     drop(fixture.server.terminate()?);
     Ok("etcdctl, gRPC and HTTP work".to_owned())
 }
 
 /// Checks `--auto-tls` on a TCP port and on a Unix socket. The generated certificate must survive a restart.
-fn auto_tls(binary: &Binary) -> Result<String, Failure> {
+fn auto_tls(binary: &Binary) -> Result<String> {
     let mut site = Site::new("auto-tls")?;
     let name = site.scratch().path().join("tls.sock");
     let server = site.client();
@@ -282,22 +280,24 @@ fn auto_tls(binary: &Binary) -> Result<String, Failure> {
         let running = Server::start_at(binary, site, &flags).map_err(|(error, _)| error)?;
         expect_success(etcdctl(server, &insecure_flags, &["put", "a", value])?)?;
         let now = files.iter().map(std::fs::read).collect::<Result<Vec<_>, _>>()?;
-        ensure(generated.replace(now.clone()).is_none_or(|generated| generated == now), || {
-            "the certificate was generated again after a restart".to_owned()
-        })?;
+        assert!(
+            generated.replace(now.clone()).is_none_or(|generated| generated == now),
+            "the certificate was generated again after a restart"
+        );
         // The handshake must get far enough to fail on the certificate. It is self-signed, and etcd's uses a
         // key type that not every client supports.
         let config = certificates::client(&CertificateAuthority::new("unrelated"), None, &[]);
         let error =
             HttpsConn::handshake(UnixStream::connect(&name)?, &config).err().map(|error| error.to_string());
-        ensure(
+        assert!(
             error
                 .as_ref()
                 .is_some_and(|error| error.contains("certificate") || error.contains("fatal alert")),
-            || format!("{}: {error:?}", name.display()),
-        )?;
+            "{}: {error:?}",
+            name.display()
+        );
         let (status, stopped_site) = running.terminate()?;
-        ensure(status.is_some(), || "the server did not exit on SIGTERM".to_owned())?;
+        assert!(status.is_some(), "the server did not exit on SIGTERM");
         site = stopped_site;
     }
     Ok("--auto-tls works".to_owned())

@@ -9,19 +9,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::{Failure, Fixture, HANG_TIMEOUT, ensure, expect_ok, expect_success, wait_until};
-use crate::harness::certificates::{self, CertificateAuthority, IssuedCert};
-use crate::harness::client::Client;
-use crate::harness::scratch::free_ports;
-use crate::harness::secure::{HttpsConn, connect_from};
-use crate::harness::server::Binary;
-use crate::harness::tunnel::Tunnel;
+use kontiki_tests::harness::certificates::{self, CertificateAuthority, IssuedCert};
+use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::scratch::free_ports;
+use kontiki_tests::harness::secure::{HttpsConn, connect_from};
+use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::tunnel::Tunnel;
 
 const LOG_TIMEOUT: Duration = HANG_TIMEOUT;
 const REJECTED: &str = "rejected connection on ";
 
 /// Checks the client port with certificates that are missing, untrusted, expired, revoked or issued for
 /// another name, and with clients that use plain text, an unknown protocol or an old TLS version.
-pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String, Failure> {
+pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String> {
     let fixture = Fixture::start(binary, |dir, authority| {
         // Start with an empty CRL. The certificate is revoked while the server runs.
         std::fs::write(dir.join("crl"), authority.revoke(&[])).expect("cannot write the CRL");
@@ -39,7 +39,7 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String, Fa
     let is_rejected = || {
         HttpsConn::open(fixture.tls_address, &config).and_then(|mut secure| secure.get("/health")).is_err()
     };
-    ensure(wait_until(HANG_TIMEOUT, is_rejected).is_some(), || "the new CRL was not loaded".to_owned())?;
+    assert!(wait_until(HANG_TIMEOUT, is_rejected).is_some(), "the new CRL was not loaded");
 
     let untrusted = CertificateAuthority::new("untrusted").issue("root", &["client.test"]);
     let old = fixture.authority.issue_expired("root");
@@ -59,7 +59,7 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String, Fa
         let config = certificates::client(&fixture.authority, identity, &["http/1.1"]);
         let result = HttpsConn::handshake(connect_from(source, fixture.tls_address)?, &config)
             .and_then(|mut s| s.get("/health"));
-        ensure(result.is_err(), || format!("a client was accepted, expected {reason:?}"))?;
+        assert!(result.is_err(), "a client was accepted, expected {reason:?}");
         expect_rejection_logged(&fixture, source, reason)?;
     }
     let source = sources.next().expect("the range is unbounded");
@@ -68,16 +68,15 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String, Fa
     let mut response = Vec::new();
     // The server may close or reset the connection. Either is fine, as long as it sends nothing.
     let _ = plain.read_to_end(&mut response);
-    ensure(response.is_empty(), || {
-        format!("the TLS port responded to plain HTTP: {}", response.escape_ascii())
-    })?;
+    assert!(response.is_empty(), "the TLS port responded to plain HTTP: {}", response.escape_ascii());
     expect_rejection_logged(&fixture, source, "tls: first record does not look like a TLS handshake")?;
 
     let source = sources.next().expect("the range is unbounded");
     let config = certificates::client(&fixture.authority, Some(&fixture.client), &["foo"]);
-    ensure(HttpsConn::handshake(connect_from(source, fixture.tls_address)?, &config).is_err(), || {
-        "a client with an unknown ALPN protocol was accepted".to_owned()
-    })?;
+    assert!(
+        HttpsConn::handshake(connect_from(source, fixture.tls_address)?, &config).is_err(),
+        "a client with an unknown ALPN protocol was accepted"
+    );
     expect_rejection_logged(&fixture, source, "tls: client requested unsupported application protocols")?;
 
     for minor in [1, 2] {
@@ -89,9 +88,7 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String, Fa
 
     // A TLS handshake on the plain-text port must fail too.
     let config = certificates::client(&fixture.authority, None, &["h2"]);
-    ensure(HttpsConn::open(fixture.server.client(), &config).is_err(), || {
-        "the plain-text port accepted TLS".to_owned()
-    })?;
+    assert!(HttpsConn::open(fixture.server.client(), &config).is_err(), "the plain-text port accepted TLS");
     expect_success(fixture.etcdctl(Some(&fixture.client_files), &["put", "a", "b"])?)?;
     Ok(format!("{} kinds of invalid clients rejected", cases.len() + 5))
 }
@@ -106,7 +103,7 @@ fn legacy_client_hello(minor: u8) -> Vec<u8> {
 
 /// Checks the peer port, where a certificate must also have the allowed common name and list the address from
 /// which the peer connects.
-pub(super) fn invalid_peers_are_rejected(binary: &Binary) -> Result<String, Failure> {
+pub(super) fn invalid_peers_are_rejected(binary: &Binary) -> Result<String> {
     let [port] = free_ports()?;
     let fixture = Fixture::start(binary, |dir, _| {
         vec![
@@ -134,28 +131,28 @@ pub(super) fn invalid_peers_are_rejected(binary: &Binary) -> Result<String, Fail
     ];
     for ((identity, reason), last) in cases.iter().zip(2..) {
         let source = IpAddr::from([127, 0, 8, last]);
-        ensure(get_version(source, identity.as_ref()).is_err(), || {
-            format!("a peer was accepted, expected {reason:?}")
-        })?;
+        assert!(get_version(source, identity.as_ref()).is_err(), "a peer was accepted, expected {reason:?}");
         expect_rejection_logged(&fixture, source, reason)?;
     }
     Ok(format!("{} kinds of invalid peers rejected", cases.len()))
 }
 
 /// Waits for the log message that rejects `source`, and checks that it contains `reason`.
-fn expect_rejection_logged(fixture: &Fixture, source: IpAddr, reason: &str) -> Result<(), Failure> {
+fn expect_rejection_logged(fixture: &Fixture, source: IpAddr, reason: &str) -> Result<()> {
     let from = format!("\"remote-addr\":\"{source}:");
     let line =
         || fixture.server.log().into_iter().find(|line| line.contains(REJECTED) && line.contains(&from));
     wait_until(LOG_TIMEOUT, || line().is_some());
     let line = line();
-    ensure(line.as_ref().is_some_and(|line| line.contains(reason)), || {
-        format!("expected {reason:?} in the log, found {line:?}")
-    })
+    assert!(
+        line.as_ref().is_some_and(|line| line.contains(reason)),
+        "expected {reason:?} in the log, found {line:?}"
+    );
+    Ok(())
 }
 
 /// Checks that every listener enforces the CRL: each accepts a valid certificate and rejects a revoked one.
-pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String, Failure> {
+pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String> {
     let [peer, metrics, http] = free_ports()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let revoked = OnceCell::new();
     let fixture = Fixture::start(binary, |dir, authority| {
@@ -186,7 +183,7 @@ pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String,
         ("HTTP", http, Some("/version")),
     ];
     for (name, address, path) in listeners {
-        let probe = |identity| -> Result<(), Failure> {
+        let probe = |identity| -> Result<()> {
             let protocol = if path.is_some() { "http/1.1" } else { "h2" };
             let config = certificates::client(&fixture.authority, identity, &[protocol]);
             match path {
@@ -200,9 +197,7 @@ pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String,
         probe(Some(&valid)).map_err(|failure| {
             Failure::Violation(format!("the {name} listener rejected a valid certificate: {failure}"))
         })?;
-        ensure(probe(revoked.get()).is_err(), || {
-            format!("the {name} listener accepted a revoked certificate")
-        })?;
+        assert!(probe(revoked.get()).is_err(), "the {name} listener accepted a revoked certificate");
     }
     Ok(format!("{} listeners enforce the CRL", listeners.len()))
 }

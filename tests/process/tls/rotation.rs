@@ -8,9 +8,9 @@ use std::time::Duration;
 use rustls::ClientConfig;
 
 use super::{Failure, Fixture, HANG_TIMEOUT, Targets, ensure, wait_until};
-use crate::harness::certificates::{self, CertificateAuthority};
-use crate::harness::secure::HttpsConn;
-use crate::harness::server::Binary;
+use kontiki_tests::harness::certificates::{self, CertificateAuthority};
+use kontiki_tests::harness::secure::HttpsConn;
+use kontiki_tests::harness::server::Binary;
 
 /// The target for the time until new connections use the new files.
 const ROTATION_TARGET: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ pub(super) fn rotates_without_restart(
     count: usize,
     is_etcd: bool,
     targets: &mut Targets,
-) -> Result<String, Failure> {
+) -> Result<String> {
     let fixture = Fixture::start(binary, |dir, _| {
         vec!["--client-cert-auth".to_owned(), format!("--trusted-ca-file={}", dir.join("ca.crt").display())]
     })?;
@@ -54,17 +54,17 @@ pub(super) fn rotates_without_restart(
     })?;
     targets.at_most("certificate rotation time", elapsed, ROTATION_TARGET);
     // This client trusts only the old CA, which did not sign the new server certificate.
-    ensure(!can_connect(&before), || "the server still presents the old certificate".to_owned())?;
+    assert!(!can_connect(&before), "the server still presents the old certificate");
     check_connections(&mut open)?;
     let elapsed = elapsed.as_millis();
     Ok(format!("certificates rotated in {elapsed} ms with {count} open connections"))
 }
 
 /// Checks that a request succeeds on each of the open connections.
-fn check_connections(open: &mut [HttpsConn]) -> Result<(), Failure> {
+fn check_connections(open: &mut [HttpsConn]) -> Result<()> {
     for secure in open {
         let (status, body) = secure.get("/health")?;
-        ensure(status == 200, || format!("an existing connection got {status} {body}"))?;
+        assert!(status == 200, "an existing connection got {status} {body}");
     }
     Ok(())
 }

@@ -1,11 +1,12 @@
 //! A blocking client for unary etcd RPCs, with typed requests and responses.
 
-use std::io;
-use std::net::SocketAddr;
+use std::io::{self, Write};
+use std::net::{SocketAddr, TcpStream};
 
 use prost::Message;
 
 use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::wait::HANG_TIMEOUT;
 use crate::harness::wire::{Conn, Request, Status, StreamEnd, StreamId, StreamResponse};
 
 /// The result of a unary call.
@@ -13,6 +14,28 @@ use crate::harness::wire::{Conn, Request, Status, StreamEnd, StreamId, StreamRes
 /// The outer error is a transport or protocol failure. The inner error is a gRPC status other than OK that
 /// the server returned.
 pub type Reply<R> = io::Result<Result<R, Status>>;
+
+/// Returns the response to a call that must succeed.
+///
+/// # Errors
+///
+/// Fails if the transport failed, or if the server returned a status other than OK.
+pub fn expect_ok<R>(reply: Reply<R>) -> io::Result<R> {
+    reply?.map_err(|status| io::Error::other(format!("a request failed: {status:?}")))
+}
+
+/// Returns the whole HTTP response, including its header, to a request for `path`. The request uses HTTP/1.0,
+/// so that the body is not divided into chunks.
+///
+/// # Errors
+///
+/// Fails if the connection fails, or if the server is silent for [`HANG_TIMEOUT`].
+pub fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(HANG_TIMEOUT))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
+    io::read_to_string(stream)
+}
 
 /// A client with one HTTP/2 connection to one server.
 #[derive(Debug)]

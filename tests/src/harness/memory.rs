@@ -1,21 +1,14 @@
 //! Measures and limits the memory of a server process.
 //!
 //! A [`MemoryGroup`] is a dedicated cgroup. It uses cgroup v2 if that has a usable memory controller, and v1
-//! otherwise. To start a server in the cgroup, the `process` program runs itself as a launcher
-//! ([`enter_and_exec`]). Without permission to create cgroups, checks run without a limit or are skipped.
+//! otherwise. Creating it needs root, or a cgroup that has been delegated to the user.
 
 use std::fs;
 use std::io;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::harness::server::Binary;
-
-use super::Failure;
-
-/// The first argument that makes the `process` program run [`enter_and_exec`] instead of a check.
-pub const LAUNCHER_ARG: &str = "memory-group-launcher";
 
 /// The usual mount point of cgroup v2.
 const ROOT: &str = "/sys/fs/cgroup";
@@ -27,7 +20,7 @@ const ROOT_V1: &str = "/sys/fs/cgroup/memory";
 /// # Errors
 ///
 /// Fails if `/proc/PID/status` cannot be read or lacks the field.
-pub fn resident_bytes(process: u32) -> Result<u64, Failure> {
+pub fn resident_bytes(process: u32) -> io::Result<u64> {
     status_bytes(process, "VmRSS:")
 }
 
@@ -36,7 +29,7 @@ pub fn resident_bytes(process: u32) -> Result<u64, Failure> {
 /// # Errors
 ///
 /// Fails if `/proc/PID/status` cannot be read or lacks the field.
-pub fn mapped_bytes(process: u32) -> Result<u64, Failure> {
+pub fn mapped_bytes(process: u32) -> io::Result<u64> {
     status_bytes(process, "RssFile:")
 }
 
@@ -45,7 +38,7 @@ pub fn mapped_bytes(process: u32) -> Result<u64, Failure> {
 /// # Errors
 ///
 /// Fails if `/proc/PID/status` cannot be read or lacks the field.
-pub fn peak_bytes(process: u32) -> Result<u64, Failure> {
+pub fn peak_bytes(process: u32) -> io::Result<u64> {
     status_bytes(process, "VmHWM:")
 }
 
@@ -58,12 +51,12 @@ pub fn reset_peak(process: u32) -> io::Result<()> {
     fs::write(format!("/proc/{process}/clear_refs"), "5")
 }
 
-fn status_bytes(process: u32, field: &str) -> Result<u64, Failure> {
+fn status_bytes(process: u32, field: &str) -> io::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     kib.map(|kib| kib << 10)
-        .ok_or_else(|| Failure::Violation(format!("no {field} in /proc/{process}/status: {status}")))
+        .ok_or_else(|| io::Error::other(format!("no {field} in /proc/{process}/status: {status}")))
 }
 
 /// A cgroup that limits the total memory of its processes, including page cache. It is removed on drop.
@@ -103,17 +96,20 @@ impl MemoryGroup {
     ///
     /// # Errors
     ///
-    /// Returns a message for the check's summary that explains why no cgroup can be created on this host.
-    pub fn new(bytes: u64) -> Result<MemoryGroup, String> {
-        let name = format!("kontiki-test-{}", std::process::id());
+    /// Fails if the host has no memory controller, or if this process may not create a cgroup.
+    pub fn new(bytes: u64) -> io::Result<MemoryGroup> {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let name = format!("kontiki-test-{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
         let v2 = parent_v2().map(|parent| (parent, V2));
         let (parent, files) = match v2 {
             Some(found) => found,
             None if Path::new(ROOT_V1).join(V1.limit).exists() => (ROOT_V1.into(), V1),
-            None => return Err(format!("no usable memory controller under {ROOT}")),
+            None => return Err(io::Error::other(format!("no usable memory controller under {ROOT}"))),
         };
         let dir = parent.join(name);
-        let describe = |error: io::Error| format!("cannot create cgroup {}: {error}", dir.display());
+        let describe = |error: io::Error| {
+            io::Error::other(format!("cannot create cgroup {}; run the test as root: {error}", dir.display()))
+        };
         fs::create_dir(&dir).map_err(describe)?;
         let group = MemoryGroup { dir: dir.clone(), files };
         fs::write(dir.join(group.files.limit), bytes.to_string()).map_err(describe)?;
@@ -125,14 +121,10 @@ impl MemoryGroup {
     }
 
     /// Returns a copy of `binary` that starts inside this cgroup.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the path of the current executable cannot be determined.
-    pub fn wrap(&self, binary: &Binary) -> io::Result<Binary> {
-        let this = std::env::current_exe()?.display().to_string();
-        let launcher = vec![this, LAUNCHER_ARG.to_owned(), self.dir.display().to_string()];
-        Ok(Binary { launcher, ..binary.clone() })
+    pub fn wrap(&self, binary: &Binary) -> Binary {
+        let processes = self.dir.join("cgroup.procs").display().to_string();
+        let launcher = ["sh", "-c", r#"echo $$ >"$0" && exec "$@""#, &processes].map(str::to_owned).into();
+        Binary { launcher, ..binary.clone() }
     }
 
     /// Sets the limit to the current usage plus `bytes`. A running server still assumes the limit that it
@@ -179,18 +171,4 @@ fn parent_v2() -> Option<PathBuf> {
         let controllers = fs::read_to_string(dir.join("cgroup.subtree_control"));
         controllers.is_ok_and(|controllers| controllers.split_whitespace().any(|name| name == "memory"))
     })
-}
-
-/// Moves this process into a cgroup and replaces it with another program.
-///
-/// `arguments` are the cgroup directory, the program and its arguments. The function returns only on failure,
-/// with an error message.
-pub fn enter_and_exec(arguments: &[String]) -> String {
-    let [group, program, rest @ ..] = arguments else {
-        return "expected a cgroup directory and a program to run".to_owned();
-    };
-    match fs::write(Path::new(group).join("cgroup.procs"), std::process::id().to_string()) {
-        Ok(()) => Command::new(program).args(rest).exec().to_string(),
-        Err(error) => format!("cannot enter cgroup {group}: {error}"),
-    }
 }

@@ -5,12 +5,12 @@
 
 use prost::Message;
 
+use anyhow::{Result, bail, ensure};
+
 use crate::harness::client::Client;
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::KeyValue;
 use crate::harness::wire::Request;
-
-use super::{Failure, ensure};
 
 /// Sends `request`, which must have no limit, and passes each key-value pair to `take`. Returns the revision
 /// in the response header.
@@ -24,8 +24,8 @@ pub fn read(
     client: &mut Client,
     request: &pb::RangeRequest,
     pause: impl Fn(),
-    mut take: impl FnMut(KeyValue) -> Result<(), Failure>,
-) -> Result<i64, Failure> {
+    mut take: impl FnMut(KeyValue) -> Result<()>,
+) -> Result<i64> {
     let stream = client.conn().start(&Request::grpc("/etcdserverpb.KV/Range", &request.encode_to_vec()))?;
     let (mut unread, mut prefix_skipped) = (Vec::new(), false);
     let (mut revision, mut received, mut count) = (0, 0, 0);
@@ -50,13 +50,15 @@ pub fn read(
         }
         unread.drain(..unread.len() - rest.len());
     }
-    ensure(unread.is_empty(), || format!("{} trailing bytes after the last field", unread.len()))?;
+    ensure!(unread.is_empty(), "{} trailing bytes after the last field", unread.len());
     let response = client.conn().finish(stream)?;
     let status = response.status();
-    ensure(status.as_ref().is_some_and(|status| status.code == 0), || {
-        format!("the range failed: {status:?}, {:?}", response.end)
-    })?;
-    ensure(count == received, || format!("received {received} of {count} objects"))?;
+    ensure!(
+        status.as_ref().is_some_and(|status| status.code == 0),
+        "the range failed: {status:?}, {:?}",
+        response.end
+    );
+    ensure!(count == received, "received {received} of {count} objects");
     Ok(revision)
 }
 
@@ -70,7 +72,7 @@ enum Field<'a> {
 impl Field<'_> {
     /// Decodes the first field of `bytes` and returns it with its encoded length, or `None` if it is
     /// incomplete.
-    fn decode(bytes: &[u8]) -> Result<Option<(Field<'_>, usize)>, Failure> {
+    fn decode(bytes: &[u8]) -> Result<Option<(Field<'_>, usize)>> {
         let Some((tag, offset)) = varint(bytes) else { return Ok(None) };
         let Some((number, len)) = varint(&bytes[offset..]) else { return Ok(None) };
         let offset = offset + len;
@@ -80,7 +82,7 @@ impl Field<'_> {
             (0x0a, Some(content)) => Some((Field::Header(content), offset + content.len())),
             (0x12, Some(content)) => Some((Field::Pair(content), offset + content.len())),
             (0x20, _) => Some((Field::Count(number as i64), offset)),
-            (tag, _) => return Err(Failure::Violation(format!("unexpected tag {tag} in a range response"))),
+            (tag, _) => bail!("unexpected tag {tag} in a range response"),
         })
     }
 }

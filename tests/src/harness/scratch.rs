@@ -10,7 +10,8 @@ use std::process;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A temporary directory that is deleted on drop, unless [`Scratch::keep`] was called.
+/// A temporary directory that is deleted on drop, unless [`Scratch::keep`] was called or the thread is
+/// panicking. A failed assertion therefore leaves the files behind for investigation.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
@@ -45,7 +46,9 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if !self.kept {
+        if std::thread::panicking() {
+            eprintln!("keeping {}", self.path.display());
+        } else if !self.kept {
             // Errors are ignored. A leftover directory is harmless, and its name contains the process ID.
             let _ = fs::remove_dir_all(&self.path);
         }

@@ -113,6 +113,22 @@ impl Binary {
         })
     }
 
+    /// Returns the same program with `flags` added to each of its starts as a server.
+    pub fn with_flags(mut self, flags: &[&str]) -> Binary {
+        self.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
+        self
+    }
+
+    /// Returns whether the program identifies itself as Kontiki. Hostile input is sent to no other software.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the program cannot be run.
+    pub fn is_kontiki(&self) -> io::Result<bool> {
+        let version = self.run(&["--version"], SERVER_START_TIMEOUT)?.output;
+        Ok(version.iter().any(|line| line.starts_with("Kontiki Version:")))
+    }
+
     /// Runs the program with `args` until it exits, and returns its exit status and output.
     ///
     /// # Errors
