@@ -1,11 +1,10 @@
-# The checks that every change must pass. xtask/src/ci.rs lists them.
+# The checks that every change must pass. xtask/src/checks.rs lists them.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:
 
 permissions:
   contents: read

@@ -9,8 +9,8 @@ permissions:
   contents: read
 
 jobs:
-  ci:
-    uses: ./.github/workflows/ci.yml
+  check:
+    uses: ./.github/workflows/release-check.yml
 
   build:
     runs-on: ubuntu-24.04
@@ -24,7 +24,10 @@ jobs:
           go-version: "1.26"
           cache: false
       - uses: ./.github/actions/packaging-tools
-      - run: cargo xtask dist --check
+      - name: Build and test the packages
+        run: |
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask dist --check
+          sudo chown --recursive "$USER" target/dist
       - run: helm package deploy/helm/kontiki --destination target/dist
       - name: Check that the program and the chart have the version of the tag
         working-directory: target/dist
@@ -40,7 +43,7 @@ jobs:
 
   # Only this job may write to the repository. It runs no code from the repository or its dependencies.
   draft:
-    needs: [ci, build]
+    needs: [check, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

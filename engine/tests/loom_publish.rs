@@ -2,7 +2,7 @@
 //! and every value that a relaxed load may return.
 //!
 //! ```text
-//! RUSTFLAGS="--cfg loom" cargo test --release -p kontiki-engine --test loom_publish
+//! RUSTFLAGS="--cfg loom" cargo test -p kontiki-engine --test loom_publish --target-dir target/loom
 //! ```
 //!
 //! Each page is a loom cell, so loom reports a data race if a page is written while a reader may still access

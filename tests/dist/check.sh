@@ -5,7 +5,7 @@
 #
 # For each architecture, the tarball, the Debian package and the image must contain the same binary, and the
 # server must keep a key across a restart. It runs in a chroot of the image, or under QEMU if it is for another
-# architecture. With root privileges, the package is also installed and purged in an overlay of this host.
+# architecture. The package is also installed and purged in an overlay of this host, which needs root.
 set -euo pipefail
 dist=$(realpath "${1:?usage: check.sh DIRECTORY}")
 PATH=$PATH:/usr/sbin:/sbin
@@ -13,6 +13,7 @@ PATH=$PATH:/usr/sbin:/sbin
 fail() { echo "check.sh: $*" >&2; exit 1; }
 
 if [ $# -eq 1 ]; then
+  [ "$(id -u)" -eq 0 ] || fail "the installation of the package needs root. Run the check with sudo."
   for tool in dpkg-deb:dpkg ip:iproute2 lintian:lintian skopeo:skopeo umoci:umoci; do
     command -v "${tool%:*}" >/dev/null || fail "${tool%:*} is missing. Install it with \`apt-get install ${tool#*:}\`."
   done
@@ -21,11 +22,10 @@ if [ $# -eq 1 ]; then
   work=$(mktemp -d "$dist.XXXXXX")
   trap 'rm -rf "$work"' EXIT
   # The namespaces provide free ports, and end all servers and mounts together with the script.
-  user=(); [ "$(id -u)" -eq 0 ] || user=(--map-root-user)
-  unshare "${user[@]}" --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$dist" "$work" "$(id -u)"
+  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$dist" "$work"
   exit
 fi
-work=$2 real_user=$3
+work=$2
 cd "$work"
 ip link set lo up
 
@@ -136,10 +136,6 @@ for package in "$dist"/*.deb; do
 
   if [ ${#emulator[@]} -eq 0 ]; then
     run_image "image-$arch/rootfs"
-    if [ "$real_user" -eq 0 ]; then
-      install_and_purge "$package"
-    else
-      echo "skipping the installation of the package, which needs root"
-    fi
+    install_and_purge "$package"
   fi
 done

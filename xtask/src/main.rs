@@ -1,20 +1,23 @@
 //! Development commands for this repository, run as `cargo xtask COMMAND`.
 //!
-//! The commands run the CI and nightly checks, enforce the repository's own rules, and build and start the
+//! The commands run CI and the release check, enforce the repository's own rules, and build and start the
 //! test programs in `tests/` and `benches/`. Run `cargo xtask --help` for the list.
 
-mod ci;
+mod checks;
 mod dist;
 mod power_cut;
+mod release_check;
 mod step;
 mod tidy;
 mod tour;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Instant;
 
 use clap::{Args, Parser, ValueEnum};
 
+use checks::Server;
 use step::Step;
 
 /// Development commands for Kontiki.
@@ -23,19 +26,12 @@ use step::Step;
 enum Command {
     /// Run the checks that every change must pass
     Ci {
-        /// Also run the server as a process and compare it with etcd. Needs Go. Implied if CI is set
+        /// Also run the server as a process and compare it with etcd. Needs Go and cargo-nextest. Implied if CI is set
         #[arg(long)]
         full: bool,
     },
-    /// Run the long checks that do not fit into CI. Needs Go and takes about half an hour
-    Nightly {
-        /// Run only the checks whose command line contains this text
-        #[arg(long, value_name = "TEXT")]
-        only: Option<String>,
-        /// Print the checks instead of running them
-        #[arg(long)]
-        list: bool,
-    },
+    /// Run every check with the optimized server, and write a report for the commit. Takes hours and needs root
+    ReleaseCheck(release_check::Options),
     /// Check crate layering, import cycles, vocabulary and other repository rules
     Tidy,
     /// Build the tarballs, Debian packages and container image of a release in target/dist. Needs Go
@@ -46,7 +42,8 @@ enum Command {
     /// Send the same requests to etcd and to Kontiki, and compare the responses
     #[command(disable_help_flag = true)]
     Diff(Forwarded),
-    /// Test the server as a real process, under kills, power cuts and other faults
+    /// Test the server as a real process, under kills, power cuts and other faults. Takes the arguments of
+    /// `cargo nextest run`
     #[command(disable_help_flag = true)]
     Process(Forwarded),
     /// Cut the power of a virtual machine while the server writes to ext4, XFS and btrfs. Needs Debian
@@ -63,6 +60,9 @@ enum Command {
     /// Benchmark Kontiki, etcd and other stores alternately, and write a report
     #[command(disable_help_flag = true)]
     Bench(Forwarded),
+    /// Measure latencies and times of a real server, and compare them with their targets
+    #[command(disable_help_flag = true)]
+    Targets(Forwarded),
 }
 
 /// Arguments that are passed unchanged to a test program, which also handles `--help`.
@@ -101,32 +101,55 @@ enum Suite {
 
 fn main() -> ExitCode {
     let passed = match Command::parse() {
-        Command::Ci { full } => ci::run(full || std::env::var_os("CI").is_some()),
-        Command::Nightly { only, list } => ci::run_nightly(only.as_deref().unwrap_or_default(), list),
+        Command::Ci { full } => run_ci(full || std::env::var_os("CI").is_some()),
+        Command::ReleaseCheck(options) => release_check::run(&options),
         Command::Tidy => tidy::run(),
         Command::Dist(options) => dist::run(&options),
         Command::Sim(Forwarded { args }) => simulate(&args),
         Command::Diff(Forwarded { args }) => {
-            build_server(&args, &[]) && program("kontiki-tests", "differential", &[], &args).run()
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            let [build, run] = checks::program("differential", &args);
+            build.run() && run_with_debug_server(run)
         }
         Command::Process(Forwarded { args }) => {
-            build_server(&args, &[]) && program("kontiki-tests", "process", &[], &args).run()
+            run_with_debug_server(checks::process_tests().args(args.iter().map(String::as_str)))
         }
         Command::PowerCut(options) => match &options.server {
             Some(server) => power_cut::run(&options, server),
             None => {
-                Step::cargo(["build", "--package", "kontiki", "--release"]).run()
-                    && power_cut::run(&options, &root().join("target/release/kontiki"))
+                Server::Optimized.build().run() && power_cut::run(&options, Server::Optimized.path().as_ref())
             }
         },
         Command::Tour(options) => tour::run(&options),
         Command::Borrowed { suite, options } => run_suite(suite, &options),
         Command::Bench(Forwarded { args }) => {
-            let release = ["--release"];
-            build_server(&args, &release) && program("kontiki-benches", "compare", &release, &args).run()
+            build_optimized_server(&args)
+                && program("kontiki-benches", "compare", &["--release"], &args).run()
+        }
+        Command::Targets(Forwarded { args }) => {
+            build_optimized_server(&args)
+                && program("kontiki-targets", "targets", &["--release"], &args).run()
         }
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the CI checks and stops at the first failure. Without `full`, only those that need nothing but Rust run.
+fn run_ci(full: bool) -> bool {
+    let start = Instant::now();
+    let checks = if full { checks::ci(Server::Debug) } else { checks::quick(Server::Debug) };
+    let failed = checks.iter().find(|check| !check.steps.iter().all(Step::run));
+    let result = failed.map_or("passed".to_owned(), |check| format!("FAILED in {}", check.name));
+    println!("xtask: ci {result} after {:.1} s", start.elapsed().as_secs_f64());
+    failed.is_none()
+}
+
+/// Runs `step` against the server in `KONTIKI_BIN`, or against a new debug build if that variable is not set.
+fn run_with_debug_server(step: Step) -> bool {
+    if std::env::var_os("KONTIKI_BIN").is_some() {
+        return step.run();
+    }
+    Server::Debug.build().run() && step.env("KONTIKI_BIN", &Server::Debug.path()).run()
 }
 
 /// Runs a third-party test suite against the server that `options` names, or against a new release build.
@@ -138,7 +161,7 @@ fn run_suite(suite: Suite, options: &SuiteOptions) -> bool {
         .args(options.auth.then_some("--auth"))
         .args(options.reference.then_some("--reference"))
         .args(options.server.as_deref());
-    (options.server.is_some() || options.reference || build_server(&[], &["--release"])) && step.run()
+    (options.server.is_some() || options.reference || build_optimized_server(&[])) && step.run()
 }
 
 /// Runs the simulator. The seeded bugs are compiled in only if `args` asks it to search for them.
@@ -148,12 +171,12 @@ fn simulate(args: &[String]) -> bool {
     program("kontiki-sim", "sim", features, args).run()
 }
 
-/// Builds the server with `cargo_flags`, unless `args` or `KONTIKI_BIN` names another server or `args` only
+/// Builds the optimized server, unless `args` or `KONTIKI_BIN` names another server or `args` only
 /// asks for help.
-fn build_server(args: &[String], cargo_flags: &[&str]) -> bool {
+fn build_optimized_server(args: &[String]) -> bool {
     let is_unneeded = std::env::var_os("KONTIKI_BIN").is_some()
         || args.iter().any(|arg| arg.starts_with("--subject") || arg == "--help" || arg == "-h");
-    is_unneeded || Step::cargo(["build", "--package", "kontiki"]).args(cargo_flags.iter().copied()).run()
+    is_unneeded || Server::Optimized.build().run()
 }
 
 /// Returns the step that builds the binary `name` of `package` and runs it with `args`.

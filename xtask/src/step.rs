@@ -36,22 +36,26 @@ impl Step {
         self
     }
 
-    /// Runs the command, prints one line with its duration and result, and returns whether it succeeded.
-    pub fn run(&self) -> bool {
-        let start = Instant::now();
+    /// Returns the command, which does not inherit the variables `hidden` from this process.
+    pub fn command(&self, hidden: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(&self.args).current_dir(root()).envs(self.env.iter().cloned());
         // `cargo run` describes the xtask package in these variables. Some build scripts, such as that of
         // `ring`, watch them, so passing them on would rebuild crates that a plain cargo command has built.
+        let describes_xtask =
+            |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
         for (name, _) in std::env::vars_os() {
-            if ["CARGO_PKG_", "CARGO_MANIFEST_"]
-                .iter()
-                .any(|prefix| name.to_string_lossy().starts_with(prefix))
-            {
+            if name.to_str().is_some_and(|name| describes_xtask(name) || hidden.contains(&name)) {
                 command.env_remove(name);
             }
         }
-        let failure = match command.status() {
+        command.args(&self.args).current_dir(root()).envs(self.env.iter().cloned());
+        command
+    }
+
+    /// Runs the command, prints one line with its duration and result, and returns whether it succeeded.
+    pub fn run(&self) -> bool {
+        let start = Instant::now();
+        let failure = match self.command(&[]).status() {
             Ok(status) if status.success() => None,
             Ok(status) => Some(format!("FAILED ({status})")),
             Err(error) => Some(format!("FAILED to start ({error})")),
@@ -65,10 +69,12 @@ impl Step {
 impl fmt::Display for Step {
     /// Writes the command line so that it can be pasted into a shell.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let quote = |word: &str| {
+            let is_plain = word.chars().all(|char| char.is_ascii_alphanumeric() || "+,-./:=_".contains(char));
+            if is_plain { word.to_owned() } else { format!("'{word}'") }
+        };
+        self.env.iter().try_for_each(|(name, value)| write!(f, "{name}={} ", quote(value)))?;
         f.write_str(&self.program)?;
-        for arg in &self.args {
-            if arg.contains(' ') { write!(f, " '{arg}'")? } else { write!(f, " {arg}")? }
-        }
-        Ok(())
+        self.args.iter().try_for_each(|arg| write!(f, " {}", quote(arg)))
     }
 }

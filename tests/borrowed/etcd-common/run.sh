@@ -6,7 +6,7 @@
 # ../suite.sh describes the options, and common/with_auth_test.go implements --auth.
 # The suite drives the server with etcdctl, with one and three members, without TLS and with each TLS
 # configuration. skips.tsv lists the tests to skip. When ONLY is set, nothing is skipped and the total is not
-# checked.
+# checked. SUITE_TIMEOUT is the time after which the tests are considered to hang, by default 30m.
 #
 # The suite uses fixed ports from 20000 up, so it runs in private network namespaces if the system allows
 # that. The membership tests spend most of their time sleeping. Each gets its own namespace and runs in
@@ -51,8 +51,8 @@ fi
 run() { # NAME ARGUMENT...: runs the test program and writes its output to $logs/NAME.log
   local inside=("${isolated[@]}")
   if [ "${#inside[@]}" != 0 ]; then inside+=(bash -c 'ip link set lo up && exec "$@"' isolated); fi
-  (cd "$source/common" && "${inside[@]}" "$program" -bin-dir "$scratch/bin" -test.v=test2json -test.timeout 30m \
-    "${@:2}") >"$logs/$1.log" 2>&1 || true
+  (cd "$source/common" && "${inside[@]}" "$program" -bin-dir "$scratch/bin" -test.v=test2json \
+    -test.timeout "${SUITE_TIMEOUT:-30m}" "${@:2}") >"$logs/$1.log" 2>&1 || true
 }
 
 if [ -n "${ONLY:-}" ]; then

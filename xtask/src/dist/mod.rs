@@ -31,7 +31,7 @@ pub struct Options {
     /// Build only for this architecture [default: both]
     #[arg(long)]
     arch: Option<Arch>,
-    /// Afterwards, unpack each package and run the server from it. Needs lintian, skopeo and umoci
+    /// Afterwards, unpack each package and run the server from it. Needs root, lintian, skopeo and umoci
     #[arg(long)]
     check: bool,
 }
