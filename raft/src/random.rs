@@ -5,7 +5,7 @@
 //! is not cryptographically secure.
 
 use rand_pcg::Pcg32;
-use rand_pcg::rand_core::RngCore;
+use rand_pcg::rand_core::Rng as _;
 
 /// A deterministic source of bounded random numbers.
 #[derive(Clone, Debug)]

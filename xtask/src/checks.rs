@@ -199,7 +199,8 @@ fn deployment_checks(server: Server) -> Vec<Check> {
 }
 
 /// The scenarios in `tests/kubeadm`.
-const KUBEADM_SCENARIOS: [&str; 1] = ["systemd"];
+const KUBEADM_SCENARIOS: [&str; 5] =
+    ["helm", "new-cluster", "single-node", "switch-upgrade-restore", "systemd"];
 
 /// Returns the step that runs the process tests under cargo-nextest, to which filters can be appended.
 pub fn process_tests() -> Step {

@@ -4,7 +4,7 @@
 //! sequence that a seed produces must never change.
 
 use rand_pcg::Pcg32;
-use rand_pcg::rand_core::RngCore;
+use rand_pcg::rand_core::Rng as _;
 
 /// The default stream of the PCG reference implementation. `Pcg32` uses `2 * STREAM + 1` as its increment.
 const STREAM: u64 = 1_442_695_040_888_963_407 >> 1;

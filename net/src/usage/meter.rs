@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use rand_pcg::Pcg64Mcg;
-use rand_pcg::rand_core::RngCore;
+use rand_pcg::rand_core::Rng as _;
 
 use super::heavy_hitters::{HeavyHitters, Traffic};
 use super::origin::{CallOrigin, KeyHead};

@@ -4,7 +4,7 @@
 //! failed run can be repeated.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 /// A deterministic random number generator. It is not suitable for cryptography.
 #[derive(Clone, Debug)]
