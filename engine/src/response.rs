@@ -115,32 +115,8 @@ pub enum KvFields {
     /// Every field.
     #[default]
     All,
-    /// Every field except the value. The engine responds to a keys-only range in this form.
-    WithoutValue {
-        /// The number of bytes by which [`Response::omit_leases`] shortens the list. If it is 0, the list has
-        /// no leases or must keep them.
-        lease_len: u64,
-    },
-    /// Every field except the value and the lease.
-    WithoutValueAndLease,
-}
-
-impl KvFields {
-    /// Drops the lease field if it is optional, and returns the number of bytes that this saves.
-    fn omit_lease(&mut self) -> u64 {
-        let KvFields::WithoutValue { lease_len: saved @ 1.. } = *self else { return 0 };
-        *self = KvFields::WithoutValueAndLease;
-        saved
-    }
-}
-
-/// The encoded size of one key-value pair in a range response.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PairLen {
-    /// The bytes that the pair takes as an element of a `repeated KeyValue` field with a one-byte tag.
-    pub total: u32,
-    /// The part of `total` that [`Response::omit_leases`] removes.
-    pub lease: u32,
+    /// Every field except the value. This is the form of a keys-only range.
+    WithoutValue,
 }
 
 /// The result of a put.
@@ -196,41 +172,6 @@ pub enum OpResponse {
     Txn(TxnResponse),
 }
 
-impl Response {
-    /// Leaves the leases out of every keys-only range that is not sorted by value, as etcd 3.7 does.
-    ///
-    /// This is a separate step so that applying an entry does not depend on the etcd version that a member
-    /// presents to its clients.
-    pub fn omit_leases(&mut self) {
-        match self {
-            Response::Range(range) => range.kvs.omit_leases(),
-            Response::Txn(txn) => txn.omit_leases(),
-            _ => {}
-        }
-    }
-}
-
-impl TxnResponse {
-    fn omit_leases(&mut self) {
-        for op in &mut self.ops {
-            match op {
-                OpResponse::Range(range) => range.kvs.omit_leases(),
-                OpResponse::Txn(txn) => txn.omit_leases(),
-                OpResponse::Put(_) | OpResponse::DeleteRange(_) => {}
-            }
-        }
-    }
-}
-
-impl Kvs {
-    fn omit_leases(&mut self) {
-        match self {
-            Kvs::List(list) => list.omit_leases(),
-            Kvs::Scan(lazy) => lazy.encoded_len -= lazy.fields.omit_lease(),
-        }
-    }
-}
-
 impl OpResponse {
     /// Returns an estimate of the memory that the response holds until it is encoded, in bytes.
     pub fn held_bytes(&self) -> usize {
@@ -246,28 +187,15 @@ impl OpResponse {
 }
 
 impl KvList {
-    /// Applies [`Response::omit_leases`] to this list.
-    pub fn omit_leases(&mut self) {
-        self.encoded_len -= self.fields.omit_lease();
-    }
-
-    /// Appends a pair to the list of a range response.
-    pub(crate) fn push_pair(&mut self, seq: Seq, len: PairLen) {
+    /// Appends a pair of `encoded_len` bytes to the list of a range response.
+    pub(crate) fn push_pair(&mut self, seq: Seq, encoded_len: u64) {
         self.seqs.push(seq);
-        self.count_pair(len);
-    }
-
-    /// Adds the size of a pair to that of the list, without listing the pair.
-    pub(crate) fn count_pair(&mut self, len: PairLen) {
-        self.encoded_len += u64::from(len.total);
-        if let KvFields::WithoutValue { lease_len } = &mut self.fields {
-            *lease_len += u64::from(len.lease);
-        }
+        self.encoded_len += encoded_len;
     }
 
     /// Creates the empty list of a range response.
     pub(crate) fn for_range(keys_only: bool) -> KvList {
-        let fields = if keys_only { KvFields::WithoutValue { lease_len: 0 } } else { KvFields::All };
+        let fields = if keys_only { KvFields::WithoutValue } else { KvFields::All };
         KvList { fields, ..KvList::default() }
     }
 

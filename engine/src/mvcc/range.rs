@@ -144,7 +144,7 @@ pub fn read_one<R: ReadPages>(
         && !range.count_only
         && range.filter.matches(found.modified.0, found.created.0)
     {
-        list.push_pair(found.seq, found.pair_len(range.keys_only, range.target));
+        list.push_pair(found.seq, found.pair_len(range.keys_only));
     }
     let count = i64::from(found.is_some());
     Ok(Ok(RangeResponse {
@@ -349,13 +349,13 @@ impl Matches {
         found: &KeyVersion,
         budget: &mut Budget,
     ) -> Result<(), CacheMiss> {
-        let len = found.pair_len(plan.keys_only, plan.target);
+        let len = found.pair_len(plan.keys_only);
         if let Some(sorted) = &mut self.sorted {
             let key = sort_key(view, plan.target, self.kept, found, budget)?;
             sorted.add(key, found.seq, len, budget);
         } else if plan.limit.is_none_or(|limit| self.kept < limit) {
             // One key beyond the limit is fetched only to set `more`, so it is not listed.
-            self.list.count_pair(len);
+            self.list.encoded_len += len;
             if self.list.seqs.len() as u64 <= LIST_MAX {
                 self.list.seqs.push(found.seq);
             }

@@ -12,7 +12,7 @@ use crate::mvcc::range::{LIST_MAX, Progress, RangeTask};
 use crate::mvcc::scan::{Budget, KeyScan};
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
-use crate::request::{Filter, Range, SortTarget};
+use crate::request::{Filter, Range};
 use crate::response::KvList;
 use crate::types::Revision;
 
@@ -28,8 +28,6 @@ pub struct RangeStream {
     /// Maximum number of keys in all chunks together.
     limit: u64,
     keys_only: bool,
-    /// The sort target, which only decides whether leases may be omitted.
-    target: SortTarget,
     /// Target size of a chunk, in bytes.
     target_len: u64,
     /// Maximum number of keys in the next chunk.
@@ -98,7 +96,6 @@ impl RangeStream {
             scan: KeyScan::new(range.keys, at, Filter::default()),
             limit,
             keys_only: range.keys_only,
-            target: range.target,
             target_len,
             chunk_keys: FIRST_CHUNK_KEYS,
             next: KvList::for_range(range.keys_only),
@@ -162,9 +159,9 @@ impl RangeStream {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
-        let (next, keys_only, target) = (&mut self.next, self.keys_only, self.target);
+        let (next, keys_only) = (&mut self.next, self.keys_only);
         self.scan.advance(view, budget, |found, _, _| {
-            next.push_pair(found.seq, found.pair_len(keys_only, target));
+            next.push_pair(found.seq, found.pair_len(keys_only));
             Ok((next.seqs.len() as u64) < key_count)
         })
     }

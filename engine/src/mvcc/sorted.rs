@@ -12,7 +12,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::mvcc::scan::Budget;
-use crate::response::PairLen;
 use crate::types::Seq;
 
 /// The budget charged for inserting one record, in keys scanned.
@@ -20,7 +19,7 @@ const INSERT_COST: u32 = 8;
 
 /// The memory that one record takes in the ordered map, in bytes. The nodes of the map are only half full if
 /// the records arrive in order.
-const RECORD_BYTES: usize = 2 * size_of::<(Rank, (Seq, PairLen))>();
+const RECORD_BYTES: usize = 2 * size_of::<(Rank, (Seq, u64))>();
 
 /// The value that a record is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +57,7 @@ pub struct Sorter {
     descending: bool,
     /// Maximum number of records to keep.
     limit: u64,
-    records: BTreeMap<Rank, (Seq, PairLen)>,
+    records: BTreeMap<Rank, (Seq, u64)>,
     found: u64,
     held_bytes: usize,
 }
@@ -77,7 +76,7 @@ impl Sorter {
 
     /// Inserts the next record, and drops the last one in the order if the limit is exceeded. Records must
     /// be added in key order.
-    pub fn add(&mut self, key: SortKey, seq: Seq, encoded_len: PairLen, budget: &mut Budget) {
+    pub fn add(&mut self, key: SortKey, seq: Seq, encoded_len: u64, budget: &mut Budget) {
         budget.pay(INSERT_COST);
         let rank = match self.descending {
             false => Rank::Ascending(key, self.found),
@@ -96,7 +95,7 @@ impl Sorter {
     /// Removes the records in order and calls `each` with the sequence number and encoded length of each.
     ///
     /// Returns `false` if the budget ran out first. The next call continues with the remaining records.
-    pub fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(Seq, PairLen)) -> bool {
+    pub fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(Seq, u64)) -> bool {
         while let Some(first) = self.records.first_entry() {
             if !budget.spend() {
                 return false;
@@ -118,12 +117,7 @@ mod tests {
     fn sort(descending: bool, limit: Option<u64>, numbers: &[i64]) -> (Vec<u64>, usize) {
         let mut sorted = Sorter::new(descending, limit);
         for (seq, number) in numbers.iter().enumerate() {
-            sorted.add(
-                SortKey::Number(*number),
-                Seq(seq as u64),
-                PairLen::default(),
-                &mut Budget(INSERT_COST),
-            );
+            sorted.add(SortKey::Number(*number), Seq(seq as u64), 0, &mut Budget(INSERT_COST));
             assert!(limit.is_none_or(|limit| sorted.records.len() as u64 <= limit));
         }
         let (mut seqs, mut slices) = (Vec::new(), 1);

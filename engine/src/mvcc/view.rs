@@ -10,8 +10,6 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
 use crate::mvcc::wire;
 use crate::pager::page::ReadPages;
-use crate::request::SortTarget;
-use crate::response::PairLen;
 use crate::types::{LeaseId, Revision, Seq};
 
 /// One version of the store, for reading.
@@ -86,16 +84,10 @@ impl KeyVersion {
         }
     }
 
-    /// Returns the size of this version in the response to a range with the options `keys_only` and `target`.
-    pub fn pair_len(&self, keys_only: bool, target: SortTarget) -> PairLen {
-        let len = if keys_only { self.len_without_value } else { self.wire_len } as usize;
-        let total = wire::message_field_len(len);
-        // etcd 3.7 serves a keys-only range from its index, which has no leases, unless it sorts by value.
-        let lease = match keys_only && target != SortTarget::Value {
-            true => total - wire::message_field_len(len - wire::int_field_len(self.lease.0)),
-            false => 0,
-        };
-        PairLen { total: total as u32, lease: lease as u32 }
+    /// Returns the size in bytes of this version in the response to a range, including its tag and length.
+    pub fn pair_len(&self, keys_only: bool) -> u64 {
+        let len = if keys_only { self.len_without_value } else { self.wire_len };
+        wire::message_field_len(len as usize) as u64
     }
 }
 

@@ -459,7 +459,7 @@ mod tests {
         let kv =
             KeyValue { key: "k".into(), value: vec![7; OMITTED_BYTES_MAX / 4].into(), ..KeyValue::default() };
         let records = Repeated(prost::Message::encode_to_vec(&kv));
-        let fields = KvFields::WithoutValueAndLease;
+        let fields = KvFields::WithoutValue;
         let kvs = Kvs::List(KvList { seqs: vec![Seq(1); 12], encoded_len: 12 * 5, fields });
         let revision = Revision(1);
         let response =

@@ -53,9 +53,7 @@ impl<'a> RecordRef<'a> {
     pub(super) fn parts(self, fields: KvFields) -> (&'a [u8], &'a [u8]) {
         match fields {
             KvFields::All => (self.wire, &[]),
-            KvFields::WithoutValue { .. } => without_value(self.wire),
-            // The lease is the only field that follows the value.
-            KvFields::WithoutValueAndLease => (without_value(self.wire).0, &[]),
+            KvFields::WithoutValue => without_value(self.wire),
         }
     }
 }
@@ -91,11 +89,8 @@ mod tests {
     fn parts_contain_exactly_the_requested_fields() {
         let check = |kv: KeyValue| {
             let wire = kv.encode_to_vec();
-            let (before, after) = RecordRef { wire: &wire }.parts(KvFields::WithoutValue { lease_len: 0 });
+            let (before, after) = RecordRef { wire: &wire }.parts(KvFields::WithoutValue);
             let expected = KeyValue { value: Default::default(), ..kv.clone() }.encode_to_vec();
-            assert_eq!([before, after].concat(), expected, "{kv:?}");
-            let (before, after) = RecordRef { wire: &wire }.parts(KvFields::WithoutValueAndLease);
-            let expected = KeyValue { value: Default::default(), lease: 0, ..kv.clone() }.encode_to_vec();
             assert_eq!([before, after].concat(), expected, "{kv:?}");
             assert_eq!(RecordRef { wire: &wire }.parts(KvFields::All), (&wire[..], &[][..]));
         };

@@ -81,7 +81,7 @@ impl Store {
                 })
                 .collect();
         let encoded_len = expected.iter().map(|kv| len_field_len(kv.encoded_len() as u64)).sum();
-        let fields = if keys_only { KvFields::WithoutValue { lease_len: 0 } } else { KvFields::All };
+        let fields = if keys_only { KvFields::WithoutValue } else { KvFields::All };
         (KvList { seqs, encoded_len, fields }, expected)
     }
 }

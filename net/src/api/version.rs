@@ -58,11 +58,6 @@ impl EtcdVersion {
         }
     }
 
-    /// Returns whether keys-only ranges leave out the leases.
-    pub fn omits_keys_only_leases(self) -> bool {
-        self >= EtcdVersion::V3_7
-    }
-
     /// Returns whether any caller may use `AuthStatus`. Otherwise it requires the role `root`.
     pub fn has_public_auth_status(self) -> bool {
         self >= EtcdVersion::V3_7

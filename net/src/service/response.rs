@@ -202,10 +202,7 @@ impl Dispatcher {
                 self.charge_call(call_key, server);
                 server.want_writable(call_key.call);
             }
-            HandlerResult::Response(mut response) => {
-                if self.config.etcd_version.omits_keys_only_leases() {
-                    response.omit_leases();
-                }
+            HandlerResult::Response(response) => {
                 self.scratch.clear();
                 let records = StoreRecords(store);
                 let encoded =
@@ -304,10 +301,7 @@ impl Dispatcher {
                 server.finish(call_key.call, &RpcError::from(ApiError::NoLeader).into());
                 return Ok(true);
             }
-            Ok(Progress::Done(Some(mut chunk))) => {
-                if self.config.etcd_version.omits_keys_only_leases() {
-                    chunk.kvs.omit_leases();
-                }
+            Ok(Progress::Done(Some(chunk))) => {
                 let encoder = Encoder::for_chunk(Dispatcher::header_ids(store), chunk);
                 if !server.begin_message(call_key.call, encoder.encoded_len()) {
                     return Ok(true);

@@ -203,8 +203,7 @@ impl Settings {
             grpc: grpc::Config { http, message_len_max: 2 * REQUEST_BYTES_MAX, route: service::lookup },
             txn_ops_max: OPS_MAX,
             range_chunk_bytes: REQUEST_BYTES_MAX as u64,
-            // This version reports the leases in keys-only ranges, so the model can check them there too.
-            etcd_version: EtcdVersion::V3_6,
+            etcd_version: EtcdVersion::default(),
             quota_bytes: 0,
             clock: WallClock { at: now, unix_seconds: 0 },
             watch,

@@ -16,6 +16,7 @@ use crate::harness::wire::{Conn, Request, StreamResponse};
 use super::auth;
 use super::call::{Call, Normalizer, Outcome, RawOutcome};
 use super::http1::{HttpResponse, http1, http1_with_body};
+use super::keys_only::omit_leases;
 use super::terse::terse;
 
 /// A difference between the two servers, or an expectation of a case that the reference does not meet.
@@ -381,7 +382,10 @@ impl Pair {
     pub fn call(&mut self, call: impl Into<Call>) -> Outcome {
         let call = call.into();
         self.step += 1;
-        let [expected, found] = self.sides.each_mut().map(|side| side.call(&call));
+        let [expected, mut found] = self.sides.each_mut().map(|side| side.call(&call));
+        if !self.is_etcd_3_6 {
+            omit_leases(&call, &mut found);
+        }
         self.compare(&terse(&call), &expected, &found);
         if let Outcome::Broken(text) = &expected {
             // A transport failure is a finding even if both servers fail in the same way.

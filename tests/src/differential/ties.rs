@@ -9,33 +9,13 @@ use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::proto::mvccpb::KeyValue;
 
 use pb::range_request::SortTarget;
-use pb::request_op::Request as Op;
-use pb::response_op::Response;
 
 use super::call::{Call, Reply};
+use super::ranges::for_each_range;
 
 /// Puts the ties in every range response within `reply` into a canonical order.
 pub fn normalize_ties(call: &Call, reply: &mut Reply) {
-    match (call, reply) {
-        (Call::Range(request), Reply::Range(response)) => normalize_range(request, response),
-        (Call::Txn(request), Reply::Txn(response)) => normalize_txn(request, response),
-        _ => {}
-    }
-}
-
-fn normalize_txn(request: &pb::TxnRequest, response: &mut pb::TxnResponse) {
-    let ops = if response.succeeded { &request.success } else { &request.failure };
-    for (op, op_response) in ops.iter().zip(&mut response.responses) {
-        match (&op.request, &mut op_response.response) {
-            (Some(Op::RequestRange(request)), Some(Response::ResponseRange(response))) => {
-                normalize_range(request, response);
-            }
-            (Some(Op::RequestTxn(request)), Some(Response::ResponseTxn(response))) => {
-                normalize_txn(request, response);
-            }
-            _ => {}
-        }
-    }
+    for_each_range(call, reply, normalize_range);
 }
 
 fn normalize_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {

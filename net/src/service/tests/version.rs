@@ -36,14 +36,14 @@ fn leases(node: &mut Node, client: usize, request: &pb::RangeRequest) -> Vec<i64
 }
 
 #[test]
-fn keys_only_ranges_omit_the_lease_in_3_7_unless_they_sort_by_value() {
-    for (version, keys_only_lease) in [(V3_6, LEASE), (V3_7, 0)] {
+fn keys_only_ranges_include_the_lease_in_every_version() {
+    for version in [V3_6, V3_7] {
         ETCD_VERSION.set(version);
         let mut node = Node::new();
         let client = node.connect(WINDOW);
         let grant = pb::LeaseGrantRequest { id: LEASE, ttl: 100 };
         node.call::<pb::LeaseGrantResponse>(client, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
-        // Without its lease, some of these pairs need one byte less for their length. Some values are empty.
+        // The length of some of these pairs takes one byte, and that of the others two. Some values are empty.
         for len in 105..125 {
             let request = pb::PutRequest { lease: LEASE, ..put(&"k".repeat(len), &"v".repeat(len % 2)) };
             node.call::<pb::PutResponse>(client, PUT, &request).unwrap();
@@ -55,16 +55,16 @@ fn keys_only_ranges_omit_the_lease_in_3_7_unless_they_sort_by_value() {
             limit: 15,
             ..all.clone()
         };
-        for (request, expected) in [
-            (range("k", "l"), LEASE),
-            (all.clone(), keys_only_lease),
-            (pb::RangeRequest { keys_only: true, ..get(&"k".repeat(110)) }, keys_only_lease),
-            (sorted(SortTarget::Mod), keys_only_lease),
-            (sorted(SortTarget::Value), LEASE),
+        for request in [
+            range("k", "l"),
+            all.clone(),
+            pb::RangeRequest { keys_only: true, ..get(&"k".repeat(110)) },
+            sorted(SortTarget::Mod),
+            sorted(SortTarget::Value),
         ] {
             let found = leases(&mut node, client, &request);
             assert!(!found.is_empty(), "{version:?} {request:?}");
-            assert!(found.iter().all(|lease| *lease == expected), "{version:?} {request:?}: {found:?}");
+            assert!(found.iter().all(|lease| *lease == LEASE), "{version:?} {request:?}: {found:?}");
         }
     }
 }

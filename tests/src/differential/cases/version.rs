@@ -13,6 +13,7 @@ use crate::harness::proto::etcdserverpb::{
 use crate::harness::requests::{get, op, put, range, txn};
 use crate::harness::wire::{Conn, Request};
 
+use super::super::keys_only::omit_leases_of_range;
 use super::super::pair::Pair;
 use super::{Case, INVALID_ARGUMENT, UNKNOWN};
 
@@ -61,11 +62,11 @@ pub const CASES: &[Case] = &[
             for request in
                 [range("k/", "k0"), keys_only(), RangeRequest { limit: 11, ..keys_only() }, descending]
             {
-                let request = Request::grpc("/etcdserverpb.KV/RangeStream", &request.encode_to_vec());
-                compare_stream(p, &request, |chunk: RangeStreamResponse| {
-                    chunk
-                        .range_response
-                        .map(|part| (part.header.map(|h| h.revision), part.kvs, part.more, part.count))
+                let stream = Request::grpc("/etcdserverpb.KV/RangeStream", &request.encode_to_vec());
+                compare_stream(p, &stream, |chunk: RangeStreamResponse| {
+                    let mut part = chunk.range_response?;
+                    omit_leases_of_range(&request, &mut part);
+                    Some((part.header.map(|h| h.revision), part.kvs, part.more, part.count))
                 });
             }
         },
