@@ -3,11 +3,10 @@
 //! Keys and values borrow from the receive buffer, and only the lists of a transaction allocate. The tests
 //! compare every field with the result of the generated decoder. Edge cases are handled as follows:
 //!
-//! - If a scalar field or a oneof occurs more than once, the last occurrence wins, as in etcd. A second
-//!   message in a oneof replaces the first and is not merged into it.
+//! - If a scalar field or a oneof occurs more than once, the last occurrence wins. A second message in a
+//!   oneof replaces the first and is not merged into it.
 //! - Unknown enum values are preserved. The engine's `validate` and `apply` modules decide what they mean.
-//! - An explicitly encoded empty `range_end` is treated as absent. No proto3 client can send one; etcd 3.6
-//!   reads it as "to the end of the keyspace".
+//! - An explicitly encoded empty `range_end` is treated as absent.
 
 use engine::request::{
     Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter, KeyRange, Op, Put, Range, SortOrder,

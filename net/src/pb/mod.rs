@@ -18,8 +18,8 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 ///
 /// # Errors
 ///
-/// Returns [`wire::Malformed::Generated`] if the bytes are not a valid message. Unlike in etcd, `string`
-/// fields must be valid UTF-8.
+/// Returns [`wire::Malformed::Generated`] if the bytes are not a valid message. A `string` field must be
+/// valid UTF-8.
 pub fn decode<M: prost::Message + Default>(message: &[u8]) -> Result<M, wire::Malformed> {
     M::decode(message).map_err(|error| wire::Malformed::Generated(error.to_string()))
 }

@@ -1,9 +1,9 @@
 //! The protobuf wire format: varints, tags, and a zero-copy field reader.
 //!
 //! The format is specified at <https://protobuf.dev/programming-guides/encoding/>. Where the specification
-//! leaves the handling of unusual input open, the reader behaves like etcd's decoders and uses the same error
-//! texts. A varint may be padded to ten bytes, and bits above the 64th are dropped. Field numbers are
-//! truncated to 32 bits. Unknown fields and balanced groups are skipped.
+//! leaves the handling of input open, the reader has these rules. A varint may be padded to ten bytes, and bits
+//! above the 64th are dropped. Field numbers are truncated to 32 bits. Unknown fields and balanced groups are
+//! skipped.
 //!
 //! The reader does not recurse or allocate, and it takes time linear in the length of the input.
 
@@ -19,7 +19,7 @@ const FIXED32: u8 = 5;
 
 /// An error in the protobuf encoding of a request.
 ///
-/// The texts match etcd's decoders. Clients see them after the prefix `grpc: error unmarshalling request: `.
+/// Clients see these texts after the prefix `grpc: error unmarshalling request: `.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// The message ends in the middle of a field.
@@ -36,7 +36,7 @@ pub enum Malformed {
     WrongWireType {
         /// The wire type that was found.
         wire_type: u8,
-        /// The name of the field in etcd's generated Go code.
+        /// The name of the field in camel case, such as `RangeEnd`.
         field: &'static str,
     },
     /// A field has an undefined wire type.
@@ -77,7 +77,7 @@ pub struct Tag {
 /// Reads the fields of one message in the order in which they are encoded.
 ///
 /// After each [`Fields::next_tag`], call exactly one of the other reading methods to consume the value. Their
-/// `field` argument is the name of the field in etcd's generated Go code, and is used only in errors.
+/// `field` argument is the name of the field in camel case, and is used only in errors.
 #[derive(Clone, Debug)]
 pub struct Fields<'a> {
     rest: &'a [u8],
