@@ -4,5 +4,5 @@ description: A Kontiki cluster, which serves the etcd v3 API, with TLS and conti
 type: application
 # The chart has the version of the Kontiki release, and appVersion is the tag of that release's image.
 version: 0.1.0
-appVersion: 3.7.2-kontiki.0.1.0
+appVersion: 3.7.5-kontiki.0.1.0
 kubeVersion: ">=1.25.0-0"

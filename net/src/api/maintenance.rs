@@ -240,7 +240,7 @@ mod tests {
         );
     }
 
-    /// The expected bytes were recorded from etcd 3.6.16.
+    /// The expected bytes were recorded from etcd 3.6.16. Only the patch version in them was updated.
     #[test]
     fn status_response_matches_etcd_byte_for_byte() {
         let member_id = 13_049_071_153_751_544_597;
@@ -259,7 +259,7 @@ mod tests {
         let hex: String = status(ids.at(Revision(1)), &info).iter().map(|b| format!("{b:02x}")).collect();
         let expected = [
             "0a1908f48ef88ac2c380a5531095a6a181bda2e78bb50118012002",
-            "1206332e362e313618",
+            "1206332e362e313818",
             "80a0012095a6a181bda2e78bb501280430023804488080015a05332e362e306080808080086a00",
         ];
         assert_eq!(hex, expected.concat());

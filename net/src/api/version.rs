@@ -34,11 +34,11 @@ impl EtcdVersion {
         }
     }
 
-    /// Returns the release that Kontiki is compared with and reports as the server version, such as `3.7.2`.
+    /// Returns the release that Kontiki is compared with and reports as the server version, such as `3.7.5`.
     pub fn release(self) -> &'static str {
         match self {
-            EtcdVersion::V3_6 => "3.6.16",
-            EtcdVersion::V3_7 => "3.7.2",
+            EtcdVersion::V3_6 => "3.6.18",
+            EtcdVersion::V3_7 => "3.7.5",
         }
     }
 

@@ -69,7 +69,7 @@ pub trait Probe {
 /// The versions that `/version` reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// The etcd version that this server reports as its own, such as `3.7.2`.
+    /// The etcd version that this server reports as its own, such as `3.7.5`.
     pub server: String,
     /// The cluster version, such as `3.7.0`, or `None` if it has not been decided yet.
     pub cluster: Option<String>,

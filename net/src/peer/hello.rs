@@ -71,7 +71,7 @@ pub struct Hello {
     pub to: u64,
     /// The lane that this connection carries.
     pub lane: Lane,
-    /// The etcd version that the dialer reports, such as `3.7.2`.
+    /// The etcd version that the dialer reports, such as `3.7.5`.
     pub version: String,
     /// The dialer's versions and founding, and what it knows about the listener.
     pub state: PeerState,

@@ -430,7 +430,7 @@ fn flag_values_are_converted_to_settings() {
     check("--kontiki-wal-sync=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
     check("--kontiki-etcd-version=3.7", |c| c.is_gate_enabled("FastLeaseKeepAlive"));
     check("--kontiki-etcd-version=3.6", |c| {
-        c.etcd_version.release() == "3.6.16"
+        c.etcd_version.release() == "3.6.18"
             && c.feature_gates.iter().all(|(gate, _)| gate.name != "PriorityRequest")
     });
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
@@ -473,7 +473,7 @@ fn startup_message_contains_the_settings() {
     let text = std::fs::read_to_string(file.path()).unwrap();
     // etcd's own tests search for these fields.
     for part in [
-        "\"msg\":\"starting an etcd server\",\"etcd-version\":\"3.7.2\"",
+        "\"msg\":\"starting an etcd server\",\"etcd-version\":\"3.7.5\"",
         "\"snapshot-catchup-entries\":1000",
         "\"v2-deprecation\":\"write-only\"",
         "\"heartbeat-interval\":\"100ms\",\"election-timeout\":\"1s\"",

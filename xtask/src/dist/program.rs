@@ -107,7 +107,7 @@ impl Versions {
         Ok(Versions { etcd: field("etcd Version")?, kontiki: field("Kontiki Version")? })
     }
 
-    /// Returns the tag of the container image, such as `3.7.2-kontiki.0.1.0`.
+    /// Returns the tag of the container image, such as `3.7.5-kontiki.0.1.0`.
     ///
     /// kubeadm reads the tag as a semantic version, and skips an upgrade to a lower one. Kontiki's version is
     /// in the pre-release part, whose fields are compared as numbers. Build metadata would not be compared.
@@ -174,13 +174,13 @@ mod tests {
     use super::*;
 
     fn tag(kontiki: &str) -> Option<String> {
-        let text = format!("etcd Version: 3.7.2\nGit SHA: 0123abcd\nKontiki Version: {kontiki}\n");
+        let text = format!("etcd Version: 3.7.5\nGit SHA: 0123abcd\nKontiki Version: {kontiki}\n");
         Versions::parse(&text).ok().map(|versions| versions.image_tag())
     }
 
     #[test]
     fn image_tag_has_both_versions() {
-        assert_eq!(tag("1.10.0").unwrap(), "3.7.2-kontiki.1.10.0");
+        assert_eq!(tag("1.10.0").unwrap(), "3.7.5-kontiki.1.10.0");
     }
 
     #[test]

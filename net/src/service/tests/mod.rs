@@ -167,7 +167,7 @@ fn alarm_status_member_list_and_health_calls_are_served() {
     assert_eq!(rejected, Err(failure(8, "etcdserver: mvcc: database space exceeded")));
     let status: pb::StatusResponse =
         node.call(client, "/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).unwrap();
-    assert_eq!((status.version.as_str(), status.leader, status.errors.len()), ("3.7.2", 8, 1));
+    assert_eq!((status.version.as_str(), status.leader, status.errors.len()), ("3.7.5", 8, 1));
     let response: pb::AlarmResponse = node.call(client, ALARM, &alarm(2)).unwrap();
     assert_eq!(response.alarms.len(), 1);
     node.call::<pb::PutResponse>(client, PUT, &put("a", "")).unwrap();

@@ -148,7 +148,7 @@ mod tests {
     fn version_flag_is_handled_before_the_environment_is_read() {
         match read_line("--version", &[("ETCD_HEARTBEAT_INTERVAL", "abc")]) {
             Outcome::EarlyExit(exit) => {
-                assert!(exit.stdout.starts_with("etcd Version: 3.7.2\n"));
+                assert!(exit.stdout.starts_with("etcd Version: 3.7.5\n"));
                 assert_eq!((exit.stdout.lines().count(), exit.code), (4, 0));
             }
             other => panic!("{other:?}"),
@@ -158,10 +158,10 @@ mod tests {
     #[test]
     fn version_flag_prints_the_selected_etcd_version() {
         for (line, variable, expected) in [
-            ("--version --kontiki-etcd-version=3.6", "", "3.6.16"),
-            ("--version", "3.6", "3.6.16"),
-            ("--version --kontiki-etcd-version=3.7", "3.6", "3.7.2"),
-            ("--version", "other", "3.7.2"),
+            ("--version --kontiki-etcd-version=3.6", "", "3.6.18"),
+            ("--version", "3.6", "3.6.18"),
+            ("--version --kontiki-etcd-version=3.7", "3.6", "3.7.5"),
+            ("--version", "other", "3.7.5"),
         ] {
             let outcome = read_line(line, &[("ETCD_KONTIKI_ETCD_VERSION", variable)]);
             let Outcome::EarlyExit(exit) = outcome else { panic!("{outcome:?}") };

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::registry::SECTIONS;
 
-/// The metrics of etcd 3.7.2 that Kontiki does not export, in groups, each with the reason.
+/// The metrics of etcd 3.7.5 that Kontiki does not export, in groups, each with the reason.
 pub(super) const ABSENT: &[(&[&str], &str)] = &[
     (
         &[
@@ -70,7 +70,7 @@ const INTRODUCTION: &str = "\
 <!-- Generated file. To update it, run: UPDATE_DOCS=1 cargo test -p kontiki-server reference_page -->
 
 Kontiki serves Prometheus metrics at `/metrics`, on the client URLs and on `--listen-metrics-urls`. The
-names, types, labels and histogram buckets are those of etcd 3.7.2, so existing dashboards and alerts keep
+names, types, labels and histogram buckets are those of etcd 3.7.5, so existing dashboards and alerts keep
 working. Names that start with `kontiki_` are additions.
 
 A metric that has no meaningful value is omitted instead of being reported as zero. A gauge appears once it
