@@ -28,8 +28,8 @@
 //!
 //! // With no I/O backend requested, `decide` falls back to epoll instead of failing.
 //! let profile = decide(&host, None)?;
-//! assert!(profile.executors.value >= 1);
-//! println!("using {} threads ({})", profile.executors.value, profile.executors.reason);
+//! assert!(profile.threads.value >= 1);
+//! println!("using {} threads ({})", profile.threads.value, profile.threads.reason);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

@@ -4,7 +4,7 @@
 //! setting carries the reason for its value. `decide` does no I/O, so it can be tested for any kind of
 //! machine. The measurements behind the rules are quoted at the constants.
 //!
-//! An *executor* is an event-loop thread of the server. The first one is the replica thread, and any others
+//! The number of threads counts the server's event loops. The first one is the replica thread, and any others
 //! are frontend threads, which serve client connections.
 
 use std::fmt;
@@ -22,13 +22,13 @@ use crate::wal_sizes::{WalSizes, wal_sizes};
 /// can be in flight at once.
 const DSYNC_SLOWER_MAX: f64 = 1.5;
 
-/// The minimum number of CPUs for using frontend threads. With fewer, one executor does all the work: waking
+/// The minimum number of CPUs for using frontend threads. With fewer, one thread does all the work: waking
 /// an idle thread takes 80 to 230 us, whereas a put takes only a few microseconds.
 const FRONTEND_CPUS_MIN: usize = 4;
 
-/// The maximum number of executors. The replica thread is saturated before any more frontend threads would be
+/// The maximum number of threads. The replica thread is saturated before any more frontend threads would be
 /// useful.
-const EXECUTORS_MAX: usize = 8;
+const THREADS_MAX: usize = 8;
 
 /// The time spent measuring the disk, which delays every startup. It yields about 25 samples of each kind on
 /// an NVMe disk.
@@ -114,18 +114,18 @@ impl<T> Setting<T> {
 /// The method for making a WAL block durable. One method is used for the whole process run, because mixing
 /// them was slower at every load that was measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogMode {
+pub enum WalSync {
     /// Writes use `O_DSYNC`, and several can be in flight.
     Dsync,
     /// Each write is followed by `fdatasync`.
     Fdatasync,
 }
 
-impl fmt::Display for LogMode {
+impl fmt::Display for WalSync {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            LogMode::Dsync => "dsync",
-            LogMode::Fdatasync => "fdatasync",
+            WalSync::Dsync => "dsync",
+            WalSync::Fdatasync => "fdatasync",
         })
     }
 }
@@ -155,11 +155,11 @@ pub struct Profile {
     /// The I/O backend.
     pub io_backend: Setting<IoBackendKind>,
     /// The number of event-loop threads, including the replica thread.
-    pub executors: Setting<usize>,
+    pub threads: Setting<usize>,
     /// The CPU to which the replica thread is pinned, or `None` to leave it unpinned.
     pub replica_cpu: Setting<Option<usize>>,
     /// The method for making WAL blocks durable.
-    pub log_mode: Setting<LogMode>,
+    pub wal_sync: Setting<WalSync>,
     /// The write depth, block size and segment size of the WAL.
     pub wal_sizes: Setting<WalSizes>,
     /// Whether WAL writes bypass the page cache.
@@ -177,16 +177,16 @@ pub struct Profile {
 /// too much, or does not support direct I/O in the WAL directory.
 pub fn decide(host: &Host, requested: Option<IoBackendKind>) -> Result<Profile, ProbeError> {
     let backend = io_backend(host, requested)?;
-    let executors = executors(host.cpus.len().min(host.parallelism));
+    let threads = threads(host.cpus.len().min(host.parallelism));
     Ok(Profile {
         replica_cpu: replica_cpu(&host.cpus, host.disk_interrupt),
-        log_mode: log_mode(host, backend.value, None),
+        wal_sync: wal_sync(host, backend.value, None),
         wal_sizes: wal_sizes(host.flush, host.disk_bytes),
         direct_io: match &host.direct_unit {
             Ok(unit) => Setting::new(true, format!("direct I/O works with an alignment of {unit} bytes")),
             Err(error) => Setting::new(false, error.0.clone()),
         },
-        executors,
+        threads,
         io_backend: backend,
     })
 }
@@ -207,17 +207,16 @@ fn io_backend(host: &Host, requested: Option<IoBackendKind>) -> Result<Setting<I
     }
 }
 
-fn executors(cpus: usize) -> Setting<usize> {
+fn threads(cpus: usize) -> Setting<usize> {
     match cpus {
         count if count < FRONTEND_CPUS_MIN => Setting::new(
             1,
             format!("{count} CPUs: passing a request between threads would cost more than serving it"),
         ),
         // Leave one CPU for interrupts, the kernel workers that write the WAL, and background threads.
-        count => Setting::new(
-            (count - 1).min(EXECUTORS_MAX),
-            format!("{count} CPUs, with one left for the system"),
-        ),
+        count => {
+            Setting::new((count - 1).min(THREADS_MAX), format!("{count} CPUs, with one left for the system"))
+        }
     }
 }
 
@@ -244,19 +243,19 @@ fn replica_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Setting<Opti
 /// was requested. Otherwise `O_DSYNC` is the default unless it was measured to be slower. With io_uring it
 /// must be more than 1.5 times slower, because several writes can be in flight. The epoll backend performs
 /// one write at a time, so it uses whichever method is faster.
-pub fn log_mode(host: &Host, backend: IoBackendKind, requested: Option<LogMode>) -> Setting<LogMode> {
+pub fn wal_sync(host: &Host, backend: IoBackendKind, requested: Option<WalSync>) -> Setting<WalSync> {
     if !host.file_system.has_durable_dsync {
-        return Setting::new(LogMode::Fdatasync, "O_DSYNC is known to be durable only on ext4 and XFS");
+        return Setting::new(WalSync::Fdatasync, "O_DSYNC is known to be durable only on ext4 and XFS");
     }
     if let Some(mode) = requested {
         return Setting::new(mode, "selected in the configuration");
     }
     let Some(FlushTimes { dsync, fdatasync, samples }) = host.flush else {
-        return Setting::new(LogMode::Dsync, "the disk was not measured");
+        return Setting::new(WalSync::Dsync, "the disk was not measured");
     };
     let slower_max = if backend == IoBackendKind::IoUring { DSYNC_SLOWER_MAX } else { 1.0 };
     let is_slower = dsync.as_secs_f64() > slower_max * fdatasync.as_secs_f64();
-    let mode = if is_slower { LogMode::Fdatasync } else { LogMode::Dsync };
+    let mode = if is_slower { WalSync::Fdatasync } else { WalSync::Dsync };
     Setting::new(
         mode,
         format!("O_DSYNC {dsync:.0?}, write and fdatasync {fdatasync:.0?} (best of {samples})"),
@@ -283,24 +282,24 @@ mod tests {
     }
 
     #[test]
-    fn two_cpu_host_uses_io_uring_and_one_pinned_executor() {
+    fn two_cpu_host_uses_io_uring_and_one_pinned_thread() {
         let profile = decide(&host(), None).unwrap();
         assert_eq!(profile.io_backend.value, IoBackendKind::IoUring);
-        assert_eq!(profile.executors.value, 1);
+        assert_eq!(profile.threads.value, 1);
         assert_eq!(profile.replica_cpu.value, Some(1));
-        assert_eq!(profile.log_mode.value, LogMode::Dsync);
+        assert_eq!(profile.wal_sync.value, WalSync::Dsync);
         assert_eq!(host().errors(), []);
     }
 
     #[test]
-    fn executor_count_follows_the_cpu_count() {
-        for (cpus, executors) in [(1, 1), (3, 1), (4, 3), (8, 7), (64, 8)] {
+    fn thread_count_follows_the_cpu_count() {
+        for (cpus, threads) in [(1, 1), (3, 1), (4, 3), (8, 7), (64, 8)] {
             assert_eq!(
                 decide(&Host { cpus: (0..cpus).collect(), parallelism: cpus, ..host() }, None)
                     .unwrap()
-                    .executors
+                    .threads
                     .value,
-                executors,
+                threads,
                 "{cpus}"
             );
         }
@@ -323,15 +322,15 @@ mod tests {
     #[test]
     fn dsync_is_chosen_unless_it_is_too_slow_for_the_backend() {
         for (backend, dsync, fdatasync, mode) in [
-            (IoBackendKind::IoUring, 100, 100, LogMode::Dsync),
-            (IoBackendKind::IoUring, 150, 100, LogMode::Dsync),
-            (IoBackendKind::IoUring, 151, 100, LogMode::Fdatasync),
-            (IoBackendKind::Epoll, 100, 100, LogMode::Dsync),
-            (IoBackendKind::Epoll, 101, 100, LogMode::Fdatasync),
+            (IoBackendKind::IoUring, 100, 100, WalSync::Dsync),
+            (IoBackendKind::IoUring, 150, 100, WalSync::Dsync),
+            (IoBackendKind::IoUring, 151, 100, WalSync::Fdatasync),
+            (IoBackendKind::Epoll, 100, 100, WalSync::Dsync),
+            (IoBackendKind::Epoll, 101, 100, WalSync::Fdatasync),
         ] {
             let [dsync, fdatasync] = [dsync, fdatasync].map(Duration::from_micros);
             let host = Host { flush: Some(FlushTimes { dsync, fdatasync, samples: 9 }), ..host() };
-            let choice = log_mode(&host, backend, None);
+            let choice = wal_sync(&host, backend, None);
             assert_eq!(choice.value, mode);
             assert!(choice.reason.contains("best of 9"), "{}", choice.reason);
         }
@@ -343,12 +342,12 @@ mod tests {
         let file_system = FileSystem { name: "btrfs".to_owned(), has_durable_dsync: false };
         let dsync_is_faster = FlushTimes { dsync: Duration::ZERO, fdatasync: Duration::MAX, samples: 9 };
         for backend in [IoBackendKind::IoUring, IoBackendKind::Epoll] {
-            for requested in [None, Some(LogMode::Dsync), Some(LogMode::Fdatasync)] {
+            for requested in [None, Some(WalSync::Dsync), Some(WalSync::Fdatasync)] {
                 for flush in [None, Some(dsync_is_faster)] {
                     let other = Host { file_system: file_system.clone(), flush, ..host() };
-                    assert_eq!(log_mode(&other, backend, requested).value, LogMode::Fdatasync);
+                    assert_eq!(wal_sync(&other, backend, requested).value, WalSync::Fdatasync);
                 }
-                assert_eq!(log_mode(&host(), backend, requested).value, requested.unwrap_or(LogMode::Dsync));
+                assert_eq!(wal_sync(&host(), backend, requested).value, requested.unwrap_or(WalSync::Dsync));
             }
         }
     }

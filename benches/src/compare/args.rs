@@ -120,7 +120,7 @@ enum OtherServer {
     Redis,
     /// A standalone ZooKeeper server
     Zookeeper,
-    /// Kontiki with --kontiki-executors=2
+    /// Kontiki with --kontiki-threads=2
     TwoExecutors,
 }
 
@@ -213,7 +213,7 @@ impl Args {
             }
             OtherServer::Redis => Contender::redis()?,
             OtherServer::Zookeeper => Contender::zookeeper()?,
-            OtherServer::TwoExecutors => kontiki.with_flag(TWO_EXECUTORS, "--kontiki-executors=2"),
+            OtherServer::TwoExecutors => kontiki.with_flag(TWO_EXECUTORS, "--kontiki-threads=2"),
         })
     }
 

@@ -35,7 +35,7 @@ pub const REDIS: &str = "Redis";
 pub const ZOOKEEPER: &str = "ZooKeeper";
 /// The name of etcd 3.6 in reports.
 pub const ETCD_36: &str = "etcd 3.6";
-/// The name of Kontiki with `--kontiki-executors=2` in reports.
+/// The name of Kontiki with `--kontiki-threads=2` in reports.
 pub const TWO_EXECUTORS: &str = "Kontiki, 2 executors";
 
 /// The flags for every server that implements the etcd API. The quota of 32 GiB is large enough for

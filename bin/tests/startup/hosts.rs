@@ -55,7 +55,7 @@ fn server_fits_into_an_address_space_limit() {
 fn server_fits_into_an_open_file_limit() {
     let start = |files: u32| start_after(&format!("ulimit -n {files}"), &["--kontiki-threads=32"]);
     for files in [151, 256, 1024] {
-        assert!(start(files).unwrap().log.contains("using fewer executors"), "{files}");
+        assert!(start(files).unwrap().log.contains("using fewer threads"), "{files}");
     }
     for files in [10, 150] {
         assert_refused(start(files), "LimitNOFILE=");
@@ -63,9 +63,9 @@ fn server_fits_into_an_open_file_limit() {
 }
 
 #[test]
-fn selected_log_mode_and_file_system_are_logged() {
+fn selected_wal_sync_and_file_system_are_logged() {
     let log = &start_after("true", &["--kontiki-wal-sync=dsync"]).unwrap().log;
     let is_safe = ["ext4", "xfs"].iter().any(|name| log.contains(&format!(r#""file-system":"{name}""#)));
-    assert_eq!(log.contains(r#""log-mode":"dsync""#), is_safe, "{log}");
+    assert_eq!(log.contains(r#""wal-sync":"dsync""#), is_safe, "{log}");
     assert_eq!(log.contains("ignoring --kontiki-wal-sync=dsync"), !is_safe, "{log}");
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use engine::replica::maintenance::corruption_check::CheckSchedule;
-use tuning::profile::{IoBackendKind, LogMode};
+use tuning::profile::{IoBackendKind, WalSync};
 
 use super::error::ConfigError;
 use super::flags::{self, DeferredLog, EarlyExit, FlagValues, Invocation, Outcome, StartupError};
@@ -274,10 +274,10 @@ fn build(
             "epoll" | "portable" => Some(IoBackendKind::Epoll),
             _ => None,
         },
-        executors: Some(values.uint("kontiki-threads") as usize).filter(|count| *count > 0),
-        log_mode: match values.text("kontiki-wal-sync") {
-            "dsync" => Some(LogMode::Dsync),
-            "fdatasync" => Some(LogMode::Fdatasync),
+        threads: Some(values.uint("kontiki-threads") as usize).filter(|count| *count > 0),
+        wal_sync: match values.text("kontiki-wal-sync") {
+            "dsync" => Some(WalSync::Dsync),
+            "fdatasync" => Some(WalSync::Fdatasync),
             _ => None,
         },
         fail_io_uring: values.bool("kontiki-fail-io-uring"),

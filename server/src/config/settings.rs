@@ -9,7 +9,7 @@ use engine::replica::maintenance::corruption_check::CheckSchedule;
 use net::gocompat::url::Url;
 use net::http::status::FlagReport;
 use net::tls::protocol::Protocol;
-use tuning::profile::{IoBackendKind, LogMode};
+use tuning::profile::{IoBackendKind, WalSync};
 
 use super::flags::{DeferredLog, Gate, StartupError};
 use super::security::TlsInfo;
@@ -150,9 +150,9 @@ pub struct Config {
     pub io_backend: Option<IoBackendKind>,
     /// The number of threads that serve clients, including the replica thread, or `None` to choose according
     /// to the host.
-    pub executors: Option<usize>,
+    pub threads: Option<usize>,
     /// The requested method for making WAL writes durable, or `None` to choose it for the host.
-    pub log_mode: Option<LogMode>,
+    pub wal_sync: Option<WalSync>,
     /// Whether the trial of the io_uring runtime panics on purpose, for tests of the fallback.
     pub fail_io_uring: bool,
     /// The number of applied entries after which a checkpoint is due.

@@ -381,7 +381,7 @@ fn defaults_match_etcd() {
     assert_eq!(config.auto_compaction, AutoCompaction::Off);
     assert_eq!((config.cors, config.host_whitelist), (AllowList::Any, AllowList::Any));
     assert_eq!(config.log, logging::Options::default());
-    assert_eq!(config.log_mode, None);
+    assert_eq!(config.wal_sync, None);
     assert_eq!(config.io_backend, None);
 }
 
@@ -427,7 +427,7 @@ fn flag_values_are_converted_to_settings() {
     );
     check("--memory-mlock", |c| c.memory_mlock);
     check("--experimental-memory-mlock", |c| c.memory_mlock);
-    check("--kontiki-wal-sync=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
+    check("--kontiki-wal-sync=dsync", |c| c.wal_sync == Some(tuning::profile::WalSync::Dsync));
     check("--kontiki-etcd-version=3.7", |c| c.is_gate_enabled("FastLeaseKeepAlive"));
     check("--kontiki-etcd-version=3.6", |c| {
         c.etcd_version.release() == "3.6.18"
@@ -529,4 +529,34 @@ fn flag_and_variable_conflict_is_reported_before_the_arguments_are_logged() {
         }
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn former_flag_names_are_hidden_aliases_in_every_source() {
+    let settings = |line: &str, yaml: &str, env: &[(&str, &str)]| {
+        let Loaded::Serve(config) = loaded(line, yaml, env, &HostInfo::default()) else {
+            panic!("{line} {yaml} {env:?} was rejected");
+        };
+        let logged = messages(&config.deferred_logs).join("\n");
+        assert!(!logged.contains("unrecognized") && !logged.contains("unknown"), "{logged}");
+        (config.io_backend, config.threads, config.wal_sync)
+    };
+    for (alias, name, value) in [
+        ("kontiki-driver", "kontiki-io-backend", "epoll"),
+        ("kontiki-executors", "kontiki-threads", "3"),
+        ("kontiki-log-mode", "kontiki-wal-sync", "dsync"),
+    ] {
+        let expected = settings(&format!("--{name}={value}"), "", &[]);
+        assert_ne!(expected, (None, None, None));
+        let variable = flags::env_var_name(alias);
+        assert_eq!(settings(&format!("--{alias} {value}"), "", &[]), expected);
+        assert_eq!(settings("", "", &[(&variable, value)]), expected);
+        assert_eq!(settings("--config-file=c.yml", &format!("{alias}: {value}"), &[]), expected);
+        let both = loaded(&format!("--{name}={value}"), "", &[(&variable, value)], &HostInfo::default());
+        assert!(matches!(both, Loaded::Failed(..)), "a flag and the variable of its alias conflict");
+        assert!(!flags::help_text().contains(alias));
+    }
+    let variables = [("ETCD_KONTIKI_THREADS", "2"), ("ETCD_KONTIKI_EXECUTORS", "3")];
+    assert_eq!(settings("", "", &variables).1, Some(2));
+    assert_eq!(settings("--config-file=c.yml", "kontiki-threads: 2\nkontiki-executors: 3", &[]).1, Some(2));
 }

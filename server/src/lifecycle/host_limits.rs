@@ -11,7 +11,7 @@ use tuning::probe::{limits, threads};
 use crate::runtime::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 use crate::telemetry::logging::Logger;
 
-/// The threads that the server starts besides its executors and their pools: one that deletes files, the WAL
+/// The threads that the server starts besides its event loops and their pools: one that deletes files, the WAL
 /// writer or glommio's own helper, and two to spare for threads that have ended but are still being counted.
 const HELPER_THREADS: usize = 4;
 
@@ -52,9 +52,9 @@ pub(super) fn limit_quota(settings: &mut replica::Config, log: &Logger) {
 pub(super) struct ThreadBudget(usize);
 
 impl ThreadBudget {
-    /// Finds out how many of the threads for `executors` event loops, at least 1, can be started.
-    pub fn measure(executors: usize) -> ThreadBudget {
-        ThreadBudget(threads::available(REPLICA_THREADS + (executors - 1) * FRONTEND_THREADS))
+    /// Finds out how many of the threads for `event_loops` event loops, at least 1, can be started.
+    pub fn measure(event_loops: usize) -> ThreadBudget {
+        ThreadBudget(threads::available(REPLICA_THREADS + (event_loops - 1) * FRONTEND_THREADS))
     }
 
     /// Checks that there are enough threads for the io_uring backend.
@@ -64,21 +64,21 @@ impl ThreadBudget {
 
     /// Returns how many of the `wanted` event loops fit this budget and the limit of `open_files`, which is
     /// at least 1. Warns if that is fewer.
-    pub fn limit_executors(self, wanted: usize, open_files: Option<u64>, log: &Logger) -> usize {
+    pub fn limit_event_loops(self, wanted: usize, open_files: Option<u64>, log: &Logger) -> usize {
         let by_threads = self.0.saturating_sub(REPLICA_THREADS) / FRONTEND_THREADS;
         let by_files = limits::frontends_max(open_files);
-        let executors = wanted.min(1 + by_threads.min(by_files));
-        if executors < wanted {
+        let event_loops = wanted.min(1 + by_threads.min(by_files));
+        if event_loops < wanted {
             let remedy = match by_threads < by_files {
                 true => format!("raise the limit on threads ({THREAD_LIMITS})"),
                 false => "raise the limit on open files (ulimit -n, LimitNOFILE=)".to_owned(),
             };
             log.warn(
-                "using fewer executors because of a resource limit",
-                &[("executors", &executors), ("wanted", &wanted), ("remedy", &remedy)],
+                "using fewer threads because of a resource limit",
+                &[("threads", &event_loops), ("wanted", &wanted), ("remedy", &remedy)],
             );
         }
-        executors
+        event_loops
     }
 
     fn require(self, needed: usize, user: &str) -> Result<(), ProbeError> {
@@ -98,9 +98,9 @@ mod tests {
     use crate::telemetry::logging::Options;
 
     #[test]
-    fn executors_are_limited_by_threads_and_by_open_files() {
+    fn event_loops_are_limited_by_threads_and_by_open_files() {
         let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
-        for (threads, open_files, executors) in [
+        for (threads, open_files, event_loops) in [
             (1000, None, 8),
             (REPLICA_THREADS + 2 * FRONTEND_THREADS, None, 3),
             (REPLICA_THREADS + 2 * FRONTEND_THREADS - 1, None, 2),
@@ -109,8 +109,8 @@ mod tests {
             (1000, Some(256), 4),
             (1000, Some(1024), 8),
         ] {
-            let found = ThreadBudget(threads).limit_executors(8, open_files, &log);
-            assert_eq!(found, executors, "{threads} threads, {open_files:?} files");
+            let found = ThreadBudget(threads).limit_event_loops(8, open_files, &log);
+            assert_eq!(found, event_loops, "{threads} threads, {open_files:?} files");
         }
     }
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use engine::disk::record::Recorder;
 use engine::disk::thread::{self, WalThread};
 use engine::wal;
-use tuning::profile::{self, IoBackendKind, LogMode, Profile};
+use tuning::profile::{self, IoBackendKind, Profile, WalSync};
 use tuning::wal_sizes::WalSizes;
 
 use super::error::RunError;
@@ -47,19 +47,18 @@ impl IoBackend {
             profile::decide(host, config.io_backend).map_err(|error| RunError::UringUnavailable(error.0))
         };
         let preferred = decide(&host)?;
-        let executors = config.executors.map_or(preferred.executors.value, |count| count.min(THREADS_MAX));
-        let threads = ThreadBudget::measure(executors);
+        let threads = config.threads.map_or(preferred.threads.value, |count| count.min(THREADS_MAX));
+        let budget = ThreadBudget::measure(threads);
         if preferred.io_backend.value == IoBackendKind::IoUring {
-            host.io_uring =
-                threads.check_uring().and_then(|()| uring_trial::check(config.fail_io_uring, log));
+            host.io_uring = budget.check_uring().and_then(|()| uring_trial::check(config.fail_io_uring, log));
         }
         let mut profile = decide(&host)?;
-        profile.executors.value = threads.limit_executors(executors, host.open_files, log);
-        profile.log_mode = profile::log_mode(&host, profile.io_backend.value, config.log_mode);
-        if config.log_mode.is_some_and(|requested| requested != profile.log_mode.value) {
+        profile.threads.value = budget.limit_event_loops(threads, host.open_files, log);
+        profile.wal_sync = profile::wal_sync(&host, profile.io_backend.value, config.wal_sync);
+        if config.wal_sync.is_some_and(|requested| requested != profile.wal_sync.value) {
             log.warn(
                 "ignoring --kontiki-wal-sync=dsync, which could lose acknowledged writes on this file system",
-                &[("file-system", &host.file_system.name), ("reason", &profile.log_mode.reason)],
+                &[("file-system", &host.file_system.name), ("reason", &profile.wal_sync.reason)],
             );
         }
         let reason = &profile.io_backend.reason;
@@ -82,12 +81,14 @@ impl IoBackend {
         log.info(
             "selected I/O settings for this host",
             &[
+                ("io-backend", &profile.io_backend.value.to_string()),
+                // Existing scripts read the backend under this older name.
                 ("driver", &profile.io_backend.value.to_string()),
-                ("executors", &(profile.executors.value as u64)),
+                ("threads", &(profile.threads.value as u64)),
                 ("profile", &profile.wal_sizes.reason),
                 ("file-system", &host.file_system.name),
-                ("log-mode", &profile.log_mode.value.to_string()),
-                ("log-mode-reason", &profile.log_mode.reason),
+                ("wal-sync", &profile.wal_sync.value.to_string()),
+                ("wal-sync-reason", &profile.wal_sync.reason),
             ],
         );
         Ok(IoBackend { runtime, profile })
@@ -103,13 +104,13 @@ impl IoBackend {
 
     /// Returns the mode that tells the WAL which completions make a block durable.
     fn wal_mode(&self, config: &Config, depth: usize) -> wal::Mode {
-        match (self.runtime, self.profile.log_mode.value) {
+        match (self.runtime, self.profile.wal_sync.value) {
             _ if config.unsafe_no_fsync => wal::Mode::NoFsync { depth },
             // The WAL thread reports a write only when it is durable, whether it uses `O_DSYNC` or
             // `fdatasync`.
             (Runtime::Epoll, _) => wal::Mode::Dsync { depth },
-            (Runtime::Uring, LogMode::Fdatasync) => wal::Mode::Fdatasync,
-            (Runtime::Uring, LogMode::Dsync) => wal::Mode::Dsync { depth },
+            (Runtime::Uring, WalSync::Fdatasync) => wal::Mode::Fdatasync,
+            (Runtime::Uring, WalSync::Dsync) => wal::Mode::Dsync { depth },
         }
     }
 
@@ -122,7 +123,7 @@ impl IoBackend {
         recorder: Option<Recorder>,
     ) -> Result<WalIo, RunError> {
         let directory = dir.wal_dir().to_owned();
-        let dsync = !config.unsafe_no_fsync && self.profile.log_mode.value == LogMode::Dsync;
+        let dsync = !config.unsafe_no_fsync && self.profile.wal_sync.value == WalSync::Dsync;
         Ok(match self.runtime {
             Runtime::Uring => WalIo::Uring(Rc::new(RingWal::new(directory, dsync, recorder))),
             Runtime::Epoll => {

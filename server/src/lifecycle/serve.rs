@@ -57,7 +57,7 @@ pub(super) async fn serve(
     let (runtime, identity) = (backend.runtime, dir.identity());
     let is_quarantined = storage.opened.replica.is_quarantined();
     let is_unverified = storage.opened.replica.is_unverified();
-    let thread_count = backend.profile.executors.value;
+    let thread_count = backend.profile.threads.value;
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));

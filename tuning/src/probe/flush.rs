@@ -1,7 +1,7 @@
 //! Measures the latency of a durable write in two ways: with `O_DSYNC`, and with a plain write followed by
 //! `fdatasync`.
 //!
-//! [`log_mode`](crate::profile::log_mode) uses the results to choose which of the two methods the WAL uses
+//! [`wal_sync`](crate::profile::wal_sync) uses the results to choose which of the two methods the WAL uses
 //! for the whole process run.
 //!
 //! The two methods alternate on one file that is written beforehand, like a WAL segment. The lowest time of
