@@ -9,7 +9,7 @@ use tuning::profile::{IoBackendKind, WalSync};
 use super::error::ConfigError;
 use super::flags::{self, DeferredLog, EarlyExit, FlagValues, Invocation, Outcome, StartupError};
 use super::settings::{
-    AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions,
+    AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions, TestSettings,
 };
 use super::{check, security, support};
 use crate::telemetry::logging::{self, Level};
@@ -280,15 +280,27 @@ fn build(
             "fdatasync" => Some(WalSync::Fdatasync),
             _ => None,
         },
-        fail_io_uring: values.bool("kontiki-fail-io-uring"),
-        checkpoint_entries: values.uint("kontiki-checkpoint-entries"),
-        record_disk: Some(values.text("kontiki-record-disk"))
-            .filter(|file| !file.is_empty())
-            .map(PathBuf::from),
-        stall_reads: duration("kontiki-stall-reads"),
+        test: test_settings(values),
         log: log.clone(),
         deferred_logs: Vec::new(),
         redacted_flags: flags::redact_flags(values),
         name,
     })
+}
+
+/// Reads the test-only flags, if this build has them.
+fn test_settings(values: &FlagValues) -> TestSettings {
+    if !cfg!(feature = "test-flags") {
+        return TestSettings::default();
+    }
+    TestSettings {
+        fail_io_uring: values.bool("kontiki-fail-io-uring"),
+        checkpoint_entries: values
+            .is_set("kontiki-checkpoint-entries")
+            .then(|| values.uint("kontiki-checkpoint-entries")),
+        record_disk: Some(values.text("kontiki-record-disk"))
+            .filter(|file| !file.is_empty())
+            .map(PathBuf::from),
+        stall_reads: values.duration("kontiki-stall-reads").to_std(),
+    }
 }

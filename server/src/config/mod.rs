@@ -25,7 +25,7 @@ pub use loader::{Loaded, load};
 pub use security::{SelfSignedCert, TlsInfo};
 pub use settings::{
     AllowList, AutoCompaction, ClusterState, Config, Discovery, HostInfo, Keepalive, MetricsDetail,
-    SocketOptions, SrvDiscovery, V3Discovery,
+    SocketOptions, SrvDiscovery, TestSettings, V3Discovery,
 };
 
 #[cfg(test)]

@@ -153,20 +153,27 @@ pub struct Config {
     pub threads: Option<usize>,
     /// The requested method for making WAL writes durable, or `None` to choose it for the host.
     pub wal_sync: Option<WalSync>,
-    /// Whether the trial of the io_uring runtime panics on purpose, for tests of the fallback.
-    pub fail_io_uring: bool,
-    /// The number of applied entries after which a checkpoint is due.
-    pub checkpoint_entries: u64,
-    /// For tests: the file in which all disk operations are recorded.
-    pub record_disk: Option<PathBuf>,
-    /// For tests: a delay added to every read that misses the cache.
-    pub stall_reads: Duration,
+    /// The values of the test-only flags.
+    pub test: TestSettings,
     /// The level, format and outputs of the server's log.
     pub log: logging::Options,
     /// Messages produced while loading the configuration, to be logged in order once the logger is open.
     pub deferred_logs: Vec<DeferredLog>,
     /// The values of all flags without secrets, for `/status/config`.
     pub redacted_flags: Vec<FlagReport>,
+}
+
+/// The values of the test-only flags. In a build without the Cargo feature `test-flags`, they are the defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TestSettings {
+    /// Whether the trial of the io_uring runtime panics on purpose, for tests of the fallback.
+    pub fail_io_uring: bool,
+    /// The number of applied entries after which a checkpoint is due, or `None` for the engine's default.
+    pub checkpoint_entries: Option<u64>,
+    /// The file in which all disk operations are recorded.
+    pub record_disk: Option<PathBuf>,
+    /// A delay added to every read that misses the cache.
+    pub stall_reads: Duration,
 }
 
 /// The value of `--initial-cluster-state`.

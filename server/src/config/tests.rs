@@ -285,7 +285,6 @@ fn ineffective_and_deprecated_flags_are_logged() {
         ("--backend-batch-limit=7", Level::Info, "--backend-batch-limit has no effect: "),
         ("--downgrade-check-time=7s", Level::Info, "--downgrade-check-time has no effect: "),
         ("--enable-pprof", Level::Warn, "--enable-pprof is not implemented yet: "),
-        ("--kontiki-record-disk=/r", Level::Warn, "--kontiki-record-disk is only for tests; "),
         (
             "--experimental-enable-distributed-tracing",
             Level::Warn,
@@ -559,4 +558,24 @@ fn former_flag_names_are_hidden_aliases_in_every_source() {
     let variables = [("ETCD_KONTIKI_THREADS", "2"), ("ETCD_KONTIKI_EXECUTORS", "3")];
     assert_eq!(settings("", "", &variables).1, Some(2));
     assert_eq!(settings("--config-file=c.yml", "kontiki-threads: 2\nkontiki-executors: 3", &[]).1, Some(2));
+}
+
+#[test]
+fn test_only_flags_exist_only_with_their_feature() {
+    assert_eq!(config("").test, TestSettings::default());
+    for flag in ["checkpoint-entries=7", "fail-io-uring=true", "record-disk=/r", "stall-reads=1s"] {
+        match loaded(&format!("--kontiki-{flag}"), "", &[], &HostInfo::default()) {
+            Loaded::Serve(config) if cfg!(feature = "test-flags") => {
+                assert_ne!(config.test, TestSettings::default(), "{flag}");
+                let is_warning = |entry: &DeferredLog| {
+                    entry.level == Level::Warn && entry.msg.contains(" is only for tests; ")
+                };
+                assert!(config.deferred_logs.iter().any(is_warning), "{flag}");
+            }
+            Loaded::EarlyExit(exit) if !cfg!(feature = "test-flags") => {
+                assert!(exit.stderr.starts_with("flag provided but not defined"), "{flag}: {exit:?}");
+            }
+            other => panic!("{flag}: {other:?}"),
+        }
+    }
 }

@@ -44,7 +44,7 @@ pub(super) enum RunError {
     Listener(io::Error),
     #[error("--kontiki-io-backend=io_uring: {0}")]
     UringUnavailable(String),
-    #[error("--kontiki-record-disk={}: {cause}", path.display())]
+    #[error("cannot record the disk operations in {}: {cause}", path.display())]
     RecordDisk { path: PathBuf, cause: Cause },
     #[error(transparent)]
     Disk(#[from] DiskError),

@@ -50,7 +50,8 @@ impl IoBackend {
         let threads = config.threads.map_or(preferred.threads.value, |count| count.min(THREADS_MAX));
         let budget = ThreadBudget::measure(threads);
         if preferred.io_backend.value == IoBackendKind::IoUring {
-            host.io_uring = budget.check_uring().and_then(|()| uring_trial::check(config.fail_io_uring, log));
+            host.io_uring =
+                budget.check_uring().and_then(|()| uring_trial::check(config.test.fail_io_uring, log));
         }
         let mut profile = decide(&host)?;
         profile.threads.value = budget.limit_event_loops(threads, host.open_files, log);

@@ -57,7 +57,7 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings.raft.election_ticks = config.election_ticks();
     settings.raft.kept_entries_max = config.snapshot_catchup_entries;
     settings.request_bytes_max = request_bytes_max(config);
-    settings.checkpoint_entries = config.checkpoint_entries;
+    settings.checkpoint_entries = config.test.checkpoint_entries.unwrap_or(settings.checkpoint_entries);
     settings.locks_index = config.memory_mlock;
     settings.quota_bytes = config.quota_backend_bytes;
     settings.lease_checkpoint_interval =

@@ -200,7 +200,7 @@ fn open_storage(
 ) -> Result<Storage, RunError> {
     let recorder = start_disk_recorder(config)?;
     let (data_dir, wal_dir) = (dir.path().to_owned(), dir.wal_dir().to_owned());
-    let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.stall_reads)?;
+    let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.test.stall_reads)?;
     let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
     host_limits::limit_quota(&mut settings, log);
     let is_initialized = first_start.is_none();
@@ -236,7 +236,7 @@ fn open_storage(
 
 /// Starts recording all disk operations if `--kontiki-record-disk` is set. Crash tests use the recording.
 fn start_disk_recorder(config: &Config) -> Result<Option<Recorder>, RunError> {
-    let Some(path) = &config.record_disk else { return Ok(None) };
+    let Some(path) = &config.test.record_disk else { return Ok(None) };
     let recorder = Recorder::create(path);
     recorder.map(Some).map_err(|error| RunError::RecordDisk { path: path.clone(), cause: error.into() })
 }

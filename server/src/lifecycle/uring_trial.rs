@@ -41,7 +41,9 @@ pub fn run_trial() -> ExitCode {
     }));
     preinit::prepare_process();
     let is_injected = std::env::args_os().nth(2).is_some_and(|argument| argument == PANIC_ARGUMENT);
-    assert!(!is_injected, "--kontiki-fail-io-uring is set");
+    if cfg!(feature = "test-flags") && is_injected {
+        panic!("--kontiki-fail-io-uring is set");
+    }
     match runtime::try_uring() {
         Ok(()) => print!("{PASSED}"),
         Err(error) => print!("{FAILED}{error}"),

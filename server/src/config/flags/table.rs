@@ -48,12 +48,12 @@ pub enum Support {
     ReplacedByGate(&'static str),
     /// The flag belongs to a much older etcd release. It is ignored and is not shown in the help.
     Obsolete,
-    /// The flag exposes internals or injects delays for tests. It is not shown in the help, and using it logs
-    /// a warning.
+    /// The flag exposes internals or injects delays for tests. It exists only in a build with the Cargo feature
+    /// `test-flags`. It is not shown in the help, and using it logs a warning.
     TestOnly,
 }
 
-use Support::{NoEffect, NotImplemented, Obsolete, Rejected, RenamedTo, ReplacedByGate, Supported, TestOnly};
+use Support::{NoEffect, NotImplemented, Obsolete, Rejected, RenamedTo, ReplacedByGate, Supported};
 use ValueKind::{
     AnyOf, Bool, Duration, Gates, Ignored, Int, List, OneOf, Origins, Set, Text, Uint, Uint32, Urls,
 };
@@ -436,13 +436,16 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-key-prefix-depth", Uint, "2", Supported,
             "Number of slash-separated parts of a key that the slow request log, kontiki top and the status \
              page show as its prefix. The last part of a key is never shown. 0 hides all prefixes."),
-        define("kontiki-checkpoint-entries", Uint, "300000", TestOnly,
+    ]),
+    #[cfg(feature = "test-flags")]
+    ("Tests", &[
+        define("kontiki-checkpoint-entries", Uint, "300000", Support::TestOnly,
             "Maximum number of applied entries between two checkpoints of the index."),
-        define("kontiki-fail-io-uring", Bool, "false", TestOnly,
+        define("kontiki-fail-io-uring", Bool, "false", Support::TestOnly,
             "Make the trial run of the io_uring runtime panic at startup."),
-        define("kontiki-record-disk", Text, "", TestOnly,
+        define("kontiki-record-disk", Text, "", Support::TestOnly,
             "Path of a new file, outside the data directory, in which all disk operations are recorded."),
-        define("kontiki-stall-reads", Duration, "0s", TestOnly,
+        define("kontiki-stall-reads", Duration, "0s", Support::TestOnly,
             "Delay to add to every read that misses the cache and goes to the disk."),
     ]),
     ("Other", &[
