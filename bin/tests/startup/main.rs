@@ -3,6 +3,7 @@
 //! In every case the server must either serve or refuse with a message. It must never panic or hang.
 //! `shutdown` uses the same harness to check how a server stops, and `version` checks `--version`.
 
+mod clients;
 mod flags;
 mod hosts;
 mod process;

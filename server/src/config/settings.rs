@@ -134,7 +134,8 @@ pub struct Config {
     pub initial_corrupt_check: bool,
     /// The maximum number of learners in the cluster.
     pub max_learners: i64,
-    /// The type of authentication token, `simple` or `jwt`, followed by its comma-separated options.
+    /// The type of authentication token, `simple` or `jwt`, followed by its comma-separated options. An
+    /// empty type disables tokens.
     pub auth_token: String,
     /// The bcrypt cost for hashing passwords, from 4 to 31.
     pub bcrypt_cost: u32,

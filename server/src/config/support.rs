@@ -119,7 +119,7 @@ pub(super) fn reject_unsupported(values: &FlagValues) -> Result<(), ConfigError>
         return Err(ConfigError::RequestLimitTooHigh(REQUEST_BYTES_MAX));
     }
     let kind = values.text("auth-token").split(',').next().unwrap_or("");
-    if !matches!(kind, "simple" | "jwt") {
+    if !matches!(kind, "simple" | "jwt" | "") {
         return Err(ConfigError::UnsupportedTokenType(kind.to_owned()));
     }
     Ok(())

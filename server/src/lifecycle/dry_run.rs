@@ -49,7 +49,7 @@ fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
         load_tls(config, tls, "read the TLS files", log)?;
     }
     warn_about_names(config, log);
-    load_jwt(config)?;
+    load_jwt(config, log)?;
     let (clients, peers) = (&config.listen_client_urls, &config.listen_peer_urls);
     for url in
         [clients, &config.listen_client_http_urls, peers, &config.listen_metrics_urls].into_iter().flatten()

@@ -10,8 +10,7 @@ use engine::pager::check_smallest_index_lockable;
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
-use net::gocompat::duration::GoDuration;
-use net::jwt::Jwt;
+use net::jwt::{Jwt, SignError};
 
 use super::error::RunError;
 use super::host_limits;
@@ -149,7 +148,7 @@ fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunErr
     Ok(Credentials {
         peer_tls: load_tls(config, &config.peer_tls, "starting with peer TLS", log)?,
         client_tls: load_tls(config, &config.client_tls, "starting with client TLS", log)?,
-        jwt: load_jwt(config)?,
+        jwt: load_jwt(config, log)?,
     })
 }
 
@@ -169,12 +168,23 @@ pub(super) fn load_tls(
     Ok(Some((files, configs)))
 }
 
-/// Loads the token signing key if `--auth-token` selects JWT.
-pub(super) fn load_jwt(config: &Config) -> Result<Option<Arc<Jwt>>, RunError> {
-    let Some(options) = config.auth_token.strip_prefix("jwt") else { return Ok(None) };
-    let seconds = |text: &str| GoDuration::parse(text).map(|ttl| ttl.to_std().as_secs());
-    let jwt = Jwt::open(options.strip_prefix(',').unwrap_or(options), seconds, |path| std::fs::read(path));
-    jwt.map(|jwt| Some(Arc::new(jwt))).map_err(|error| RunError::Jwt(error.into()))
+/// Loads the keys for tokens. Returns `None` if `--auth-token` selects simple tokens.
+pub(super) fn load_jwt(config: &Config, log: &Logger) -> Result<Option<Arc<Jwt>>, RunError> {
+    let jwt = match config.auth_token.split_once(',').unwrap_or((&config.auth_token, "")) {
+        ("jwt", options) => {
+            Jwt::open(options, |path| std::fs::read(path)).map_err(|error| RunError::Jwt(error.into()))?
+        }
+        ("", _) => Jwt::disabled(),
+        _ => return Ok(None),
+    };
+    if !jwt.unknown_options().is_empty() {
+        log.warn("unknown JWT options", &[("keys", &jwt.unknown_options().to_vec())]);
+    }
+    match jwt.sign("", 0, 0) {
+        Ok(_) | Err(SignError::VerifyOnly) => {}
+        Err(error) => log.warn("no user can log in with a password", &[("error", &error.to_string())]),
+    }
+    Ok(Some(Arc::new(jwt)))
 }
 
 /// Locks the existing data directory, or creates one for `new_identity`.

@@ -19,13 +19,11 @@ use engine::request::Write;
 use crate::api::RpcError;
 use crate::api::auth::{self, OwnedAuthRequest};
 use crate::api::route::Method;
-use crate::jwt::Jwt;
+use crate::jwt::{Jwt, SignError};
 use crate::service::authn::Caller;
 use crate::service::dispatch::HandlerResult;
 use crate::service::{CallContext, CallKey, CallState, Dispatcher, PendingCall};
 use crate::slot_key::Key;
-
-const VERIFY_ONLY_MESSAGE: &str = "auth: token signing attempted with verify-only key";
 
 /// Maximum password length in bytes. bcrypt ignores any further bytes, and Go's implementation rejects longer
 /// passwords.
@@ -66,8 +64,8 @@ pub struct PasswordResult {
 enum PasswordOutcome {
     /// The hash of a new password or, if a password was verified, the random letters for a simple token.
     HashOrToken(Vec<u8>),
-    /// The password is correct. Holds the signed JWT, or `None` if only a verification key is configured.
-    Jwt(Option<String>),
+    /// The password is correct. Holds the signed JWT, or the reason why there is none.
+    Jwt(Result<String, SignError>),
     /// The password does not match the hash.
     Mismatch,
 }
@@ -95,10 +93,7 @@ impl PasswordJob {
                     (false, _) => PasswordOutcome::Mismatch,
                     (true, None) => PasswordOutcome::HashOrToken(random.map(letter).to_vec()),
                     (true, Some(UnsignedJwt { jwt, user, revision, unix_seconds })) => {
-                        let token = jwt.sign(&user, revision, unix_seconds);
-                        PasswordOutcome::Jwt(
-                            token.map(|token| token.expect("the signing key has signed a token before")),
-                        )
+                        PasswordOutcome::Jwt(jwt.sign(&user, revision, unix_seconds))
                     }
                 }
             }
@@ -243,18 +238,19 @@ impl Dispatcher {
         self.with_call(call_key, |dispatcher, server| {
             let result = match (finished.outcome, authenticated) {
                 (_, Err(error)) => error.into(),
-                (PasswordOutcome::Mismatch, _) => ApiError::AuthFailed.into(),
-                (PasswordOutcome::Jwt(Some(token)), _) => {
+                (PasswordOutcome::Mismatch | PasswordOutcome::Jwt(Err(SignError::Disabled)), _) => {
+                    ApiError::AuthFailed.into()
+                }
+                (PasswordOutcome::Jwt(Ok(token)), _) => {
                     let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
                     HandlerResult::Message(auth::encode_response(
                         header,
                         &AuthResponse::Token(token, request.login_name().to_owned()),
                     ))
                 }
-                (PasswordOutcome::Jwt(None), _) => HandlerResult::Error(RpcError {
-                    code: Code::Unknown,
-                    message: VERIFY_ONLY_MESSAGE.into(),
-                }),
+                (PasswordOutcome::Jwt(Err(error)), _) => {
+                    HandlerResult::Error(RpcError { code: Code::Unknown, message: error.to_string().into() })
+                }
                 (PasswordOutcome::HashOrToken(text), Ok(caller)) => {
                     let context = CallContext { now, call_key, caller };
                     let request = request.with_password_result(text);

@@ -44,7 +44,7 @@ thread_local! {
 /// Returns a JWT configuration with a fixed secret, which all nodes share.
 fn shared_secret() -> Jwt {
     let read = |_: &str| Ok(b"secret".to_vec());
-    Jwt::open("sign-method=HS256,priv-key=x", |_| unreachable!("the options contain no TTL"), read).unwrap()
+    Jwt::open("sign-method=HS256,priv-key=x", read).unwrap()
 }
 
 /// A shared [`Node`], which provides the services of an event loop to tasks such as those of the JSON gateway.

@@ -326,7 +326,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
     ]),
     ("Auth", &[
         define("auth-token", Text, "simple", Supported,
-            "Type of authentication token, simple or jwt, followed by comma-separated options."),
+            "Type of authentication token, simple or jwt, followed by comma-separated options. An empty \
+             value disables logins with a password."),
         define("bcrypt-cost", Uint, "10", Supported,
             "Cost of the bcrypt algorithm that hashes passwords, from 4 to 31."),
         define("auth-token-ttl", Uint, "300", Supported,

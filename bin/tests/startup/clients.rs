@@ -1,0 +1,55 @@
+//! Starts the server with settings that existing deployments use, and checks what its clients then get.
+
+use std::process::Command;
+
+use crate::process::{KONTIKI, Server};
+
+fn start(flags: &[&str]) -> Server {
+    Server::start(Command::new(KONTIKI), flags).unwrap()
+}
+
+/// Enables authentication, and returns the HTTP response to a login.
+fn log_in(server: &Server) -> String {
+    const ROOT: &str = r#"{"name":"root","password":"secret"}"#;
+    server.post("/v3/auth/user/add", ROOT);
+    server.post("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#);
+    server.post("/v3/auth/enable", "{}");
+    server.post("/v3/auth/authenticate", ROOT)
+}
+
+#[test]
+fn jwt_needs_only_the_private_key() {
+    // The first key in this file is an RSA key.
+    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../net/tests/fixtures/jwt/keys.pem");
+    let server = start(&[&format!("--auth-token=jwt,priv-key={key},sign-method=RS256,ttl=10m,other=1")]);
+    assert!(server.log.contains(r#""msg":"unknown JWT options","keys":["other"]"#), "{}", server.log);
+    let response = log_in(&server);
+    assert!(response.contains(r#""token":"eyJ"#), "{response}");
+}
+
+#[test]
+fn empty_token_type_disables_logins_with_a_password() {
+    let response = log_in(&start(&["--auth-token="]));
+    assert!(response.contains("authentication failed, invalid user ID or password"), "{response}");
+}
+
+#[test]
+fn keys_only_range_has_the_lease_on_every_thread_and_in_every_version() {
+    const RANGE: &str = r#"{"key":"aw==","keys_only":true}"#;
+    for version in ["--kontiki-etcd-version=3.6", "--kontiki-etcd-version=3.7"] {
+        for threads in ["--kontiki-threads=1", "--kontiki-threads=2"] {
+            let server = start(&[version, threads]);
+            server.post("/v3/lease/grant", r#"{"ID":7,"TTL":600}"#);
+            server.post("/v3/kv/put", r#"{"key":"aw==","value":"dg==","lease":7}"#);
+            let read = format!(r#"{{"request_range":{RANGE}}}"#);
+            for (path, body) in [
+                ("/v3/kv/range", RANGE.to_owned()),
+                ("/v3/kv/txn", format!(r#"{{"success":[{read}]}}"#)),
+                ("/v3/kv/txn", format!(r#"{{"success":[{{"request_put":{{"key":"bA=="}}}},{read}]}}"#)),
+            ] {
+                let response = server.post(path, &body);
+                assert!(response.contains(r#""version":"1","lease":"7""#), "{version} {threads}: {response}");
+            }
+        }
+    }
+}
