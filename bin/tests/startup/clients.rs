@@ -53,3 +53,25 @@ fn keys_only_range_has_the_lease_on_every_thread_and_in_every_version() {
         }
     }
 }
+
+#[test]
+fn request_limit_above_the_supported_one_causes_only_a_warning() {
+    let (flag, warning) = ("--max-request-bytes=104857600", "50331648 bytes (48 MiB) are rejected");
+    let server = start(&[flag]);
+    assert!(server.log.contains(warning) && server.put().is_ok(), "{}", server.log);
+
+    let dir = tempfile::tempdir().unwrap();
+    let check = Command::new(KONTIKI).args(["check-config", flag]).current_dir(&dir).output().unwrap();
+    assert!(check.status.success() && String::from_utf8_lossy(&check.stderr).contains(warning), "{check:?}");
+}
+
+#[test]
+fn v2_discovery_flag_stops_only_a_new_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = format!("--data-dir={}", dir.path().display());
+    let with_discovery =
+        || Server::start(Command::new(KONTIKI), &[&data_dir, "--discovery=http://127.0.0.1:1/t"]);
+    assert!(with_discovery().err().unwrap().contains("--discovery is not supported for a new member"));
+    drop(start(&[&data_dir]));
+    assert_eq!(with_discovery().unwrap().put(), Ok(()));
+}

@@ -17,6 +17,11 @@ pub(super) enum BootstrapError {
     InvalidUrl(#[from] InvalidUrl),
     #[error(transparent)]
     Srv(#[from] SrvError),
+    #[error(
+        "--discovery is not supported for a new member, because v2 discovery was removed in etcd 3.7; use \
+         --discovery-token and --discovery-endpoints, or --initial-cluster"
+    )]
+    V2Discovery,
     #[error("cannot find local etcd member {0:?} in SRV records")]
     NameNotInSrvRecords(String),
     #[error("couldn't find local name {0:?} in the initial cluster configuration")]

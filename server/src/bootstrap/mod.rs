@@ -165,6 +165,7 @@ fn initial_cluster(config: &Config, io: BootstrapIo<'_>) -> Result<InitialCluste
     let (name, advertised) = (config.name.as_str(), config.initial_advertise_peer_urls.as_slice());
     match &config.discovery {
         None => Ok(InitialCluster::parse(&config.initial_cluster)?),
+        Some(Discovery::V2) => Err(BootstrapError::V2Discovery),
         Some(Discovery::V3(_)) => Ok(InitialCluster::single(name, advertised)),
         Some(Discovery::Srv(discovery)) => {
             let BootstrapIo { resolve, look_up, log, .. } = io;
@@ -200,6 +201,7 @@ fn create_cluster(
     }
     let identity = match &config.discovery {
         None => Ok(identity),
+        Some(Discovery::V2) => Err(BootstrapError::V2Discovery),
         Some(Discovery::V3(settings)) => {
             let discovered = discovery::v3::join(settings, identity.member_id, cluster, io.log)?;
             let cluster = InitialCluster::parse(&discovered)?;

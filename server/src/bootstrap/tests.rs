@@ -92,6 +92,14 @@ fn initial_cluster_errors_match_etcd() {
 }
 
 #[test]
+fn new_member_does_not_found_a_cluster_of_its_own_instead_of_using_v2_discovery() {
+    for state in ["new", "existing"] {
+        let line = format!("--name=a --discovery=http://a.example/t --initial-cluster-state={state}");
+        assert!(plan_without_peers(&line).unwrap_err().error().contains("--discovery is not supported"));
+    }
+}
+
+#[test]
 fn host_names_other_than_localhost_are_resolved() {
     let advertise = "--initial-advertise-peer-urls=http://a.example:1";
     plan_without_peers(&format!("{advertise} --initial-cluster=default=http://10.0.0.7:1")).unwrap();

@@ -312,6 +312,9 @@ pub(super) fn discovery(values: &FlagValues) -> Option<Discovery> {
     if let Some(domain) = text("discovery-srv") {
         return Some(Discovery::Srv(SrvDiscovery { domain, service: text("discovery-srv-name") }));
     }
+    if text("discovery").is_some() {
+        return Some(Discovery::V2);
+    }
     let token = text("discovery-token")?;
     let credentials = text("discovery-user").map(|user| {
         // Without `--discovery-password`, the user flag may have the form `name:password`.

@@ -42,8 +42,6 @@ pub(super) enum ConfigError {
     RotationSyntax(String),
     #[error("invalid log rotation config: json: cannot unmarshal {found} into Go {target}")]
     RotationType { found: String, target: String },
-    #[error("invalid log rotation config: maxsize is negative; give the size of a log file in MiB")]
-    RotationSizeNegative,
     #[error("unrecognized level: {0:?}")]
     UnknownLogLevel(String),
     #[error("unknown log format: {0}, supported values json, console")]
@@ -131,11 +129,7 @@ pub(super) enum ConfigError {
     )]
     UnpairedClientCert { key: String, cert: String },
 
-    // The remaining messages are Kontiki's own.
-    #[error("--{flag} is not supported: {reason}")]
-    UnsupportedFlag { flag: &'static str, reason: &'static str },
-    #[error("--max-request-bytes must be at most {0}, because a connection cannot buffer larger requests")]
-    RequestLimitTooHigh(u64),
+    // etcd also rejects this value, but the message is Kontiki's own.
     #[error("--auth-token={0} is not supported: the token type must be simple or jwt")]
     UnsupportedTokenType(String),
 }

@@ -130,7 +130,7 @@ fn validate_and_build(
         support::log_deprecated(&values, &mut deferred_logs);
     }
     deferred_logs.push(running);
-    if let Err(error) = verified.and_then(|()| support::reject_unsupported(&values)) {
+    if let Err(error) = verified.and_then(|()| support::check_token_type(&values)) {
         let mut failure = StartupError::verify(deferred_logs, error.to_string());
         // etcd logs this one error twice, under two different messages.
         if error == ConfigError::AdvertiseClientUrlsMissing {
@@ -218,7 +218,7 @@ fn build(
             bytes => u64::try_from(bytes).ok(),
         },
         max_txn_ops: values.uint("max-txn-ops"),
-        max_request_bytes: values.uint("max-request-bytes"),
+        max_request_bytes: support::max_request_bytes(values, deferred_logs),
         max_concurrent_streams: u32::try_from(values.uint("max-concurrent-streams"))
             .ok()
             .filter(|count| *count > 0 && values.is_set("max-concurrent-streams")),

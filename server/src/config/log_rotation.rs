@@ -28,7 +28,7 @@ pub(super) fn parse(json: &str) -> Result<Rotation, ConfigError> {
         uses_local_time: false,
         is_compressed: false,
     };
-    // Zero and negative numbers mean that there is no limit.
+    // Zero and negative numbers mean that there is no limit, or select the default size.
     let limit = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
     for (key, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
         let key = key.to_lowercase();
@@ -42,7 +42,6 @@ pub(super) fn parse(json: &str) -> Result<Rotation, ConfigError> {
         let int = || value.as_i64().ok_or_else(|| mismatch("int"));
         let bool = || value.as_bool().ok_or_else(|| mismatch("bool"));
         match key.as_str() {
-            "maxsize" if int()? < 0 => return Err(ConfigError::RotationSizeNegative),
             "maxsize" => {
                 rotation.file_bytes_max = limit(int()?).unwrap_or(SIZE_MIB_DEFAULT).saturating_mul(1 << 20)
             }
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_size_is_rejected() {
-        assert!(matches!(parse(r#"{"maxsize":-1}"#), Err(ConfigError::RotationSizeNegative)));
+    fn negative_size_selects_the_default() {
+        assert_eq!(parse(r#"{"maxsize":-1}"#).unwrap().file_bytes_max, 100 << 20);
     }
 }

@@ -90,8 +90,13 @@ pub(super) fn tls_settings(
 ) -> Result<(Protocol, TlsInfo, TlsInfo), ConfigError> {
     let suites = values.list("cipher-suites");
     let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| values.text(name).to_owned());
-    let (protocol, unsupported) = Protocol::new(&TlsOptions { suites, min_version: min, max_version: max })
-        .map_err(|error| ConfigError::InvalidCipherSuites(error.to_string()))?;
+    let select = |max_version: &str| {
+        let (suites, min_version) = (suites.clone(), min.clone());
+        Protocol::new(&TlsOptions { suites, min_version, max_version: max_version.to_owned() })
+            .map_err(|error| ConfigError::InvalidCipherSuites(error.to_string()))
+    };
+    // TLS 1.3 always has a supported suite, so this fails only for an unknown name.
+    let (unlimited, unsupported) = select("")?;
     if !unsupported.is_empty() {
         let msg = "some of the configured cipher suites are not supported and will not be offered, because \
                    they lack forward secrecy or use a weak cipher";
@@ -99,6 +104,11 @@ pub(super) fn tls_settings(
     }
     let peers = peer_settings(values, data_dir, deferred_logs)?;
     let clients = client_settings(values, data_dir, deferred_logs)?;
+    let protocol = match select(&max) {
+        // A member that serves no TLS can start even though none of its suites is supported.
+        Err(_) if peers.is_empty() && clients.is_empty() => unlimited,
+        selected => selected?.0,
+    };
     Ok((protocol, peers, clients))
 }
 

@@ -90,7 +90,7 @@ pub struct Config {
     pub quota_backend_bytes: Option<u64>,
     /// The maximum number of operations in one transaction.
     pub max_txn_ops: u64,
-    /// The maximum size of one request in bytes.
+    /// The maximum size of one request in bytes, at most 48 MiB.
     pub max_request_bytes: u64,
     /// The maximum number of concurrent streams per connection, or `None` if the flag was not set.
     pub max_concurrent_streams: Option<u32>,
@@ -191,6 +191,9 @@ pub enum ClusterState {
 pub enum Discovery {
     /// The members are listed in DNS SRV records.
     Srv(SrvDiscovery),
+    /// The members register with a v2 discovery service. This is not implemented, so only a member that
+    /// already has data can start.
+    V2,
     /// The members register with a v3 discovery service.
     V3(V3Discovery),
 }

@@ -1,7 +1,7 @@
 //! Handling of deprecated flags, and of flags for features that Kontiki does not implement.
 //!
-//! Each flag's [`Support`] level in the flag table decides whether it is mapped to a newer flag, accepted
-//! with a log message, or rejected.
+//! Each flag's [`Support`] level in the flag table decides whether it is mapped to a newer flag, or
+//! accepted with a log message.
 
 use std::collections::BTreeMap;
 
@@ -108,16 +108,22 @@ pub(super) fn log_deprecated(values: &FlagValues, deferred_logs: &mut Vec<Deferr
     }
 }
 
-/// Rejects settings that Kontiki cannot honour and that would be unsafe to ignore.
-pub(super) fn reject_unsupported(values: &FlagValues) -> Result<(), ConfigError> {
-    for flag in all_flags().filter(|flag| values.is_changed(flag)) {
-        if let Support::Rejected(reason) = replacement(flag).support {
-            return Err(ConfigError::UnsupportedFlag { flag: flag.name, reason });
-        }
+/// Returns `--max-request-bytes`. A value above [`REQUEST_BYTES_MAX`] is lowered to that, with a warning.
+pub(super) fn max_request_bytes(values: &FlagValues, deferred_logs: &mut Vec<DeferredLog>) -> u64 {
+    let bytes = values.uint("max-request-bytes");
+    if bytes > REQUEST_BYTES_MAX {
+        let msg = format!(
+            "--max-request-bytes={bytes} is above the highest supported value; requests larger than \
+             {REQUEST_BYTES_MAX} bytes ({} MiB) are rejected",
+            REQUEST_BYTES_MAX >> 20
+        );
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg));
     }
-    if values.uint("max-request-bytes") > REQUEST_BYTES_MAX {
-        return Err(ConfigError::RequestLimitTooHigh(REQUEST_BYTES_MAX));
-    }
+    bytes.min(REQUEST_BYTES_MAX)
+}
+
+/// Checks the type of token that `--auth-token` selects.
+pub(super) fn check_token_type(values: &FlagValues) -> Result<(), ConfigError> {
     let kind = values.text("auth-token").split(',').next().unwrap_or("");
     if !matches!(kind, "simple" | "jwt" | "") {
         return Err(ConfigError::UnsupportedTokenType(kind.to_owned()));

@@ -187,11 +187,34 @@ fn zero_certificate_validity_is_not_a_discovery_failure() {
 }
 
 #[test]
-fn unsupported_flags_that_are_unsafe_to_ignore_are_rejected() {
-    for (line, flag) in [("--auth-token=none", "--auth-token=none"), ("--discovery=http://a", "--discovery")]
-    {
-        let error = failure(line).error().to_owned();
-        assert!(error.starts_with(&format!("{flag} is not supported: ")), "{line}: {error}");
+fn unknown_token_type_is_rejected() {
+    assert!(failure("--auth-token=none").error().starts_with("--auth-token=none is not supported: "));
+}
+
+#[test]
+fn unsupported_settings_that_are_safe_to_start_with_are_accepted() {
+    assert_eq!(config("--discovery=http://a --discovery-proxy=http://b").discovery, Some(Discovery::V2));
+    assert_eq!(config("--auth-token=").auth_token, "");
+    file_config("v2-deprecation: not-yet");
+    let weak = "--tls-max-version=TLS1.2 --cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA";
+    config(weak);
+    let failure = failure(&format!("{weak} --peer-auto-tls"));
+    assert!(failure.error().starts_with("none of the configured cipher suites is supported"));
+}
+
+#[test]
+fn request_limit_above_48_mib_is_lowered_with_a_warning() {
+    const LIMIT: u64 = 48 << 20;
+    for bytes in [LIMIT, LIMIT + 1, 50 << 20, 100 << 20, i64::MAX as u64, u64::MAX] {
+        for config in [
+            config(&format!("--max-request-bytes={bytes}")),
+            file_config(&format!("max-request-bytes: {bytes}")),
+        ] {
+            let is_warning =
+                |entry: &DeferredLog| entry.level == Level::Warn && entry.msg.contains("(48 MiB)");
+            let has_warning = config.deferred_logs.iter().any(is_warning);
+            assert_eq!((config.max_request_bytes, has_warning), (LIMIT, bytes > LIMIT), "{bytes}");
+        }
     }
 }
 

@@ -4,6 +4,9 @@
 //! Kontiki polls the metadata of all these files instead, which adds no cost to a connection. If the changed
 //! files are unusable, the last valid configuration stays in effect. Overwriting the files in place, or one
 //! at a time, therefore does not cause connections to be rejected.
+//!
+//! As in etcd, a member also starts if it has no means of verifying certificates: its CA file is empty, the
+//! host has no CAs, or its revocation list is unusable. It then trusts no certificate until that is corrected.
 
 use std::fmt;
 use std::fs::{self, Metadata};
@@ -12,7 +15,7 @@ use std::sync::Arc;
 
 use net::tls::client::{Client, Trust};
 use net::tls::crl::Crl;
-use net::tls::identity;
+use net::tls::identity::{self, CaBundleError};
 use net::tls::protocol::Protocol;
 use net::tls::server::Server;
 use net::tls::trust::TrustStore;
@@ -46,6 +49,10 @@ pub struct TlsFiles {
 /// writing the file changes at least one of them.
 type FileStamp = Option<(u64, u64, u64, (i64, i64), (i64, i64))>;
 
+/// Handles an error that leaves the member unable to verify certificates. It returns either an empty trust
+/// store, which rejects every certificate, or the error.
+type TrustFallback<'a> = &'a dyn Fn(TlsError) -> Result<Arc<TrustStore>, TlsError>;
+
 /// A reload error is reported after this many consecutive failed polls. A single failure is normal, because a
 /// certificate and its key are not replaced at the same instant.
 const FAILURES_BEFORE_REPORT: u32 = 2;
@@ -72,7 +79,13 @@ impl TlsFiles {
         }
         let mut files = TlsFiles { tls_info, protocol: protocol.clone(), stamps: Vec::new(), failures: 0 };
         files.stamps = files.read_stamps();
-        let configs = files.read()?;
+        let configs = files.read(&|error| {
+            log.warn(
+                "cannot verify certificates; TLS connections that need verification fail until this is corrected",
+                &[("error", &error.to_string())],
+            );
+            Ok(Arc::default())
+        })?;
         Ok((files, configs))
     }
 
@@ -91,7 +104,7 @@ impl TlsFiles {
             return None;
         }
         self.stamps = stamps;
-        match self.read() {
+        match self.read(&Err) {
             Ok(configs) => {
                 self.failures = 0;
                 Some(Ok(configs))
@@ -111,7 +124,8 @@ impl TlsFiles {
         files.into_iter().map(|file| fs::metadata(file).ok().map(|metadata| stamp(&metadata))).collect()
     }
 
-    fn read(&self) -> Result<TlsConfigs, TlsError> {
+    /// Builds the configurations from the current files.
+    fn read(&self, fallback: TrustFallback<'_>) -> Result<TlsConfigs, TlsError> {
         let TlsInfo { cert_file, key_file, client_cert_file, client_key_file, allowed, .. } = &self.tls_info;
         let server_cert = self.key_pair(cert_file, key_file)?;
         let client_cert = match client_cert_file.as_str() {
@@ -120,11 +134,14 @@ impl TlsFiles {
         };
         let cas = match self.tls_info.trusted_ca_file.as_str() {
             "" => None,
-            file => Some(identity::read_ca_bundle(&read(file)?).map_err(invalid(file))?),
+            file => Some(match identity::read_ca_bundle(&read(file)?) {
+                Err(error @ CaBundleError::Empty) => fallback(invalid(file)(error))?,
+                bundle => bundle.map_err(invalid(file))?,
+            }),
         };
         let server = match server_cert {
             Some(server_cert) => {
-                let verifier = self.client_verifier(cas.clone())?;
+                let verifier = self.client_verifier(cas.clone(), fallback)?;
                 Some(
                     Server::new(&self.protocol, server_cert, verifier)
                         .map_err(|error| TlsError::Config(error.to_string()))?,
@@ -157,14 +174,21 @@ impl TlsFiles {
     }
 
     /// Returns the verifier for client certificates, or `None` if listeners do not require one.
-    fn client_verifier(&self, cas: Option<Arc<TrustStore>>) -> Result<Option<ClientVerifier>, TlsError> {
+    fn client_verifier(
+        &self,
+        cas: Option<Arc<TrustStore>>,
+        fallback: TrustFallback<'_>,
+    ) -> Result<Option<ClientVerifier>, TlsError> {
         if !self.tls_info.requires_client_cert() {
             return Ok(None);
         }
-        let cas = cas.map_or_else(system_cas, Ok)?;
         let revoked = match self.tls_info.crl_file.as_str() {
-            "" => Crl::default(),
-            file => Crl::read(&read(file)?).map_err(invalid(file))?,
+            "" => Ok(Crl::default()),
+            file => read(file).and_then(|list| Crl::read(&list).map_err(invalid(file))),
+        };
+        let (cas, revoked) = match (cas.map_or_else(system_cas, Ok), revoked) {
+            (Ok(cas), Ok(revoked)) => (cas, revoked),
+            (Err(error), _) | (_, Err(error)) => (fallback(error)?, Crl::default()),
         };
         Ok(Some(ClientVerifier::new(cas, self.tls_info.allowed.clone(), revoked)))
     }

@@ -171,3 +171,74 @@ fn another_client_is_served_while_a_handshake_is_stalled() {
         future::or(stalled_handshake, other_client).await;
     });
 }
+
+/// Runs a handshake in memory, and returns whether the server side of `configs` accepts its client side.
+fn accepts_itself(configs: &TlsConfigs) -> bool {
+    let mut client = configs.client.connect("localhost").unwrap();
+    let (mut acceptor, mut bytes) = (rustls::server::Acceptor::default(), Vec::new());
+    client.write_tls(&mut bytes).unwrap();
+    acceptor.read_tls(&mut &bytes[..]).unwrap();
+    let Ok(Some(accepted)) = acceptor.accept() else { panic!("the hello is complete") };
+    let config = configs.server.as_ref().unwrap().config_for(&accepted.client_hello());
+    let Ok(server) = accepted.into_connection(config) else { panic!("the hello is valid") };
+    let (mut server, mut client) = (rustls::Connection::from(server), rustls::Connection::from(client));
+    let (mut sender, mut receiver) = (&mut server, &mut client);
+    while sender.wants_write() {
+        bytes.clear();
+        sender.write_tls(&mut bytes).unwrap();
+        let mut unread = &bytes[..];
+        while !unread.is_empty() {
+            receiver.read_tls(&mut unread).unwrap();
+            if receiver.process_new_packets().is_err() {
+                return false;
+            }
+        }
+        (sender, receiver) = (receiver, sender);
+    }
+    !server.is_handshaking()
+}
+
+#[test]
+fn member_that_cannot_verify_certificates_starts_and_rejects_them_until_its_files_are_valid() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    let certificate = params.self_signed(&key).unwrap().pem();
+    let list = rcgen::CertificateRevocationListParams {
+        this_update: rcgen::date_time_ymd(2020, 1, 1),
+        next_update: rcgen::date_time_ymd(2100, 1, 1),
+        crl_number: rcgen::SerialNumber::from(1),
+        issuing_distribution_point: None,
+        revoked_certs: Vec::new(),
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    let list = list.signed_by(&rcgen::Issuer::from_params(&params, &key)).unwrap().pem().unwrap();
+    let write_valid_files = || {
+        let key = key.serialize_pem();
+        for (name, text) in [("cert", &certificate), ("key", &key), ("ca", &certificate), ("crl", &list)] {
+            std::fs::write(path(name), text).unwrap();
+        }
+    };
+    let tls_info = TlsInfo {
+        cert_file: path("cert"),
+        key_file: path("key"),
+        trusted_ca_file: path("ca"),
+        crl_file: path("crl"),
+        skip_server_verification: true,
+        ..TlsInfo::default()
+    };
+    let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
+    let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
+    for (name, contents) in [("ca", Some("")), ("crl", Some("")), ("crl", Some("text")), ("crl", None)] {
+        write_valid_files();
+        match contents {
+            Some(contents) => std::fs::write(path(name), contents).unwrap(),
+            None => std::fs::remove_file(path(name)).unwrap(),
+        }
+        let (mut files, configs) = TlsFiles::open(&tls_info, &protocol, &log).unwrap();
+        assert!(!accepts_itself(&configs), "{name}: {contents:?}");
+        write_valid_files();
+        assert!(accepts_itself(&files.reload_if_changed().unwrap().unwrap()), "{name}: {contents:?}");
+    }
+}

@@ -163,6 +163,10 @@ fn set(values: &mut FlagValues, flag: &'static Flag, key: &str, value: &Value) -
     if text.is_empty() && matches!(flag.kind, ValueKind::Urls | ValueKind::Origins | ValueKind::OneOf(_)) {
         return Ok(());
     }
+    // etcd accepts any text for this key and does not use it. Files for etcd 3.5 may have `not-yet`.
+    if flag.name == "v2-deprecation" && flag.kind.check(&text).is_err() {
+        return Ok(());
+    }
     values.set(flag, &text).map_err(|error| match flag.kind {
         ValueKind::Urls => FileError::InvalidUrls { key: key.to_owned(), error },
         // etcd decodes this key as a free-form string and validates it later, with a different message.

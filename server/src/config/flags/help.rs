@@ -81,7 +81,6 @@ fn describe(flag: &Flag) -> Option<String> {
         Support::Supported => String::new(),
         Support::NoEffect(reason) => format!(" This flag has no effect: {reason}."),
         Support::NotImplemented(consequence) => format!(" This flag is not implemented yet: {consequence}."),
-        Support::Rejected(reason) => format!(" Setting this flag is an error: {reason}."),
         Support::RenamedTo(new) => format!(" Use --{new} instead."),
         Support::ReplacedByGate(gate) => format!(" Use --feature-gates={gate}=true or =false instead."),
     };

@@ -4,9 +4,7 @@
 //! environment variable is derived from the flag's name. Names, defaults and meanings are those of etcd 3.6,
 //! except for the flags that begin with `kontiki-`.
 //!
-//! A flag for a feature that Kontiki lacks is rejected if ignoring it would make the data or the server's
-//! ports less safe than the operator intended. Any other such flag is accepted, and a log message says that
-//! it has no effect.
+//! A flag for a feature that Kontiki lacks is accepted, and a log message says what happens instead.
 //!
 //! After changing the table, regenerate `docs/reference/flags.md` with `UPDATE_DOCS=1 cargo test -p
 //! kontiki-server flag_reference`.
@@ -39,9 +37,6 @@ pub enum Support {
     /// The feature is missing, but it is safe to run without it. A non-default value is logged as a warning
     /// with the given consequence.
     NotImplemented(&'static str),
-    /// The feature is missing, and it would be unsafe to ignore the flag. A non-default value stops startup
-    /// with the given reason.
-    Rejected(&'static str),
     /// The flag is a deprecated alias of the named flag.
     RenamedTo(&'static str),
     /// The flag is a deprecated way to set the named feature gate.
@@ -53,7 +48,7 @@ pub enum Support {
     TestOnly,
 }
 
-use Support::{NoEffect, NotImplemented, Obsolete, Rejected, RenamedTo, ReplacedByGate, Supported};
+use Support::{NoEffect, NotImplemented, Obsolete, RenamedTo, ReplacedByGate, Supported};
 use ValueKind::{
     AnyOf, Bool, Duration, Gates, Ignored, Int, List, OneOf, Origins, Set, Text, Uint, Uint32, Urls,
 };
@@ -102,8 +97,9 @@ const fn obsolete(name: &'static str) -> Flag {
 }
 
 const NO_BBOLT: Support = NoEffect("Kontiki does not use bbolt, and batches writes at the speed of the disk");
-const NO_V2_DISCOVERY: Support =
-    Rejected("v2 discovery was removed in etcd 3.7; use --discovery-token and --discovery-endpoints");
+const NO_V2_DISCOVERY: Support = NotImplemented(
+    "a member that has data starts without it, and a new member needs --discovery-endpoints instead",
+);
 const NO_DISCOVERY_TUNING: Support =
     NoEffect("each discovery request uses a new connection and is limited by --discovery-request-timeout");
 const NO_TRACING: Support = NotImplemented("no traces are exported");
@@ -163,7 +159,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("max-txn-ops", Uint, "128", Supported,
             "Maximum number of operations in one transaction."),
         define("max-request-bytes", Uint, "1572864", Supported,
-            "Maximum size of a client request, in bytes. The highest accepted value is 50331648 (48 MiB)."),
+            "Maximum size of a client request, in bytes. A value above 50331648 (48 MiB) is lowered to \
+             that, with a warning."),
         define("max-concurrent-streams", Uint32, "4294967295", Supported,
             "Maximum number of concurrent streams on one client connection. 0 means no limit."),
         define("grpc-keepalive-min-time", Duration, "5s", Supported,
@@ -236,7 +233,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Password for --discovery-user."),
         define("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", Supported,
             "Action to take if discovery fails. Only exit is supported."),
-        define("discovery-proxy", Text, "", NO_V2_DISCOVERY,
+        define("discovery-proxy", Text, "", NoEffect("Kontiki has no v2 discovery"),
             "HTTP proxy for traffic to a v2 discovery service."),
         define("discovery-srv", Text, "", Supported,
             "DNS domain whose SRV records list the members of a new cluster."),
