@@ -2,10 +2,13 @@
 //!
 //! In every case the server must either serve or refuse with a message. It must never panic or hang.
 //! `shutdown` uses the same harness to check how a server stops, and `version` checks `--version`.
+//! `clients`, `terminal` and `membership_log` check what programs that start or use etcd rely on.
 
 mod clients;
 mod flags;
 mod hosts;
+mod membership_log;
 mod process;
 mod shutdown;
+mod terminal;
 mod version;

@@ -1,5 +1,6 @@
 //! Runs a server process until it is ready or has exited, and sends requests to it.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
@@ -9,13 +10,14 @@ use std::time::{Duration, Instant};
 use client::{Client, Endpoint, block_on};
 use net::pb::etcdserverpb::PutRequest;
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
 pub const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
 
 /// The time after which a server counts as hung. It only keeps a failing test from hanging.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A server that is ready for clients.
+/// A server process, which is killed when this value is dropped.
 pub struct Server {
     process: Child,
     /// The address of the first client listener.
@@ -37,25 +39,50 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Runs `command` with `flags` and a new data directory. Returns the server once it is ready, or its
-    /// output if it refuses to start.
-    pub fn start(mut command: Command, flags: &[&str]) -> Result<Server, String> {
+    /// Runs `command` with `flags` and a new data directory, and does not wait for it. A flag in `flags`
+    /// replaces the default for the data directory or for a URL.
+    pub fn launch(command: Command, flags: &[&str]) -> Server {
+        let (output, input) = std::io::pipe().unwrap();
+        Server::launch_with_output(command, flags, input.into(), output)
+    }
+
+    /// Works like [`Server::launch`], but gives the server a terminal as its standard error.
+    pub fn launch_on_terminal(command: Command, flags: &[&str]) -> Server {
+        let options = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let output = openpt(options).unwrap();
+        unlockpt(&output).unwrap();
+        let terminal = ioctl_tiocgptpeer(&output, options).unwrap();
+        Server::launch_with_output(command, flags, terminal.into(), File::from(output))
+    }
+
+    fn launch_with_output(
+        mut command: Command,
+        flags: &[&str],
+        stderr: Stdio,
+        output: impl Read + Send + 'static,
+    ) -> Server {
         let dir = tempfile::tempdir().unwrap();
-        let mut process = command
+        let process = command
             .arg("--data-dir")
             .arg(dir.path().join("data"))
             .args(["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"])
             .args(["--listen-peer-urls=http://127.0.0.1:0", "--bcrypt-cost=4"])
             .args(flags)
             .stdout(Stdio::null())
-            .stderr(Stdio::piped())
+            .stderr(stderr)
             .spawn()
             .unwrap();
-        let (stderr, (sender, lines)) = (BufReader::new(process.stderr.take().unwrap()), channel());
+        let (sender, lines) = channel();
         std::thread::spawn(move || {
-            stderr.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        let mut server = Server { process, address: String::new(), lines, log: String::new(), _dir: dir };
+        Server { process, address: String::new(), lines, log: String::new(), _dir: dir }
+    }
+
+    /// Works like [`Server::launch`], but returns the server once it is ready, or its output if it refuses to
+    /// start.
+    pub fn start(command: Command, flags: &[&str]) -> Result<Server, String> {
+        let mut server = Server::launch(command, flags);
         let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             let line = match server.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
@@ -86,6 +113,26 @@ impl Server {
     pub fn read_log_until(&self, text: &str) -> Vec<String> {
         let next = || self.lines.recv_timeout(HANG_TIMEOUT).expect("the server logs the expected line");
         std::iter::repeat_with(next).take_while(|line| !line.contains(text)).collect()
+    }
+
+    /// Waits until the server has logged `text`, and returns everything that it has logged so far.
+    pub fn wait_for(&mut self, text: &str) -> &str {
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        while !self.log.contains(text) {
+            let line = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+            let line = line.unwrap_or_else(|_| panic!("the server did not log {text:?}:\n{}", self.log));
+            self.log += &format!("{line}\n");
+        }
+        &self.log
+    }
+
+    /// Stops the server with SIGTERM if it is still running, and returns its whole log.
+    pub fn stop(mut self) -> String {
+        self.terminate();
+        while let Ok(line) = self.lines.recv_timeout(HANG_TIMEOUT) {
+            self.log += &format!("{line}\n");
+        }
+        std::mem::take(&mut self.log)
     }
 
     /// Writes a key over gRPC.

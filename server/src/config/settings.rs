@@ -25,7 +25,7 @@ pub struct HostInfo {
     /// The source address of the host's default route. As in etcd, it is advertised instead of localhost
     /// when a listener is bound to 0.0.0.0.
     pub default_address: Option<IpAddr>,
-    /// Whether standard error is a terminal. If it is, and no log flag is set, the log is written for a person.
+    /// Whether standard error is a person's terminal. If it is, and no log flag is set, the log is plain text.
     pub is_terminal: bool,
 }
 

@@ -30,8 +30,8 @@ pub(super) fn greeting(config: &Config, listeners: &Listeners, io_backend: IoBac
     let rows = rows.iter().filter(|(_, value)| !value.is_empty());
     let rows: String = rows.map(|(label, value)| format!("  {label:<16}{value}\n")).collect();
     format!(
-        "Kontiki {} (etcd {} API), member {}\n\n{rows}\nOnly warnings and errors follow. For the full log, add \
-         --log-level=info.",
+        "Kontiki {} (etcd {} API), member {}\n\n{rows}\nOnly major events, warnings and errors follow. \
+         For the full log, add --log-level=info.",
         version::KONTIKI,
         config.etcd_version.release(),
         config.name

@@ -322,16 +322,15 @@ async fn check_for_corruption(
 async fn announce_when_ready(replica: Rc<ReplicaThread>, addresses: [(Traffic, Vec<ListenAddress>); 2]) {
     replica.readiness.catch_up().await;
     let log = &replica.context().log;
-    log.info("ready to serve client requests", &[]);
-    log.print_on_terminal("Ready to serve client requests.");
+    log.announce("ready to serve client requests", &[]);
     for (traffic, addresses) in &addresses {
         for ListenAddress { address, schemes } in addresses {
             let fields: [(&str, &dyn Value); 2] = [("traffic", &traffic.label()), ("address", address)];
             if *schemes != Schemes::Tls {
-                log.info("serving client traffic insecurely; this is strongly discouraged!", &fields);
+                log.announce("serving client traffic insecurely; this is strongly discouraged!", &fields);
             }
             if *schemes != Schemes::Plain {
-                log.info("serving client traffic securely", &fields);
+                log.announce("serving client traffic securely", &fields);
             }
         }
     }

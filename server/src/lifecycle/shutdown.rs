@@ -74,7 +74,7 @@ pub(super) async fn shut_down(
     let log = &thread.context().log;
     match reason {
         ExitReason::Signal(signal) => {
-            log.info("received signal; shutting down", &[("signal", &signal.name())])
+            log.announce("received signal; shutting down", &[("signal", &signal.name())])
         }
         ExitReason::Incompatible(StopReason::TooOld(_)) => {
             log.warn("this release is too old for the cluster; shutting down", &[])
@@ -105,7 +105,7 @@ pub(super) async fn shut_down(
     }
     transfer_leadership(thread).await;
     stop_replica(thread, started_at + SHUTDOWN_TIMEOUT).await;
-    log.info("closed etcd server", &[("name", &config.name)]);
+    log.announce("closed etcd server", &[("name", &config.name)]);
 }
 
 /// Terminates the process while a blocking thread is installing a Raft snapshot. An ordinary exit would wait

@@ -90,7 +90,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     if state == DirState::Etcd {
         // A signal may terminate the process at any point of the import, which the next start then repeats.
         import(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config), LOCK_WAIT, log)
-            .map_err(RunError::data_dir)?;
+            .map_err(|error| RunError::Import(error.into()))?;
     }
 
     // Bootstrap comes before the peer port is bound. Otherwise members that are starting at the same time

@@ -65,7 +65,7 @@ impl CompactionProgress {
         metrics
             .compaction_last
             .set(SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs() as f64));
-        context.log.info(
+        context.log.announce(
             "finished scheduled compaction",
             &[
                 ("compact-revision", &revision.0),

@@ -27,10 +27,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use engine::membership::ClusterMembers;
+use engine::membership::attributes::FoundingId;
 use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use engine::replica::message::Message;
 use engine::types::Member;
@@ -40,7 +41,7 @@ use tokio::sync::Notify;
 use crate::runtime::{Runtime, Stream, reset_affinity};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
-use crate::telemetry::rate_limit::{OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
+use crate::telemetry::rate_limit::{LogRateLimiter, OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
 use crate::tls::TlsConnector;
 use crate::version::EtcdVersion;
 use dns_cache::DnsCache;
@@ -103,6 +104,8 @@ pub(crate) struct Transport<P> {
     chunks: RefCell<Vec<Bytes>>,
     /// Ends the inbound connections when it is notified.
     disconnected: Notify,
+    /// Limits the warning about handshakes that are meant for another member to one per minute.
+    id_mismatches: RefCell<LogRateLimiter<()>>,
 }
 
 /// The two outbound connections to one member.
@@ -160,6 +163,7 @@ impl<P: PeerSink> Transport<P> {
             membership_changes: Cell::new(0),
             chunks: RefCell::default(),
             disconnected: Notify::new(),
+            id_mismatches: RefCell::default(),
         }
     }
 
@@ -235,12 +239,14 @@ impl<P: PeerSink> Transport<P> {
         let runtime = self.receiver.runtime;
         let ready =
             runtime.timeout(HELLO_TIMEOUT, wait_for_handshake_state(runtime, &*self.sink, hello.from));
-        let PeerState { supported_version, .. } = ready.await.ok_or(io::ErrorKind::TimedOut)?;
+        let PeerState { supported_version, founding, .. } = ready.await.ok_or(io::ErrorKind::TimedOut)?;
         if let Err(reason) = self.validate_hello(&hello) {
             if matches!(reason, HandshakeError::Founding { .. }) {
                 self.receiver.rejections.record(OTHER_FOUNDING, remote);
             } else if matches!(reason, HandshakeError::Cluster { .. }) {
                 self.receiver.rejections.record(OTHER_CLUSTER, remote);
+            } else if matches!(reason, HandshakeError::Member { .. }) {
+                self.log_id_mismatch(&hello, founding);
             }
             return conn.reply(HelloResponse::Rejected { reason }).await;
         }
@@ -264,6 +270,29 @@ impl<P: PeerSink> Transport<P> {
     fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
         self.local.validate_hello(hello)?;
         self.sink.check_peer(hello.from, &hello.state).map_err(handshake_error)
+    }
+
+    /// Logs etcd's warning that a peer expected another member at this address. `founding` is this member's.
+    ///
+    /// Start scripts delete this member's data when they see the message. As in etcd, it is therefore logged only
+    /// for a known peer. A peer of another founding says nothing about this member's place in its own cluster.
+    fn log_id_mismatch(&self, hello: &Hello, founding: Option<FoundingId>) {
+        let is_other_founding =
+            founding.zip(hello.state.founding).is_some_and(|(ours, theirs)| ours != theirs);
+        if self.outbound.borrow().contains_key(&hello.from)
+            && !is_other_founding
+            && self.id_mismatches.borrow_mut().check(Instant::now(), ()).is_some()
+        {
+            self.connector.log.warn(
+                "ignored streaming request; ID mismatch",
+                &[
+                    ("local-member-id", &format!("{:x}", self.local.member_id)),
+                    ("remote-peer-id-header", &format!("{:x}", hello.to)),
+                    ("remote-peer-id-from", &format!("{:x}", hello.from)),
+                    ("cluster-id", &format!("{:x}", self.local.cluster_id)),
+                ],
+            );
+        }
     }
 
     /// Records the URLs that a peer has announced. The peer is evidently running, so any reconnection delay

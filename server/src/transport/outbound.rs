@@ -294,7 +294,7 @@ impl<P: PeerSink> PeerConnector<P> {
                 self.sink.on_unreachable(conn.to);
             }
             if let Err(error) = outcome {
-                status_log.on_error(&self.log, &conn, &error);
+                status_log.on_error(&self.log, &self.local, &conn, &error);
             }
             // The minimum backoff cannot be cut short. Otherwise two members that keep accepting and dropping
             // each other's connections would trigger each other in a busy loop.
@@ -357,7 +357,7 @@ impl<P: PeerSink> PeerConnector<P> {
                         HandshakeError::TooOld { cluster } => self.sink.on_local_member_too_old(cluster),
                         _ => {}
                     }
-                    return Err(io::Error::other(reason.to_string()));
+                    return Err(io::Error::other(reason));
                 }
             }
         }
@@ -405,11 +405,26 @@ impl ConnectionLog {
         self.errors.check(now, error.to_owned()).is_some()
     }
 
-    fn on_error(&mut self, log: &Logger, conn: &OutboundConn, error: &io::Error) {
+    fn on_error(&mut self, log: &Logger, local: &LocalPeer, conn: &OutboundConn, error: &io::Error) {
+        let rejection = error.get_ref().and_then(|cause| cause.downcast_ref::<HandshakeError>());
         let error = error.to_string();
         if conn.lane == Lane::Urgent && self.should_log_error(Instant::now(), &error) {
             self.logged_as_connected = false;
             let (peer, urls) = (format!("{:x}", conn.to), conn.urls.borrow().join(","));
+            if let Some(HandshakeError::Cluster { theirs }) = rejection {
+                // Start scripts delete this member's data when they see this `error` field. As in etcd, only the
+                // member whose connection was rejected logs it, and only if the cluster IDs differ.
+                log.warn(
+                    "request sent was ignored by remote peer due to cluster ID mismatch",
+                    &[
+                        ("remote-peer-id", &peer),
+                        ("remote-peer-cluster-id", &format!("{theirs:x}")),
+                        ("local-member-id", &format!("{:x}", local.member_id)),
+                        ("local-member-cluster-id", &format!("{:x}", local.cluster_id)),
+                        ("error", &"cluster ID mismatch"),
+                    ],
+                );
+            }
             log.warn(
                 "lost TCP streaming connection with remote peer",
                 &[("remote-peer-id", &peer), ("remote-peer-urls", &urls), ("error", &error)],
@@ -420,7 +435,10 @@ impl ConnectionLog {
     fn on_connected(&mut self, log: &Logger, conn: &OutboundConn) {
         if conn.lane == Lane::Urgent && !std::mem::replace(&mut self.logged_as_connected, true) {
             let peer = format!("{:x}", conn.to);
-            log.info("established TCP streaming connection with remote peer", &[("remote-peer-id", &peer)]);
+            log.announce(
+                "established TCP streaming connection with remote peer",
+                &[("remote-peer-id", &peer)],
+            );
         }
     }
 }

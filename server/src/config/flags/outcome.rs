@@ -142,6 +142,15 @@ impl StartupError {
         StartupError { deferred_logs: Vec::new(), error_log }
     }
 
+    /// Lowers the level of the last message from fatal to error.
+    ///
+    /// Start scripts, such as that of Bitnami's image, delete the data directory after a fatal message. Use this
+    /// for a refusal that etcd does not have and that leaves intact data behind.
+    pub fn without_fatal_level(mut self) -> StartupError {
+        self.error_log.level = self.error_log.level.min(Level::Error);
+        self
+    }
+
     /// Returns the `error` field of the last message, or an empty string if there is none.
     pub fn error(&self) -> &str {
         match self.error_log.fields.iter().find(|(key, _)| *key == "error") {
@@ -153,10 +162,21 @@ impl StartupError {
     /// Logs all the messages. The caller then flushes the log and exits with status 1.
     pub fn log(&self, log: &Logger) {
         self.deferred_logs.iter().for_each(|entry| entry.log(log));
-        // etcd's messages, such as `discovery failed` for a port in use, are kept only for programs that match them.
-        match log.is_for_terminal() {
-            true => log.error(&format!("cannot start: {}", self.error()), &[]),
-            false => self.error_log.log(log),
+        if !log.is_for_terminal() {
+            return self.error_log.log(log);
         }
+        // A person needs the cause first. etcd's message, such as `discovery failed` for a port in use, follows
+        // for programs that wait for it.
+        let DeferredLog { msg, fields, .. } = &self.error_log;
+        let summary = match self.error() {
+            "" => DeferredLog {
+                fields: fields.clone(),
+                ..DeferredLog::new(Level::Error, format!("cannot start: {msg}"))
+            },
+            error => {
+                DeferredLog::new(Level::Error, format!("cannot start: {error}")).with("msg", msg.as_str())
+            }
+        };
+        summary.log(log);
     }
 }

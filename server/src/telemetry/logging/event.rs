@@ -127,7 +127,8 @@ impl Event<'_> {
         out.push('}');
     }
 
-    /// Writes the time of day, the level and the message, and then each field on an indented line.
+    /// Writes the time of day, the level and the message. The fields of an informational message follow on the
+    /// same line, and those of a warning or an error each on an indented line.
     fn render_terminal(&self, out: &mut String, now: &jiff::Zoned) {
         let level = match self.level {
             Level::Warn => "warning",
@@ -139,7 +140,10 @@ impl Event<'_> {
         for (key, value) in self.fields {
             let mut json = String::new();
             value.write_json(&mut json);
-            let _ = write!(out, "\n    {key}: ");
+            let _ = match self.level {
+                Level::Info => write!(out, "  {key}="),
+                _ => write!(out, "\n    {key}: "),
+            };
             let text = serde_json::from_str::<String>(&json).unwrap_or(json);
             // Further lines are indented, so that they cannot appear to be messages of their own.
             for (at, line) in text.lines().enumerate() {

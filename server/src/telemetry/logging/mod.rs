@@ -11,7 +11,8 @@
 //!                          │ full: dropped += 1
 //! ```
 //!
-//! On a terminal, and without any log flag, only warnings and errors are written, as plain text.
+//! On a terminal, and without any log flag, only warnings, errors and the messages of [`Logger::announce`]
+//! are written, as plain text.
 //!
 //! Unlike etcd's logger (zap), this one does not sample repeated messages, since the queue already bounds the
 //! output, and it writes no stack traces. There is no global logger: each component receives a [`Logger`].
@@ -125,6 +126,23 @@ impl Logger {
     #[track_caller]
     pub fn info(&self, msg: &str, fields: &[(&str, &dyn Value)]) {
         self.log(Level::Info, msg, fields);
+    }
+
+    /// Logs at info level, and shows the message on a terminal too.
+    ///
+    /// Use it for the messages of etcd that other programs wait for. Such a program may give the server a
+    /// terminal, and would otherwise wait for ever.
+    #[track_caller]
+    pub fn announce(&self, msg: &str, fields: &[(&str, &dyn Value)]) {
+        if self.enabled(Level::Info) || self.is_for_terminal() {
+            self.push(Event {
+                level: Level::Info,
+                logger: self.name,
+                caller: Location::caller(),
+                msg,
+                fields,
+            });
+        }
     }
 
     /// Logs at warn level.
