@@ -84,7 +84,7 @@ fn only_the_member_whose_connection_is_rejected_logs_a_cluster_id_mismatch() {
     assert_texts(a, &[CONNECTED]);
     assert_texts(b, &[CONNECTED]);
 
-    // The new cluster has only one member, which therefore connects to nobody.
+    // The new cluster has only one member, which therefore opens no connection.
     let mut a = ready(site.launch('a', "new", "a", &[]));
     let mut b = site.launch('b', "b", "ab", &[]);
     b.wait_for(OTHER_CLUSTER);

@@ -1,8 +1,8 @@
 //! The keys and signatures of the signing methods of RFC 7518 and RFC 8037.
 //!
-//! A private key may be in the PKCS #8, PKCS #1 or SEC 1 format, and the public key is derived from it. A public
-//! key may be a `SubjectPublicKeyInfo`, a certificate, or in the PKCS #1 format. As in etcd, the contents of
-//! a PEM block decide its format, and its label does not matter.
+//! A private key may be in the PKCS #8, PKCS #1 or SEC 1 format, and the public key is derived from it. A
+//! public key may be a `SubjectPublicKeyInfo`, a certificate, or in the PKCS #1 format. As in etcd, the
+//! contents of a PEM block decide its format, and its label does not matter.
 
 use std::ops::RangeInclusive;
 

@@ -1,9 +1,9 @@
 //! The protobuf wire format: varints, tags, and a zero-copy field reader.
 //!
 //! The format is specified at <https://protobuf.dev/programming-guides/encoding/>. Where the specification
-//! leaves the handling of input open, the reader has these rules. A varint may be padded to ten bytes, and bits
-//! above the 64th are dropped. Field numbers are truncated to 32 bits. Unknown fields and balanced groups are
-//! skipped.
+//! leaves the handling of input open, the reader has these rules. A varint may be padded to ten bytes, and
+//! bits above the 64th are dropped. Field numbers are truncated to 32 bits. Unknown fields and balanced
+//! groups are skipped.
 //!
 //! The reader does not recurse or allocate, and it takes time linear in the length of the input.
 

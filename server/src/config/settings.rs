@@ -25,7 +25,8 @@ pub struct HostInfo {
     /// The source address of the host's default route. As in etcd, it is advertised instead of localhost
     /// when a listener is bound to 0.0.0.0.
     pub default_address: Option<IpAddr>,
-    /// Whether standard error is a person's terminal. If it is, and no log flag is set, the log is plain text.
+    /// Whether standard error is a person's terminal. If it is, and no log flag is set, the log is plain
+    /// text.
     pub is_terminal: bool,
 }
 
@@ -164,7 +165,8 @@ pub struct Config {
     pub redacted_flags: Vec<FlagReport>,
 }
 
-/// The values of the test-only flags. In a build without the Cargo feature `test-flags`, they are the defaults.
+/// The values of the test-only flags. In a build without the Cargo feature `test-flags`, they are the
+/// defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TestSettings {
     /// Whether the trial of the io_uring runtime panics on purpose, for tests of the fallback.

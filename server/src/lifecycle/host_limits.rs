@@ -11,8 +11,9 @@ use tuning::probe::{limits, threads};
 use crate::runtime::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
 use crate::telemetry::logging::Logger;
 
-/// The threads that the server starts besides its event loops and their pools: one that deletes files, the WAL
-/// writer or glommio's own helper, and two to spare for threads that have ended but are still being counted.
+/// The threads that the server starts besides its event loops and their pools: one that deletes files, the
+/// WAL writer or glommio's own helper, and two to spare for threads that have ended but are still being
+/// counted.
 const HELPER_THREADS: usize = 4;
 
 /// The threads that the epoll backend needs at least. The pool grows on demand, and works with one thread.

@@ -63,8 +63,8 @@ pub fn load_config(args: Vec<OsString>) -> Loaded {
         read_file: &reexec::read_config_file,
     };
     let default_address = crate::bootstrap::default_address();
-    // etcd's test framework gives the server a terminal and an almost empty environment, and parses the log as
-    // JSON. The session of a person has at least one of these variables.
+    // etcd's test framework gives the server a terminal and an almost empty environment, and parses the log
+    // as JSON. The session of a person has at least one of these variables.
     let has_session = env.iter().any(|(name, _)| name == "TERM" || name == "HOME");
     let is_terminal = has_session && io::stderr().is_terminal();
     config::load(&invocation, &HostInfo { default_address, is_terminal })

@@ -6,7 +6,8 @@
 //! at a time, therefore does not cause connections to be rejected.
 //!
 //! As in etcd, a member also starts if it has no means of verifying certificates: its CA file is empty, the
-//! host has no CAs, or its revocation list is unusable. It then trusts no certificate until that is corrected.
+//! host has no CAs, or its revocation list is unusable. It then trusts no certificate until that is
+//! corrected.
 
 use std::fmt;
 use std::fs::{self, Metadata};
@@ -81,7 +82,7 @@ impl TlsFiles {
         files.stamps = files.read_stamps();
         let configs = files.read(&|error| {
             log.warn(
-                "cannot verify certificates; TLS connections that need verification fail until this is corrected",
+                "cannot verify certificates, so every certificate is rejected until this is corrected",
                 &[("error", &error.to_string())],
             );
             Ok(Arc::default())

@@ -274,8 +274,9 @@ impl<P: PeerSink> Transport<P> {
 
     /// Logs etcd's warning that a peer expected another member at this address. `founding` is this member's.
     ///
-    /// Start scripts delete this member's data when they see the message. As in etcd, it is therefore logged only
-    /// for a known peer. A peer of another founding says nothing about this member's place in its own cluster.
+    /// Start scripts delete this member's data when they see the message. As in etcd, it is therefore logged
+    /// only for a known peer. A peer of another founding says nothing about this member's place in its own
+    /// cluster.
     fn log_id_mismatch(&self, hello: &Hello, founding: Option<FoundingId>) {
         let is_other_founding =
             founding.zip(hello.state.founding).is_some_and(|(ours, theirs)| ours != theirs);

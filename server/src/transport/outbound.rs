@@ -412,8 +412,8 @@ impl ConnectionLog {
             self.logged_as_connected = false;
             let (peer, urls) = (format!("{:x}", conn.to), conn.urls.borrow().join(","));
             if let Some(HandshakeError::Cluster { theirs }) = rejection {
-                // Start scripts delete this member's data when they see this `error` field. As in etcd, only the
-                // member whose connection was rejected logs it, and only if the cluster IDs differ.
+                // Start scripts delete this member's data when they see this `error` field. As in etcd, only
+                // the member whose connection was rejected logs it, and only if the cluster IDs differ.
                 log.warn(
                     "request sent was ignored by remote peer due to cluster ID mismatch",
                     &[

@@ -43,7 +43,8 @@ fn keys_only_ranges_include_the_lease_in_every_version() {
         let client = node.connect(WINDOW);
         let grant = pb::LeaseGrantRequest { id: LEASE, ttl: 100 };
         node.call::<pb::LeaseGrantResponse>(client, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
-        // The length of some of these pairs takes one byte, and that of the others two. Some values are empty.
+        // The length of some of these pairs takes one byte, and that of the others two. Some values are
+        // empty.
         for len in 105..125 {
             let request = pb::PutRequest { lease: LEASE, ..put(&"k".repeat(len), &"v".repeat(len % 2)) };
             node.call::<pb::PutResponse>(client, PUT, &request).unwrap();

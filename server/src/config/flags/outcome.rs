@@ -144,8 +144,8 @@ impl StartupError {
 
     /// Lowers the level of the last message from fatal to error.
     ///
-    /// Start scripts, such as that of Bitnami's image, delete the data directory after a fatal message. Use this
-    /// for a refusal that etcd does not have and that leaves intact data behind.
+    /// Start scripts, such as that of Bitnami's image, delete the data directory after a fatal message. Use
+    /// this for a refusal that etcd does not have and that leaves intact data behind.
     pub fn without_fatal_level(mut self) -> StartupError {
         self.error_log.level = self.error_log.level.min(Level::Error);
         self
@@ -165,8 +165,8 @@ impl StartupError {
         if !log.is_for_terminal() {
             return self.error_log.log(log);
         }
-        // A person needs the cause first. etcd's message, such as `discovery failed` for a port in use, follows
-        // for programs that wait for it.
+        // A person needs the cause first. etcd's message, such as `discovery failed` for a port in use,
+        // follows for programs that wait for it.
         let DeferredLog { msg, fields, .. } = &self.error_log;
         let summary = match self.error() {
             "" => DeferredLog {

@@ -43,8 +43,8 @@ pub enum Support {
     ReplacedByGate(&'static str),
     /// The flag belongs to a much older etcd release. It is ignored and is not shown in the help.
     Obsolete,
-    /// The flag exposes internals or injects delays for tests. It exists only in a build with the Cargo feature
-    /// `test-flags`. It is not shown in the help, and using it logs a warning.
+    /// The flag exposes internals or injects delays for tests. It exists only in a build with the Cargo
+    /// feature `test-flags`. It is not shown in the help, and using it logs a warning.
     TestOnly,
 }
 

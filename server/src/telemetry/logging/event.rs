@@ -127,8 +127,8 @@ impl Event<'_> {
         out.push('}');
     }
 
-    /// Writes the time of day, the level and the message. The fields of an informational message follow on the
-    /// same line, and those of a warning or an error each on an indented line.
+    /// Writes the time of day, the level and the message. The fields of an informational message follow on
+    /// the same line, and those of a warning or an error each on an indented line.
     fn render_terminal(&self, out: &mut String, now: &jiff::Zoned) {
         let level = match self.level {
             Level::Warn => "warning",
