@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use engine::replica::maintenance::corruption_check::CheckSchedule;
-use tuning::profile::{IoBackendKind, LogMode};
+use tuning::profile::{IoBackendKind, WalSync};
 
 use super::error::ConfigError;
 use super::flags::{self, DeferredLog, EarlyExit, FlagValues, Invocation, Outcome, StartupError};
 use super::settings::{
-    AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions,
+    AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions, TestSettings,
 };
 use super::{check, security, support};
 use crate::telemetry::logging::{self, Level};
@@ -130,7 +130,7 @@ fn validate_and_build(
         support::log_deprecated(&values, &mut deferred_logs);
     }
     deferred_logs.push(running);
-    if let Err(error) = verified.and_then(|()| support::reject_unsupported(&values)) {
+    if let Err(error) = verified.and_then(|()| support::check_token_type(&values)) {
         let mut failure = StartupError::verify(deferred_logs, error.to_string());
         // etcd logs this one error twice, under two different messages.
         if error == ConfigError::AdvertiseClientUrlsMissing {
@@ -218,7 +218,7 @@ fn build(
             bytes => u64::try_from(bytes).ok(),
         },
         max_txn_ops: values.uint("max-txn-ops"),
-        max_request_bytes: values.uint("max-request-bytes"),
+        max_request_bytes: support::max_request_bytes(values, deferred_logs),
         max_concurrent_streams: u32::try_from(values.uint("max-concurrent-streams"))
             .ok()
             .filter(|count| *count > 0 && values.is_set("max-concurrent-streams")),
@@ -274,21 +274,33 @@ fn build(
             "epoll" | "portable" => Some(IoBackendKind::Epoll),
             _ => None,
         },
-        executors: Some(values.uint("kontiki-threads") as usize).filter(|count| *count > 0),
-        log_mode: match values.text("kontiki-wal-sync") {
-            "dsync" => Some(LogMode::Dsync),
-            "fdatasync" => Some(LogMode::Fdatasync),
+        threads: Some(values.uint("kontiki-threads") as usize).filter(|count| *count > 0),
+        wal_sync: match values.text("kontiki-wal-sync") {
+            "dsync" => Some(WalSync::Dsync),
+            "fdatasync" => Some(WalSync::Fdatasync),
             _ => None,
         },
-        fail_io_uring: values.bool("kontiki-fail-io-uring"),
-        checkpoint_entries: values.uint("kontiki-checkpoint-entries"),
-        record_disk: Some(values.text("kontiki-record-disk"))
-            .filter(|file| !file.is_empty())
-            .map(PathBuf::from),
-        stall_reads: duration("kontiki-stall-reads"),
+        test: test_settings(values),
         log: log.clone(),
         deferred_logs: Vec::new(),
         redacted_flags: flags::redact_flags(values),
         name,
     })
+}
+
+/// Reads the test-only flags, if this build has them.
+fn test_settings(values: &FlagValues) -> TestSettings {
+    if !cfg!(feature = "test-flags") {
+        return TestSettings::default();
+    }
+    TestSettings {
+        fail_io_uring: values.bool("kontiki-fail-io-uring"),
+        checkpoint_entries: values
+            .is_set("kontiki-checkpoint-entries")
+            .then(|| values.uint("kontiki-checkpoint-entries")),
+        record_disk: Some(values.text("kontiki-record-disk"))
+            .filter(|file| !file.is_empty())
+            .map(PathBuf::from),
+        stall_reads: values.duration("kontiki-stall-reads").to_std(),
+    }
 }

@@ -9,7 +9,7 @@ use engine::replica::maintenance::corruption_check::CheckSchedule;
 use net::gocompat::url::Url;
 use net::http::status::FlagReport;
 use net::tls::protocol::Protocol;
-use tuning::profile::{IoBackendKind, LogMode};
+use tuning::profile::{IoBackendKind, WalSync};
 
 use super::flags::{DeferredLog, Gate, StartupError};
 use super::security::TlsInfo;
@@ -25,7 +25,8 @@ pub struct HostInfo {
     /// The source address of the host's default route. As in etcd, it is advertised instead of localhost
     /// when a listener is bound to 0.0.0.0.
     pub default_address: Option<IpAddr>,
-    /// Whether standard error is a terminal. If it is, and no log flag is set, the log is written for a person.
+    /// Whether standard error is a person's terminal. If it is, and no log flag is set, the log is plain
+    /// text.
     pub is_terminal: bool,
 }
 
@@ -90,7 +91,7 @@ pub struct Config {
     pub quota_backend_bytes: Option<u64>,
     /// The maximum number of operations in one transaction.
     pub max_txn_ops: u64,
-    /// The maximum size of one request in bytes.
+    /// The maximum size of one request in bytes, at most 48 MiB.
     pub max_request_bytes: u64,
     /// The maximum number of concurrent streams per connection, or `None` if the flag was not set.
     pub max_concurrent_streams: Option<u32>,
@@ -134,7 +135,8 @@ pub struct Config {
     pub initial_corrupt_check: bool,
     /// The maximum number of learners in the cluster.
     pub max_learners: i64,
-    /// The type of authentication token, `simple` or `jwt`, followed by its comma-separated options.
+    /// The type of authentication token, `simple` or `jwt`, followed by its comma-separated options. An
+    /// empty type disables tokens.
     pub auth_token: String,
     /// The bcrypt cost for hashing passwords, from 4 to 31.
     pub bcrypt_cost: u32,
@@ -150,23 +152,31 @@ pub struct Config {
     pub io_backend: Option<IoBackendKind>,
     /// The number of threads that serve clients, including the replica thread, or `None` to choose according
     /// to the host.
-    pub executors: Option<usize>,
+    pub threads: Option<usize>,
     /// The requested method for making WAL writes durable, or `None` to choose it for the host.
-    pub log_mode: Option<LogMode>,
-    /// Whether the trial of the io_uring runtime panics on purpose, for tests of the fallback.
-    pub fail_io_uring: bool,
-    /// The number of applied entries after which a checkpoint is due.
-    pub checkpoint_entries: u64,
-    /// For tests: the file in which all disk operations are recorded.
-    pub record_disk: Option<PathBuf>,
-    /// For tests: a delay added to every read that misses the cache.
-    pub stall_reads: Duration,
+    pub wal_sync: Option<WalSync>,
+    /// The values of the test-only flags.
+    pub test: TestSettings,
     /// The level, format and outputs of the server's log.
     pub log: logging::Options,
     /// Messages produced while loading the configuration, to be logged in order once the logger is open.
     pub deferred_logs: Vec<DeferredLog>,
     /// The values of all flags without secrets, for `/status/config`.
     pub redacted_flags: Vec<FlagReport>,
+}
+
+/// The values of the test-only flags. In a build without the Cargo feature `test-flags`, they are the
+/// defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TestSettings {
+    /// Whether the trial of the io_uring runtime panics on purpose, for tests of the fallback.
+    pub fail_io_uring: bool,
+    /// The number of applied entries after which a checkpoint is due, or `None` for the engine's default.
+    pub checkpoint_entries: Option<u64>,
+    /// The file in which all disk operations are recorded.
+    pub record_disk: Option<PathBuf>,
+    /// A delay added to every read that misses the cache.
+    pub stall_reads: Duration,
 }
 
 /// The value of `--initial-cluster-state`.
@@ -183,6 +193,9 @@ pub enum ClusterState {
 pub enum Discovery {
     /// The members are listed in DNS SRV records.
     Srv(SrvDiscovery),
+    /// The members register with a v2 discovery service. This is not implemented, so only a member that
+    /// already has data can start.
+    V2,
     /// The members register with a v3 discovery service.
     V3(V3Discovery),
 }

@@ -187,11 +187,34 @@ fn zero_certificate_validity_is_not_a_discovery_failure() {
 }
 
 #[test]
-fn unsupported_flags_that_are_unsafe_to_ignore_are_rejected() {
-    for (line, flag) in [("--auth-token=none", "--auth-token=none"), ("--discovery=http://a", "--discovery")]
-    {
-        let error = failure(line).error().to_owned();
-        assert!(error.starts_with(&format!("{flag} is not supported: ")), "{line}: {error}");
+fn unknown_token_type_is_rejected() {
+    assert!(failure("--auth-token=none").error().starts_with("--auth-token=none is not supported: "));
+}
+
+#[test]
+fn unsupported_settings_that_are_safe_to_start_with_are_accepted() {
+    assert_eq!(config("--discovery=http://a --discovery-proxy=http://b").discovery, Some(Discovery::V2));
+    assert_eq!(config("--auth-token=").auth_token, "");
+    file_config("v2-deprecation: not-yet");
+    let weak = "--tls-max-version=TLS1.2 --cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA";
+    config(weak);
+    let failure = failure(&format!("{weak} --peer-auto-tls"));
+    assert!(failure.error().starts_with("none of the configured cipher suites is supported"));
+}
+
+#[test]
+fn request_limit_above_48_mib_is_lowered_with_a_warning() {
+    const LIMIT: u64 = 48 << 20;
+    for bytes in [LIMIT, LIMIT + 1, 50 << 20, 100 << 20, i64::MAX as u64, u64::MAX] {
+        for config in [
+            config(&format!("--max-request-bytes={bytes}")),
+            file_config(&format!("max-request-bytes: {bytes}")),
+        ] {
+            let is_warning =
+                |entry: &DeferredLog| entry.level == Level::Warn && entry.msg.contains("(48 MiB)");
+            let has_warning = config.deferred_logs.iter().any(is_warning);
+            assert_eq!((config.max_request_bytes, has_warning), (LIMIT, bytes > LIMIT), "{bytes}");
+        }
     }
 }
 
@@ -285,7 +308,6 @@ fn ineffective_and_deprecated_flags_are_logged() {
         ("--backend-batch-limit=7", Level::Info, "--backend-batch-limit has no effect: "),
         ("--downgrade-check-time=7s", Level::Info, "--downgrade-check-time has no effect: "),
         ("--enable-pprof", Level::Warn, "--enable-pprof is not implemented yet: "),
-        ("--kontiki-record-disk=/r", Level::Warn, "--kontiki-record-disk is only for tests; "),
         (
             "--experimental-enable-distributed-tracing",
             Level::Warn,
@@ -381,7 +403,7 @@ fn defaults_match_etcd() {
     assert_eq!(config.auto_compaction, AutoCompaction::Off);
     assert_eq!((config.cors, config.host_whitelist), (AllowList::Any, AllowList::Any));
     assert_eq!(config.log, logging::Options::default());
-    assert_eq!(config.log_mode, None);
+    assert_eq!(config.wal_sync, None);
     assert_eq!(config.io_backend, None);
 }
 
@@ -427,10 +449,10 @@ fn flag_values_are_converted_to_settings() {
     );
     check("--memory-mlock", |c| c.memory_mlock);
     check("--experimental-memory-mlock", |c| c.memory_mlock);
-    check("--kontiki-wal-sync=dsync", |c| c.log_mode == Some(tuning::profile::LogMode::Dsync));
+    check("--kontiki-wal-sync=dsync", |c| c.wal_sync == Some(tuning::profile::WalSync::Dsync));
     check("--kontiki-etcd-version=3.7", |c| c.is_gate_enabled("FastLeaseKeepAlive"));
     check("--kontiki-etcd-version=3.6", |c| {
-        c.etcd_version.release() == "3.6.16"
+        c.etcd_version.release() == "3.6.18"
             && c.feature_gates.iter().all(|(gate, _)| gate.name != "PriorityRequest")
     });
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
@@ -473,7 +495,7 @@ fn startup_message_contains_the_settings() {
     let text = std::fs::read_to_string(file.path()).unwrap();
     // etcd's own tests search for these fields.
     for part in [
-        "\"msg\":\"starting an etcd server\",\"etcd-version\":\"3.7.2\"",
+        "\"msg\":\"starting an etcd server\",\"etcd-version\":\"3.7.5\"",
         "\"snapshot-catchup-entries\":1000",
         "\"v2-deprecation\":\"write-only\"",
         "\"heartbeat-interval\":\"100ms\",\"election-timeout\":\"1s\"",
@@ -528,5 +550,55 @@ fn flag_and_variable_conflict_is_reported_before_the_arguments_are_logged() {
             assert!(!messages(&failure.deferred_logs).contains(&"Running: "));
         }
         other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn former_flag_names_are_hidden_aliases_in_every_source() {
+    let settings = |line: &str, yaml: &str, env: &[(&str, &str)]| {
+        let Loaded::Serve(config) = loaded(line, yaml, env, &HostInfo::default()) else {
+            panic!("{line} {yaml} {env:?} was rejected");
+        };
+        let logged = messages(&config.deferred_logs).join("\n");
+        assert!(!logged.contains("unrecognized") && !logged.contains("unknown"), "{logged}");
+        (config.io_backend, config.threads, config.wal_sync)
+    };
+    for (alias, name, value) in [
+        ("kontiki-driver", "kontiki-io-backend", "epoll"),
+        ("kontiki-executors", "kontiki-threads", "3"),
+        ("kontiki-log-mode", "kontiki-wal-sync", "dsync"),
+    ] {
+        let expected = settings(&format!("--{name}={value}"), "", &[]);
+        assert_ne!(expected, (None, None, None));
+        let variable = flags::env_var_name(alias);
+        assert_eq!(settings(&format!("--{alias} {value}"), "", &[]), expected);
+        assert_eq!(settings("", "", &[(&variable, value)]), expected);
+        assert_eq!(settings("--config-file=c.yml", &format!("{alias}: {value}"), &[]), expected);
+        let both = loaded(&format!("--{name}={value}"), "", &[(&variable, value)], &HostInfo::default());
+        assert!(matches!(both, Loaded::Failed(..)), "a flag and the variable of its alias conflict");
+        assert!(!flags::help_text().contains(alias));
+    }
+    let variables = [("ETCD_KONTIKI_THREADS", "2"), ("ETCD_KONTIKI_EXECUTORS", "3")];
+    assert_eq!(settings("", "", &variables).1, Some(2));
+    assert_eq!(settings("--config-file=c.yml", "kontiki-threads: 2\nkontiki-executors: 3", &[]).1, Some(2));
+}
+
+#[test]
+fn test_only_flags_exist_only_with_their_feature() {
+    assert_eq!(config("").test, TestSettings::default());
+    for flag in ["checkpoint-entries=7", "fail-io-uring=true", "record-disk=/r", "stall-reads=1s"] {
+        match loaded(&format!("--kontiki-{flag}"), "", &[], &HostInfo::default()) {
+            Loaded::Serve(config) if cfg!(feature = "test-flags") => {
+                assert_ne!(config.test, TestSettings::default(), "{flag}");
+                let is_warning = |entry: &DeferredLog| {
+                    entry.level == Level::Warn && entry.msg.contains(" is only for tests; ")
+                };
+                assert!(config.deferred_logs.iter().any(is_warning), "{flag}");
+            }
+            Loaded::EarlyExit(exit) if !cfg!(feature = "test-flags") => {
+                assert!(exit.stderr.starts_with("flag provided but not defined"), "{flag}: {exit:?}");
+            }
+            other => panic!("{flag}: {other:?}"),
+        }
     }
 }

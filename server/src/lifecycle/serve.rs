@@ -57,7 +57,7 @@ pub(super) async fn serve(
     let (runtime, identity) = (backend.runtime, dir.identity());
     let is_quarantined = storage.opened.replica.is_quarantined();
     let is_unverified = storage.opened.replica.is_unverified();
-    let thread_count = backend.profile.executors.value;
+    let thread_count = backend.profile.threads.value;
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
@@ -322,16 +322,15 @@ async fn check_for_corruption(
 async fn announce_when_ready(replica: Rc<ReplicaThread>, addresses: [(Traffic, Vec<ListenAddress>); 2]) {
     replica.readiness.catch_up().await;
     let log = &replica.context().log;
-    log.info("ready to serve client requests", &[]);
-    log.print_on_terminal("Ready to serve client requests.");
+    log.announce("ready to serve client requests", &[]);
     for (traffic, addresses) in &addresses {
         for ListenAddress { address, schemes } in addresses {
             let fields: [(&str, &dyn Value); 2] = [("traffic", &traffic.label()), ("address", address)];
             if *schemes != Schemes::Tls {
-                log.info("serving client traffic insecurely; this is strongly discouraged!", &fields);
+                log.announce("serving client traffic insecurely; this is strongly discouraged!", &fields);
             }
             if *schemes != Schemes::Plain {
-                log.info("serving client traffic securely", &fields);
+                log.announce("serving client traffic securely", &fields);
             }
         }
     }

@@ -10,8 +10,7 @@ use engine::pager::check_smallest_index_lockable;
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
-use net::gocompat::duration::GoDuration;
-use net::jwt::Jwt;
+use net::jwt::{Jwt, SignError};
 
 use super::error::RunError;
 use super::host_limits;
@@ -91,7 +90,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     if state == DirState::Etcd {
         // A signal may terminate the process at any point of the import, which the next start then repeats.
         import(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config), LOCK_WAIT, log)
-            .map_err(RunError::data_dir)?;
+            .map_err(|error| RunError::Import(error.into()))?;
     }
 
     // Bootstrap comes before the peer port is bound. Otherwise members that are starting at the same time
@@ -149,7 +148,7 @@ fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunErr
     Ok(Credentials {
         peer_tls: load_tls(config, &config.peer_tls, "starting with peer TLS", log)?,
         client_tls: load_tls(config, &config.client_tls, "starting with client TLS", log)?,
-        jwt: load_jwt(config)?,
+        jwt: load_jwt(config, log)?,
     })
 }
 
@@ -169,12 +168,23 @@ pub(super) fn load_tls(
     Ok(Some((files, configs)))
 }
 
-/// Loads the token signing key if `--auth-token` selects JWT.
-pub(super) fn load_jwt(config: &Config) -> Result<Option<Arc<Jwt>>, RunError> {
-    let Some(options) = config.auth_token.strip_prefix("jwt") else { return Ok(None) };
-    let seconds = |text: &str| GoDuration::parse(text).map(|ttl| ttl.to_std().as_secs());
-    let jwt = Jwt::open(options.strip_prefix(',').unwrap_or(options), seconds, |path| std::fs::read(path));
-    jwt.map(|jwt| Some(Arc::new(jwt))).map_err(|error| RunError::Jwt(error.into()))
+/// Loads the keys for tokens. Returns `None` if `--auth-token` selects simple tokens.
+pub(super) fn load_jwt(config: &Config, log: &Logger) -> Result<Option<Arc<Jwt>>, RunError> {
+    let jwt = match config.auth_token.split_once(',').unwrap_or((&config.auth_token, "")) {
+        ("jwt", options) => {
+            Jwt::open(options, |path| std::fs::read(path)).map_err(|error| RunError::Jwt(error.into()))?
+        }
+        ("", _) => Jwt::disabled(),
+        _ => return Ok(None),
+    };
+    if !jwt.unknown_options().is_empty() {
+        log.warn("unknown JWT options", &[("keys", &jwt.unknown_options().to_vec())]);
+    }
+    match jwt.sign("", 0, 0) {
+        Ok(_) | Err(SignError::VerifyOnly) => {}
+        Err(error) => log.warn("no user can log in with a password", &[("error", &error.to_string())]),
+    }
+    Ok(Some(Arc::new(jwt)))
 }
 
 /// Locks the existing data directory, or creates one for `new_identity`.
@@ -200,7 +210,7 @@ fn open_storage(
 ) -> Result<Storage, RunError> {
     let recorder = start_disk_recorder(config)?;
     let (data_dir, wal_dir) = (dir.path().to_owned(), dir.wal_dir().to_owned());
-    let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.stall_reads)?;
+    let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.test.stall_reads)?;
     let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
     host_limits::limit_quota(&mut settings, log);
     let is_initialized = first_start.is_none();
@@ -236,7 +246,7 @@ fn open_storage(
 
 /// Starts recording all disk operations if `--kontiki-record-disk` is set. Crash tests use the recording.
 fn start_disk_recorder(config: &Config) -> Result<Option<Recorder>, RunError> {
-    let Some(path) = &config.record_disk else { return Ok(None) };
+    let Some(path) = &config.test.record_disk else { return Ok(None) };
     let recorder = Recorder::create(path);
     recorder.map(Some).map_err(|error| RunError::RecordDisk { path: path.clone(), cause: error.into() })
 }

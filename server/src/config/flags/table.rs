@@ -4,9 +4,7 @@
 //! environment variable is derived from the flag's name. Names, defaults and meanings are those of etcd 3.6,
 //! except for the flags that begin with `kontiki-`.
 //!
-//! A flag for a feature that Kontiki lacks is rejected if ignoring it would make the data or the server's
-//! ports less safe than the operator intended. Any other such flag is accepted, and a log message says that
-//! it has no effect.
+//! A flag for a feature that Kontiki lacks is accepted, and a log message says what happens instead.
 //!
 //! After changing the table, regenerate `docs/reference/flags.md` with `UPDATE_DOCS=1 cargo test -p
 //! kontiki-server flag_reference`.
@@ -39,21 +37,18 @@ pub enum Support {
     /// The feature is missing, but it is safe to run without it. A non-default value is logged as a warning
     /// with the given consequence.
     NotImplemented(&'static str),
-    /// The feature is missing, and it would be unsafe to ignore the flag. A non-default value stops startup
-    /// with the given reason.
-    Rejected(&'static str),
     /// The flag is a deprecated alias of the named flag.
     RenamedTo(&'static str),
     /// The flag is a deprecated way to set the named feature gate.
     ReplacedByGate(&'static str),
     /// The flag belongs to a much older etcd release. It is ignored and is not shown in the help.
     Obsolete,
-    /// The flag exposes internals or injects delays for tests. It is not shown in the help, and using it logs
-    /// a warning.
+    /// The flag exposes internals or injects delays for tests. It exists only in a build with the Cargo
+    /// feature `test-flags`. It is not shown in the help, and using it logs a warning.
     TestOnly,
 }
 
-use Support::{NoEffect, NotImplemented, Obsolete, Rejected, RenamedTo, ReplacedByGate, Supported, TestOnly};
+use Support::{NoEffect, NotImplemented, Obsolete, RenamedTo, ReplacedByGate, Supported};
 use ValueKind::{
     AnyOf, Bool, Duration, Gates, Ignored, Int, List, OneOf, Origins, Set, Text, Uint, Uint32, Urls,
 };
@@ -63,8 +58,17 @@ pub fn env_var_name(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Returns the definition of the flag `name`.
+/// The former names of Kontiki's own flags, each with the current name. A former name is accepted wherever
+/// the current one is, but it is not documented.
+pub const ALIASES: [(&str, &str); 3] = [
+    ("kontiki-driver", "kontiki-io-backend"),
+    ("kontiki-executors", "kontiki-threads"),
+    ("kontiki-log-mode", "kontiki-wal-sync"),
+];
+
+/// Returns the definition of the flag whose name or alias is `name`.
 pub fn find(name: &str) -> Option<&'static Flag> {
+    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, current)| current);
     all_flags().find(|flag| flag.name == name)
 }
 
@@ -93,8 +97,9 @@ const fn obsolete(name: &'static str) -> Flag {
 }
 
 const NO_BBOLT: Support = NoEffect("Kontiki does not use bbolt, and batches writes at the speed of the disk");
-const NO_V2_DISCOVERY: Support =
-    Rejected("v2 discovery was removed in etcd 3.7; use --discovery-token and --discovery-endpoints");
+const NO_V2_DISCOVERY: Support = NotImplemented(
+    "a member that has data starts without it, and a new member needs --discovery-endpoints instead",
+);
 const NO_DISCOVERY_TUNING: Support =
     NoEffect("each discovery request uses a new connection and is limited by --discovery-request-timeout");
 const NO_TRACING: Support = NotImplemented("no traces are exported");
@@ -154,7 +159,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("max-txn-ops", Uint, "128", Supported,
             "Maximum number of operations in one transaction."),
         define("max-request-bytes", Uint, "1572864", Supported,
-            "Maximum size of a client request, in bytes. The highest accepted value is 50331648 (48 MiB)."),
+            "Maximum size of a client request, in bytes. A value above 50331648 (48 MiB) is lowered to \
+             that, with a warning."),
         define("max-concurrent-streams", Uint32, "4294967295", Supported,
             "Maximum number of concurrent streams on one client connection. 0 means no limit."),
         define("grpc-keepalive-min-time", Duration, "5s", Supported,
@@ -227,7 +233,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Password for --discovery-user."),
         define("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", Supported,
             "Action to take if discovery fails. Only exit is supported."),
-        define("discovery-proxy", Text, "", NO_V2_DISCOVERY,
+        define("discovery-proxy", Text, "", NoEffect("Kontiki has no v2 discovery"),
             "HTTP proxy for traffic to a v2 discovery service."),
         define("discovery-srv", Text, "", Supported,
             "DNS domain whose SRV records list the members of a new cluster."),
@@ -317,7 +323,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
     ]),
     ("Auth", &[
         define("auth-token", Text, "simple", Supported,
-            "Type of authentication token, simple or jwt, followed by comma-separated options."),
+            "Type of authentication token, simple or jwt, followed by comma-separated options. An empty \
+             value disables logins with a password."),
         define("bcrypt-cost", Uint, "10", Supported,
             "Cost of the bcrypt algorithm that hashes passwords, from 4 to 31."),
         define("auth-token-ttl", Uint, "300", Supported,
@@ -427,13 +434,16 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-key-prefix-depth", Uint, "2", Supported,
             "Number of slash-separated parts of a key that the slow request log, kontiki top and the status \
              page show as its prefix. The last part of a key is never shown. 0 hides all prefixes."),
-        define("kontiki-checkpoint-entries", Uint, "300000", TestOnly,
+    ]),
+    #[cfg(feature = "test-flags")]
+    ("Tests", &[
+        define("kontiki-checkpoint-entries", Uint, "300000", Support::TestOnly,
             "Maximum number of applied entries between two checkpoints of the index."),
-        define("kontiki-fail-io-uring", Bool, "false", TestOnly,
+        define("kontiki-fail-io-uring", Bool, "false", Support::TestOnly,
             "Make the trial run of the io_uring runtime panic at startup."),
-        define("kontiki-record-disk", Text, "", TestOnly,
+        define("kontiki-record-disk", Text, "", Support::TestOnly,
             "Path of a new file, outside the data directory, in which all disk operations are recorded."),
-        define("kontiki-stall-reads", Duration, "0s", TestOnly,
+        define("kontiki-stall-reads", Duration, "0s", Support::TestOnly,
             "Delay to add to every read that misses the cache and goes to the disk."),
     ]),
     ("Other", &[
