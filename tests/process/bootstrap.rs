@@ -5,45 +5,25 @@
 //!
 //! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
-use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
+
 use kontiki_tests::harness::certificates::{CertFiles, CertificateAuthority};
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, READY, SERVER_START_TIMEOUT, Server, Site};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
-
-/// The maximum wait for a rejected member to exit or log its error. It may contact its peers first.
-const REJECTION_TIMEOUT: Duration = HANG_TIMEOUT;
+use crate::subject;
 
 /// The number of fresh starts used to provoke the race between startup and the first client.
 const FIRST_STARTS: usize = 10;
-
-/// Runs every bootstrap scenario. The mixed-cluster scenario is skipped if etcd has not been built.
-pub fn run(binary: &Binary) -> CheckResult {
-    first_client_sees_published_urls(binary)?;
-    members_meet_through_discovery(binary)?;
-    peers_connect_over_unix_sockets(binary)?;
-    survivor_forces_a_new_cluster(binary)?;
-    let mixed_cluster = match Binary::etcd() {
-        Ok(etcd) => {
-            mixed_cluster_is_rejected(binary, &etcd)?;
-            "etcd and Kontiki members rejected each other"
-        }
-        Err(_) => "the mixed-cluster scenario was skipped because etcd is not built",
-    };
-    Ok(format!(
-        "discovery, Unix socket peers and --force-new-cluster work; \
-         {mixed_cluster}"
-    ))
-}
 
 /// Returns the flags for a member called `name` at `site`, without the default `--initial-cluster`.
 fn member_flags(site: &Site, name: &str, extra_flags: &[&str]) -> Vec<String> {
@@ -64,24 +44,23 @@ fn launch(binary: &Binary, name: &str, extra_flags: &[&str]) -> Result<Server> {
     Ok(Server::launch_with_args(binary, site, &flags)?)
 }
 
-/// Checks that `server` exits and that its log contains `reason`.
-fn expect_exit(mut server: Server, reason: &str) -> Result<()> {
-    let deadline = Instant::now() + REJECTION_TIMEOUT;
-    while server.is_running() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// Asserts that `server` exits and that its log contains `reason`.
+#[track_caller]
+fn assert_exits(mut server: Server, reason: &str) {
+    let has_exited = wait_until(HANG_TIMEOUT, || !server.is_running()).is_some();
     // The last log line may still be in the pipe.
     assert!(
-        !server.is_running() && server.wait_for_line(reason, REJECTION_TIMEOUT),
+        has_exited && server.wait_for_line(reason, HANG_TIMEOUT),
         "the server should have exited with {reason:?}; log: {:?}",
         server.log()
     );
-    Ok(())
 }
 
 /// Checks that `MemberList` reports the member's client URLs even to a client that connects before the member
 /// is ready.
-fn first_client_sees_published_urls(binary: &Binary) -> Result<()> {
+#[test]
+fn first_client_sees_published_urls() -> Result<()> {
+    let binary = &subject::default()?;
     for _ in 0..FIRST_STARTS {
         let (server, started) = (Server::launch(binary, Site::new("bootstrap")?, &[])?, Instant::now());
         while TcpStream::connect(server.client()).is_err() {
@@ -102,7 +81,9 @@ fn first_client_sees_published_urls(binary: &Binary) -> Result<()> {
 ///
 /// One member registers in plain text and one over TLS with a client certificate. A member that trusts a
 /// different CA must fail to connect, and a third member must find the cluster full.
-fn members_meet_through_discovery(binary: &Binary) -> Result<()> {
+#[test]
+fn members_meet_through_discovery() -> Result<()> {
+    let binary = &subject::default()?;
     let (mut site, [port], authority) =
         (Site::new("registry")?, free_ports()?, CertificateAuthority::new("ours"));
     let dir = site.scratch().path().to_owned();
@@ -139,11 +120,14 @@ fn members_meet_through_discovery(binary: &Binary) -> Result<()> {
         wrong_ca_member.log()
     );
     expect_one_cluster(&[launch(binary, "a", &plain)?, launch_with_tls("b", ours)?])?;
-    expect_exit(launch(binary, "c", &plain)?, "discovery: cluster is full")
+    assert_exits(launch(binary, "c", &plain)?, "discovery: cluster is full");
+    Ok(())
 }
 
 /// Checks that two members can form a cluster with Unix sockets as peer URLs.
-fn peers_connect_over_unix_sockets(binary: &Binary) -> Result<()> {
+#[test]
+fn peers_connect_over_unix_sockets() -> Result<()> {
+    let binary = &subject::default()?;
     let scratch = Scratch::new("sockets")?;
     // As in etcd, an advertised URL must have the form `host:port`. That text is used as a file name relative
     // to the working directory.
@@ -165,8 +149,9 @@ fn expect_one_cluster(members: &[Server; 2]) -> Result<()> {
         assert!(member.wait_for_line(READY, SERVER_START_TIMEOUT), "member is not ready: {:?}", member.log());
     }
     put(members[0].client(), "written", "at a")?;
-    assert!(
-        value_of(members[1].client(), "written")? == Some("at a".into()),
+    assert_eq!(
+        value_of(members[1].client(), "written")?,
+        Some("at a".into()),
         "member b cannot read the key written through member a"
     );
     Ok(())
@@ -174,7 +159,9 @@ fn expect_one_cluster(members: &[Server; 2]) -> Result<()> {
 
 /// Checks that the last surviving member can restart with `--force-new-cluster`, and that an old member that
 /// returns exits instead of joining it.
-fn survivor_forces_a_new_cluster(binary: &Binary) -> Result<()> {
+#[test]
+fn survivor_forces_a_new_cluster() -> Result<()> {
+    let binary = &subject::default()?;
     let scratch = Scratch::new("bootstrap")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let clients = cluster.clients();
@@ -182,40 +169,43 @@ fn survivor_forces_a_new_cluster(binary: &Binary) -> Result<()> {
     cluster.kill(2)?;
     cluster.kill(1)?;
     cluster.stop(0)?;
-    let mut forced = binary.clone();
-    forced.flags.push("--force-new-cluster".to_owned());
-    cluster.use_binary(forced);
+    cluster.use_binary(binary.clone().with_flags(&["--force-new-cluster"]));
     cluster.launch(0)?;
     cluster.wait_ready(0)?;
-    assert!(value_of(clients[0], "written")? == Some("by three".into()), "--force-new-cluster lost a key");
+    assert_eq!(value_of(clients[0], "written")?, Some("by three".into()), "--force-new-cluster lost a key");
     let members = members_of(clients[0])?;
-    assert!(members.len() == 1, "expected exactly one member: {members:?}");
+    assert_eq!(members.len(), 1, "expected exactly one member: {members:?}");
     cluster.use_binary(binary.clone());
     cluster.launch(1)?;
     let process = cluster.members()[1].process().expect("the member was just launched");
-    let has_exited = process.wait(REJECTION_TIMEOUT)?.is_some();
+    let has_exited = process.wait(HANG_TIMEOUT)?.is_some();
     assert!(
-        has_exited && process.wait_for_line("permanently removed", REJECTION_TIMEOUT),
+        has_exited && process.wait_for_line("permanently removed", HANG_TIMEOUT),
         "a member of the old cluster should have exited; log: {:?}",
         process.lines()
     );
     put(clients[0], "written", "by one")
 }
 
-/// Checks that Kontiki does not join an etcd cluster and etcd does not join a Kontiki cluster, and that each
-/// logs the reason.
-fn mixed_cluster_is_rejected(binary: &Binary, etcd: &Binary) -> Result<()> {
-    let etcd_server = Server::start(etcd, &[])?;
+/// Checks that Kontiki exits and logs the reason if one of its initial peers is etcd.
+#[test]
+fn kontiki_does_not_join_an_etcd_cluster() -> Result<()> {
+    let (binary, etcd) = (subject::kontiki()?, Server::start(&Binary::etcd()?, &[])?);
     for state in ["new", "existing"] {
-        let joiner = launch_as_peer_of(binary, &etcd_server, state)?;
-        expect_exit(joiner, "is a member of an etcd cluster")?;
+        assert_exits(launch_as_peer_of(&binary, &etcd, state)?, "is a member of an etcd cluster");
     }
-    let ours = Server::start(binary, &[])?;
+    Ok(())
+}
+
+/// Checks that Kontiki's peer port responds in such a way that etcd stays out and logs the reason.
+#[test]
+fn etcd_does_not_join_a_kontiki_cluster() -> Result<()> {
+    let ours = Server::start(&subject::kontiki()?, &[])?;
     let members = http_get(ours.site().peer(), "/members")?;
     let is_list = members.contains("X-Etcd-Cluster-Id: ") && members.contains(r#""peerURLs":["http://"#);
     assert!(is_list, "unexpected /members response on the peer port: {members}");
-    let joiner = launch_as_peer_of(etcd, &ours, "new")?;
-    let is_logged = joiner.wait_for_line("due to server version incompatibility", REJECTION_TIMEOUT);
+    let joiner = launch_as_peer_of(&Binary::etcd()?, &ours, "new")?;
+    let is_logged = joiner.wait_for_line("due to server version incompatibility", HANG_TIMEOUT);
     assert!(is_logged, "etcd did not log a version incompatibility: {:?}", joiner.log());
     Ok(())
 }
@@ -236,22 +226,12 @@ fn members_of(address: SocketAddr) -> Result<Vec<pb::Member>> {
     Ok(list.members)
 }
 
-pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    Ok(response)
-}
-
 fn put(address: SocketAddr, key: &str, value: &str) -> Result<()> {
-    let response = Client::open(address)?.put(key.as_bytes(), value.as_bytes())?;
-    response.map(drop).map_err(|status| Failure::Violation(format!("put of {key} failed: {status:?}")))
+    expect_ok(Client::open(address)?.put(key.as_bytes(), value.as_bytes()))?;
+    Ok(())
 }
 
 fn value_of(address: SocketAddr, key: &str) -> Result<Option<String>> {
-    let response = Client::open(address)?.range(&get(key))?;
-    let response =
-        response.map_err(|status| Failure::Violation(format!("get of {key} failed: {status:?}")))?;
+    let response = expect_ok(Client::open(address)?.range(&get(key)))?;
     Ok(response.kvs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
 }

@@ -4,142 +4,97 @@
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::time::Instant;
 
-use kontiki_tests::harness::client::Client;
+use anyhow::Result;
+
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::requests::get;
-use kontiki_tests::harness::server::{Binary, SERVER_STOP_TIMEOUT, Server, Site};
+use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
-use super::targets::Targets;
-use super::{CheckResult, Failure, HANG_TIMEOUT, SHUTDOWN_TARGET, ensure, expect_ok, memory_lock};
+use crate::subject;
 
-/// A command line with which the process must exit instead of serving.
-struct ExitCase {
-    args: &'static [&'static str],
-    env: &'static [(&'static str, &'static str)],
-    code: i32,
-    /// Text that some line of the output must contain.
-    expected_text: &'static str,
-}
-
-const fn exit_case(args: &'static [&'static str], code: i32, expected_text: &'static str) -> ExitCase {
-    ExitCase { args, env: &[], code, expected_text }
-}
-
-/// The exit codes and texts are those of etcd 3.7.2.
-const EXIT_CASES: &[ExitCase] = &[
-    exit_case(&["--version"], 0, "etcd Version: 3.7."),
-    exit_case(&["--help"], 0, "--unsafe-no-fsync"),
-    exit_case(&["-h"], 0, "--data-dir"),
-    exit_case(&["--nope"], 2, "flag provided but not defined: -nope"),
-    exit_case(&["--enable-v2"], 2, "flag provided but not defined: -enable-v2"),
-    exit_case(&["--feature-gates=Foo=true"], 2, "unrecognized feature gate: Foo"),
-    exit_case(&["--initial-cluster-state=foo"], 2, "invalid value \"foo\" for flag -initial-cluster-state"),
-    exit_case(&["--election-timeout=x"], 2, "invalid value \"x\" for flag -election-timeout"),
-    exit_case(&["--pre-vote=maybe"], 2, "invalid boolean value \"maybe\" for -pre-vote"),
-    exit_case(&["stray"], 1, "\\\"stray\\\" is not a valid flag"),
-    exit_case(
-        &["--listen-client-urls=http://127.0.0.1:1"],
-        1,
-        "--advertise-client-urls is required when --listen-client-urls is set explicitly",
-    ),
-    exit_case(
-        &["--heartbeat-interval=500"],
-        1,
-        "--election-timeout[1000ms] should be at least as 5 times as --heartbeat-interval[500ms]",
-    ),
-    exit_case(&["--election-timeout=60000"], 1, "is too long, and should be set less than 50000ms"),
-    exit_case(&["--heartbeat-interval=0"], 1, "--heartbeat-interval must be >0 (set to 0ms)"),
-    exit_case(&["--auto-compaction-mode=x"], 1, "unknown auto-compaction-mode \\\"x\\\""),
-    exit_case(&["--listen-peer-urls=http://name:1"], 1, "expected IP in URL for binding (http://name:1)"),
-    exit_case(
-        &["--enable-log-rotation", "--log-outputs=stderr,stdout", "--log-rotation-config-json=[1]"],
-        1,
-        "invalid log rotation config: json: cannot unmarshal array into Go value",
-    ),
-    ExitCase {
-        args: &["--name=a"],
-        env: &[("ETCD_NAME", "b")],
-        code: 1,
-        expected_text: "conflicting environment variable is shadowed by corresponding command-line flag",
-    },
-];
-
-/// Runs every case. If `is_etcd` is set, skips the cases that apply only to Kontiki.
-pub fn run(binary: &Binary, is_etcd: bool, targets: &mut Targets) -> CheckResult {
-    let mut failures = Vec::new();
-    let mut count = 0;
-    let mut record = |name: &str, result: Result<()>| {
-        count += 1;
-        if let Err(failure) = result {
-            failures.push(format!("{name}: {failure}"));
+/// Defines one test for each command line with which the process must exit instead of serving. Each entry has
+/// the arguments, the exit code, and a text that some line of the output must contain.
+macro_rules! exit_tests {
+    ($subject:path: $($name:ident: $args:expr => $code:literal, $text:literal;)+) => {$(
+        #[test]
+        fn $name() -> Result<()> {
+            check_exit(&$subject()?, &$args, &[], $code, $text)
         }
-    };
-    for case in EXIT_CASES {
-        record(&format!("{:?}", case.args), check_exit_case(binary, case));
-    }
-    record("SIGTERM", terminate(binary, targets));
-    record("second server on the same port", same_port(binary));
-    record("environment", environment(binary));
-    if !is_etcd {
-        record("help command", check_exit_case(binary, &exit_case(&["help"], 0, "--unsafe-no-fsync")));
-        record(
-            "unknown command",
-            check_exit_case(binary, &exit_case(&["nope"], 2, "unrecognized subcommand")),
-        );
-        record("--memory-mlock without locked memory", memory_lock::fails_without_locked_memory(binary));
-        record("--memory-mlock", memory_lock::locks_the_index_as_far_as_allowed(binary));
-        record("second server on the same data", same_data(binary));
-        record("a damaged data directory of etcd", foreign_data_dir(binary, "member/snap/db"));
-        record("a directory of unknown files", foreign_data_dir(binary, "member/precious.txt"));
-        record("data of an older and of a newer format", other_formats(binary));
-    }
-    if failures.is_empty() {
-        Ok(format!("{count} checks"))
-    } else {
-        Err(Failure::Violation(failures.join("\n")))
-    }
+    )+};
 }
 
-fn check_exit_case(binary: &Binary, case: &ExitCase) -> Result<()> {
+// The exit codes and texts are those of etcd 3.7.
+exit_tests! { subject::default:
+    version_is_printed: ["--version"] => 0, "etcd Version: 3.7.";
+    long_help_is_printed: ["--help"] => 0, "--unsafe-no-fsync";
+    short_help_is_printed: ["-h"] => 0, "--data-dir";
+    unknown_flag_is_rejected: ["--nope"] => 2, "flag provided but not defined: -nope";
+    removed_flag_is_rejected: ["--enable-v2"] => 2, "flag provided but not defined: -enable-v2";
+    unknown_feature_gate_is_rejected: ["--feature-gates=Foo=true"] => 2, "unrecognized feature gate: Foo";
+    invalid_choice_is_rejected: ["--initial-cluster-state=foo"]
+        => 2, "invalid value \"foo\" for flag -initial-cluster-state";
+    invalid_number_is_rejected: ["--election-timeout=x"]
+        => 2, "invalid value \"x\" for flag -election-timeout";
+    invalid_boolean_is_rejected: ["--pre-vote=maybe"] => 2, "invalid boolean value \"maybe\" for -pre-vote";
+    stray_argument_is_rejected: ["stray"] => 1, "\\\"stray\\\" is not a valid flag";
+    listen_url_requires_an_advertised_url: ["--listen-client-urls=http://127.0.0.1:1"]
+        => 1, "--advertise-client-urls is required when --listen-client-urls is set explicitly";
+    long_heartbeat_interval_is_rejected: ["--heartbeat-interval=500"]
+        => 1, "--election-timeout[1000ms] should be at least as 5 times as --heartbeat-interval[500ms]";
+    long_election_timeout_is_rejected: ["--election-timeout=60000"]
+        => 1, "is too long, and should be set less than 50000ms";
+    zero_heartbeat_interval_is_rejected: ["--heartbeat-interval=0"]
+        => 1, "--heartbeat-interval must be >0 (set to 0ms)";
+    unknown_compaction_mode_is_rejected: ["--auto-compaction-mode=x"]
+        => 1, "unknown auto-compaction-mode \\\"x\\\"";
+    host_name_in_a_listen_url_is_rejected: ["--listen-peer-urls=http://name:1"]
+        => 1, "expected IP in URL for binding (http://name:1)";
+    invalid_log_rotation_is_rejected:
+        ["--enable-log-rotation", "--log-outputs=stderr,stdout", "--log-rotation-config-json=[1]"]
+        => 1, "invalid log rotation config: json: cannot unmarshal array into Go value";
+}
+
+exit_tests! { subject::kontiki:
+    help_command_lists_the_flags: ["help"] => 0, "--unsafe-no-fsync";
+    unknown_command_is_rejected: ["nope"] => 2, "unrecognized subcommand";
+}
+
+#[test]
+fn variable_that_conflicts_with_a_flag_is_rejected() -> Result<()> {
+    let text = "conflicting environment variable is shadowed by corresponding command-line flag";
+    check_exit(&subject::default()?, &["--name=a"], &[("ETCD_NAME", "b")], 1, text)
+}
+
+fn check_exit(binary: &Binary, args: &[&str], env: &[(&str, &str)], code: i32, text: &str) -> Result<()> {
     // If the server does start, it must not create its default data directory in the working directory.
     let site = Site::new("flags")?;
     let dir = format!("--data-dir={}", site.data_dir().display());
-    let mut args = case.args.to_vec();
-    if case.code == 1 {
+    let mut args = args.to_vec();
+    if code == 1 {
         args.insert(0, &dir);
     }
-    let exit = binary.run_with_env(&args, case.env, HANG_TIMEOUT)?;
-    let code = exit.status.code();
-    let expected_text = exit.output.iter().any(|line| line.contains(case.expected_text));
-    assert!(code == Some(case.code) && expected_text, "{}", {
-        let last = &exit.output[exit.output.len().saturating_sub(3)..];
-        format!(
-            "expected exit code {} and {:?}, got {code:?}; last lines: {last:#?}",
-            case.code, case.expected_text
-        )
-    });
+    let exit = binary.run_with_env(&args, env, HANG_TIMEOUT)?;
+    let last = &exit.output[exit.output.len().saturating_sub(3)..];
+    assert_eq!(exit.status.code(), Some(code), "last lines: {last:#?}");
+    assert!(exit.output.iter().any(|line| line.contains(text)), "expected {text:?}; last lines: {last:#?}");
     Ok(())
 }
 
 /// Checks that the server exits on SIGTERM by re-raising the signal, as etcd does.
-fn terminate(binary: &Binary, targets: &mut Targets) -> Result<()> {
-    let server = Server::start(binary, &[])?;
-    let mut client = Client::open(server.client())?;
-    expect_ok(client.put(b"key", b"value"))?;
-    drop(client);
-    let start = Instant::now();
+#[test]
+fn sigterm_is_raised_again_after_the_shutdown() -> Result<()> {
+    let server = Server::start(&subject::default()?, &[])?;
+    expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
     let (status, _) = server.terminate()?;
-    targets.at_most("shutdown time", start.elapsed(), SHUTDOWN_TARGET);
-    let signal = status.and_then(|status| status.signal());
-    assert!(
-        signal == Some(15),
-        "expected termination by SIGTERM within {SERVER_STOP_TIMEOUT:?}, got {status:?}"
-    );
+    assert_eq!(status.and_then(|status| status.signal()), Some(libc::SIGTERM), "the status is {status:?}");
     Ok(())
 }
 
-fn same_port(binary: &Binary) -> Result<()> {
+#[test]
+fn second_server_on_the_same_port_exits() -> Result<()> {
+    let binary = &subject::default()?;
     let server = Server::start(binary, &[])?;
     let other = Site::new("same-port")?;
     let mut flags = other.flags();
@@ -149,7 +104,9 @@ fn same_port(binary: &Binary) -> Result<()> {
     expect_startup_error(binary, &flags, "address already in use")
 }
 
-fn same_data(binary: &Binary) -> Result<()> {
+#[test]
+fn second_server_on_the_same_data_exits() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let server = Server::start(binary, &[])?;
     let other = Site::new("same-data")?;
     let mut flags = other.flags();
@@ -173,7 +130,9 @@ fn expect_startup_error(binary: &Binary, flags: &[String], expected_text: &str) 
     Ok(())
 }
 
-fn environment(binary: &Binary) -> Result<()> {
+#[test]
+fn environment_variable_sets_a_flag() -> Result<()> {
+    let binary = &subject::default()?;
     let site = Site::new("environment")?;
     let flags = site.flags();
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
@@ -184,8 +143,18 @@ fn environment(binary: &Binary) -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn damaged_data_directory_of_etcd_is_left_alone() -> Result<()> {
+    check_foreign_data_dir(&subject::kontiki()?, "member/snap/db")
+}
+
+#[test]
+fn data_directory_with_unknown_files_is_left_alone() -> Result<()> {
+    check_foreign_data_dir(&subject::kontiki()?, "member/precious.txt")
+}
+
 /// Checks that the server rejects a data directory that contains a foreign `file`, and does not modify it.
-fn foreign_data_dir(binary: &Binary, file: &str) -> Result<()> {
+fn check_foreign_data_dir(binary: &Binary, file: &str) -> Result<()> {
     let site = Site::new("foreign")?;
     let path = site.data_dir().join(file);
     fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
@@ -193,8 +162,7 @@ fn foreign_data_dir(binary: &Binary, file: &str) -> Result<()> {
     let flags = site.flags();
     let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
     let exit = binary.run(&flags, HANG_TIMEOUT)?;
-    let code = exit.status.code();
-    assert!(code == Some(1), "expected exit code 1, got {code:?}");
+    assert_eq!(exit.status.code(), Some(1), "{:#?}", exit.output);
     let kept = fs::read(&path).is_ok_and(|bytes| bytes == b"not ours");
     let entries = fs::read_dir(site.data_dir())?.count();
     assert!(kept && entries == 1, "the directory was modified ({file} intact: {kept}, entries: {entries})");
@@ -203,7 +171,9 @@ fn foreign_data_dir(binary: &Binary, file: &str) -> Result<()> {
 
 /// Checks that a data directory in an older format is served, and that one in a newer format is rejected
 /// without being modified.
-fn other_formats(binary: &Binary) -> Result<()> {
+#[test]
+fn older_format_is_served_and_newer_format_is_rejected() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let server = Server::start(binary, &[])?;
     expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
     let (_, site) = server.terminate()?;
@@ -217,10 +187,10 @@ fn other_formats(binary: &Binary) -> Result<()> {
     };
     fs::write(&path, in_format(99))?;
     expect_startup_error(binary, &site.flags(), "format 99, of a newer release")?;
-    assert!(fs::read(&path)? == in_format(99), "the rejected identity file was modified");
+    assert_eq!(fs::read(&path)?, in_format(99), "the rejected identity file was modified");
     fs::write(&path, in_format(1))?;
     let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
     let found = expect_ok(Client::open(server.client())?.range(&get("key")))?;
-    assert!(found.kvs.len() == 1, "the key is missing with format 1: {found:?}");
+    assert_eq!(found.kvs.len(), 1, "the key is missing with format 1: {found:?}");
     Ok(())
 }

@@ -1,18 +1,18 @@
 //! Checks that unwanted traffic on the peer port cannot stop a member, change the store, or flood the log.
 //!
-//! The check sends handshakes from another cluster, from a removed member and from a later release. It also
+//! The test sends handshakes from another cluster, from a removed member and from a later release. It also
 //! records the traffic between three members and replays it, both intact and corrupted.
 //!
-//! The handshakes are encoded here from `docs/internals/formats/peer-protocol.md`, so the check also verifies
+//! The handshakes are encoded here from `docs/internals/formats/peer-protocol.md`, so the test also verifies
 //! that page. It cannot run against etcd, which uses a different peer protocol.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::time::Duration;
 
+use anyhow::{Context, Result};
 use bytes::{Buf, BufMut};
 
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
@@ -20,15 +20,14 @@ use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::relay::{RecordedConn, TrafficLog};
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
+use crate::subject;
 
 const MEMBERS: usize = 3;
 const MAGIC: &[u8] = b"\0kontiki";
 /// The length in bytes of the handshake header: magic, format and body length.
 const HEADER_LEN: usize = 12;
-/// The maximum wait for a member to close a connection that the caller has half-closed.
-const CLOSE_TIMEOUT: Duration = HANG_TIMEOUT;
 /// The number of puts sent through each member under each leader.
 const PUTS: usize = 20;
 /// The number of connections to each port that are closed without sending anything.
@@ -46,8 +45,14 @@ const TOO_OLD: u8 = 4;
 const OTHER_FORMAT: u8 = 5;
 const OTHER_FOUNDING: u8 = 6;
 
-/// Runs the check with `count` corrupted replays. `seed` chooses the corruptions.
-pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
+test_with!(unwanted_peer_traffic_has_no_effect:
+    #[ignore = "counts log messages that are limited per minute"] io_uring,
+    #[ignore = "counts log messages that are limited per minute"] epoll,
+);
+
+/// Sends all kinds of unwanted traffic to one cluster, because the limit on log messages covers them
+/// together.
+fn unwanted_peer_traffic_has_no_effect(binary: &Binary) -> Result<()> {
     let (scratch, tape) = (Scratch::new("foreign-peers")?, TrafficLog::default());
     let mut cluster = Cluster::start(binary, Network::Recorded(tape.clone()), scratch.path(), MEMBERS)?;
     let removed = add_and_remove(&cluster)?;
@@ -59,8 +64,7 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
     let revision = write_through_all(&cluster)?;
 
     let founding = logged_founding(&cluster.members()[0].log())?;
-    let handshakes =
-        check_handshakes(cluster.members()[0].addrs.peer_listen, &headers(&cluster)?, removed, founding)?;
+    check_handshakes(cluster.members()[0].addrs.peer_listen, &headers(&cluster)?, removed, founding)?;
     open_empty_connections(&mut cluster)?;
     let recordings: Vec<RecordedConn> =
         tape.connections().into_iter().filter(|(_, recorded)| recorded.starts_with(MAGIC)).collect();
@@ -70,33 +74,29 @@ pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
         recordings.len()
     );
     recordings.iter().try_for_each(|(to, recorded)| exchange(*to, recorded).map(drop))?;
-    let mut random = Random::new(seed);
-    for _ in 0..count {
+    let mut random = Random::new(subject::seed()?);
+    for _ in 0..subject::size(200, 2000) {
         let (to, recorded) = random.pick(&recordings);
         exchange(*to, &corrupt(recorded, &mut random))?;
     }
 
     // If a replayed proposal from a follower had been applied again, the revision would be too high.
     let (after, expected) = (write_through_all(&cluster)?, revision + (MEMBERS * PUTS) as i64);
-    assert!(after == expected, "the revision is {after} and should be {expected}");
+    assert_eq!(after, expected, "the replays changed the revision");
     check_members(&mut cluster, after)?;
     let log = cluster.members()[0].log();
     assert!(
         log.iter().any(|line| line.contains("the peer belongs to another cluster")),
         "the handshake from another cluster was not logged: {log:#?}"
     );
-    Ok(format!(
-        "{handshakes} handshakes, {EMPTY_CONNECTIONS} empty connections per port, {} intact and {count} \
-         corrupted replays",
-        recordings.len()
-    ))
+    Ok(())
 }
 
 /// Returns the founding identifier that a member has logged.
 fn logged_founding(log: &[String]) -> Result<u64> {
     let text = log.iter().find_map(|line| line.split_once(r#""founding-id":""#)?.1.split('"').next());
     text.and_then(|text| u64::from_str_radix(text, 16).ok())
-        .ok_or_else(|| Failure::Violation(format!("no founding was logged: {log:#?}")))
+        .with_context(|| format!("no founding was logged: {log:#?}"))
 }
 
 /// Adds a learner, removes it again, and returns its member ID.
@@ -168,13 +168,13 @@ impl Hello {
 }
 
 /// Sends valid and invalid handshakes to the first of `members`, which listens on `port`, and checks the
-/// result code and its argument in each response. Returns the number of handshakes.
+/// result code and its argument in each response.
 fn check_handshakes(
     port: SocketAddr,
     members: &[pb::ResponseHeader],
     removed: u64,
     founding: u64,
-) -> Result<usize> {
+) -> Result<()> {
     let (cluster, to, from) = (members[0].cluster_id, members[0].member_id, members[1].member_id);
     let valid = Hello {
         format: 2,
@@ -183,7 +183,7 @@ fn check_handshakes(
         to,
         supported_version: 1,
         founding,
-        version: "3.6.16",
+        version: "3.6.0",
         unknown_fields: b"",
     };
     let cases = [
@@ -201,13 +201,14 @@ fn check_handshakes(
         let response = exchange(port, &hello.encode())?;
         let mut body = response.get(HEADER_LEN..).unwrap_or_default();
         let found = body.try_get_u8().ok().zip(body.try_get_u64_le().ok());
-        assert!(
-            found == Some((kind, number)),
+        assert_eq!(
+            found,
+            Some((kind, number)),
             "unexpected response to {hello:?}: {}",
             response.escape_ascii()
         );
     }
-    Ok(cases.len())
+    Ok(())
 }
 
 /// Opens and closes connections without sending data, as the TCP probes of a load balancer do.
@@ -221,7 +222,7 @@ fn open_empty_connections(cluster: &mut Cluster) -> io::Result<()> {
 /// Sends `bytes`, half-closes the connection, and returns everything received until the member closes it.
 fn exchange(port: SocketAddr, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(port)?;
-    stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
+    stream.set_read_timeout(Some(HANG_TIMEOUT))?;
     // The member may close the connection before it has read everything.
     let _ = stream.write_all(bytes).and_then(|()| stream.shutdown(Shutdown::Write));
     let mut response = Vec::new();

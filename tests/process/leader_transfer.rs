@@ -2,18 +2,22 @@
 //!
 //! The second leader must not choose the first, which has exited so recently that it still counts as active.
 
+use anyhow::{Context, Result};
+
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
+use crate::subject;
 
 /// The number of times that two leaders are stopped and restarted.
 const ROUNDS: usize = 3;
 
 /// Stops the leader of five members twice in a row, and repeats this several times.
-pub fn run(binary: &Binary) -> CheckResult {
+#[test]
+fn stopping_leaders_hand_over_to_running_members() -> Result<()> {
+    let binary = &subject::default()?;
     let scratch = Scratch::new("leader-transfer")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 5)?;
     for _ in 0..ROUNDS {
@@ -26,14 +30,14 @@ pub fn run(binary: &Binary) -> CheckResult {
             cluster.wait_ready(index)?;
         }
     }
-    Ok(format!("{} leaders handed over to a running member", 2 * ROUNDS))
+    Ok(())
 }
 
 /// Stops the leader and returns its index and member ID. `stopped` lists the members that are not running.
 fn stop_leader(cluster: &mut Cluster, stopped: &[(usize, u64)]) -> Result<(usize, u64)> {
     let leader = cluster.wait_leader()?;
     let header = cluster.status(leader).and_then(|status| status.header);
-    let id = header.ok_or_else(|| std::io::Error::other("the leader did not report its status"))?.member_id;
+    let id = header.context("the leader did not report its status")?.member_id;
     cluster.stop(leader)?;
     let process = cluster.members()[leader].process().expect("the leader was running");
     assert!(process.wait_for_line("closed etcd server", HANG_TIMEOUT), "no clean shutdown");

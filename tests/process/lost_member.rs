@@ -5,14 +5,17 @@
 
 use std::net::SocketAddr;
 
-use kontiki_tests::harness::client::Client;
+use anyhow::Result;
+
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::server::Process;
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
+use crate::subject;
 
 /// Logged by a member that has learnt that it has run before.
 const HAS_RUN_BEFORE: &str = "this member has run before but its data is gone";
@@ -23,20 +26,14 @@ const REFOUNDED: &str = "lost its data and founded a new cluster";
 /// Logged by a member whose peer belongs to an unrelated cluster with the same ID.
 const OTHER_FOUNDING: &str = "belongs to another founding of the cluster";
 
-/// Runs every scenario.
-pub fn run(binary: &Binary) -> CheckResult {
-    emptied_members_are_repaired(binary)?;
-    refounded_first_member_stops(binary)?;
-    stale_member_does_not_stop_or_join_a_new_cluster(binary)?;
-    Ok("emptied members were repaired, a re-founded member stopped, and two foundings stayed apart".into())
-}
-
-/// Empties a follower, then the leader, and then a member whose peers are down when it starts.
-fn emptied_members_are_repaired(binary: &Binary) -> Result<()> {
+/// Empties a follower and then the leader, whose successor needs the vote of the repaired follower.
+#[test]
+fn wiped_follower_and_wiped_leader_are_repaired() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let scratch = Scratch::new("lost-member")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     for index in 0..3 {
-        assert!(count(&mut cluster, index, HAS_RUN_BEFORE) == 0, "a first start counted as data loss");
+        assert_eq!(count(&mut cluster, index, HAS_RUN_BEFORE), 0, "a first start counted as data loss");
     }
     for (role, distance, state) in [("follower", 1, "new"), ("leader", 0, "existing")] {
         let index = (cluster.wait_leader()? + distance) % 3;
@@ -46,18 +43,25 @@ fn emptied_members_are_repaired(binary: &Binary) -> Result<()> {
         cluster.launch(index)?;
         expect_repair(&mut cluster, index, role)?;
     }
+    Ok(())
+}
 
+/// Checks that a member that starts empty while its peers are down learns of its loss when they return.
+#[test]
+fn wiped_member_that_starts_before_its_peers_is_repaired() -> Result<()> {
+    let scratch = Scratch::new("lost-member")?;
+    let mut cluster = Cluster::start(&subject::kontiki()?, Network::Loopback, scratch.path(), 3)?;
     put(cluster.clients()[0], "peers down")?;
     (0..3).try_for_each(|index| cluster.kill(index))?;
     wipe(&mut cluster, 0)?;
     cluster.set_initial_cluster(0, "new");
     cluster.launch(0)?;
-    expect_line(&mut cluster, 0, "serving peer traffic")?;
+    assert_logs(&mut cluster, 0, "serving peer traffic");
     // The restart shows that the directory does not pass for a used one once it has been initialized.
     cluster.kill(0)?;
     cluster.launch(0)?;
     cluster.launch(1)?;
-    expect_line(&mut cluster, 0, HAS_RUN_BEFORE)?;
+    assert_logs(&mut cluster, 0, HAS_RUN_BEFORE);
     cluster.launch(2)?;
     expect_repair(&mut cluster, 0, "peers down")?;
 
@@ -70,7 +74,9 @@ fn emptied_members_are_repaired(binary: &Binary) -> Result<()> {
 }
 
 /// Builds a cluster as kubeadm does, and empties the first member.
-fn refounded_first_member_stops(binary: &Binary) -> Result<()> {
+#[test]
+fn refounded_first_member_stops() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let scratch = Scratch::new("lost-member")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 1)?;
     (0..2).try_for_each(|_| cluster.add(None))?;
@@ -111,7 +117,9 @@ fn refounded_first_member_stops(binary: &Binary) -> Result<()> {
 }
 
 /// Bootstraps two of three members again while the third is down, and then starts the third.
-fn stale_member_does_not_stop_or_join_a_new_cluster(binary: &Binary) -> Result<()> {
+#[test]
+fn stale_member_does_not_stop_or_join_a_new_cluster() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let scratch = Scratch::new("lost-member")?;
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let clients = cluster.clients();
@@ -121,7 +129,7 @@ fn stale_member_does_not_stop_or_join_a_new_cluster(binary: &Binary) -> Result<(
     (0..2).try_for_each(|index| cluster.launch(index))?;
     (0..2).try_for_each(|index| cluster.wait_ready(index))?;
     cluster.launch(2)?;
-    (0..3).try_for_each(|index| expect_line(&mut cluster, index, OTHER_FOUNDING))?;
+    (0..3).for_each(|index| assert_logs(&mut cluster, index, OTHER_FOUNDING));
     put(clients[0], "new")?;
     assert!(!has_key(clients[1], "old")?, "the logs were merged");
     assert!(
@@ -146,33 +154,34 @@ fn count(cluster: &mut Cluster, index: usize, text: &str) -> usize {
     process(cluster, index).lines().iter().filter(|line| line.contains(text)).count()
 }
 
-fn expect_line(cluster: &mut Cluster, index: usize, text: &str) -> Result<()> {
+#[track_caller]
+fn assert_logs(cluster: &mut Cluster, index: usize, text: &str) {
     let process = process(cluster, index);
     assert!(
         process.wait_for_line(text, HANG_TIMEOUT),
         "member {index} did not log {text:?}; log: {:#?}",
         process.lines()
     );
-    Ok(())
 }
 
 /// Checks that a member notices its loss, becomes ready and has `key` again.
 fn expect_repair(cluster: &mut Cluster, index: usize, key: &str) -> Result<()> {
-    expect_line(cluster, index, HAS_RUN_BEFORE)?;
+    assert_logs(cluster, index, HAS_RUN_BEFORE);
     cluster.wait_ready(index)?;
     assert!(has_key(cluster.clients()[index], key)?, "the repaired member lacks the key {key:?}");
     Ok(())
 }
 
 fn expect_refounded_exit(cluster: &mut Cluster, index: usize) -> Result<()> {
-    expect_line(cluster, index, REFOUNDED)?;
+    assert_logs(cluster, index, REFOUNDED);
     let status = process(cluster, index).wait(HANG_TIMEOUT)?;
     assert!(status.is_some_and(|status| !status.success()), "the exit status is {status:?}");
     Ok(())
 }
 
 fn put(address: SocketAddr, key: &str) -> Result<()> {
-    expect_ok(Client::open(address)?.put(key.as_bytes(), b"value")).map(drop)
+    expect_ok(Client::open(address)?.put(key.as_bytes(), b"value"))?;
+    Ok(())
 }
 
 fn has_key(address: SocketAddr, key: &str) -> Result<bool> {

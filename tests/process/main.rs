@@ -32,6 +32,30 @@ mod subject;
 // (separator)
 
 // OPERATIONS
+mod bootstrap;
+mod cgroup;
+mod commands;
+mod damage;
+mod endpoint;
+mod flags;
+mod foreign_peers;
+mod h2spec;
+mod hostile;
+mod kubernetes;
+mod leader_transfer;
+mod locks;
+mod lost_member;
+mod memory_lock;
+mod metrics;
+mod no_io_uring;
+mod ports;
+mod race;
+mod reopen;
+mod resource_limits;
+mod restrictions;
+mod status;
+mod terminal;
+mod top;
 
 // (separator)
 

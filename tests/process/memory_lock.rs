@@ -1,14 +1,16 @@
-//! Checks `--memory-mlock` under limits on locked memory. The `flags` check runs it.
+//! Checks `--memory-mlock` under limits on locked memory.
 
+use anyhow::{Result, ensure};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::{op, put};
 use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
-use super::no_io_uring::with_restriction;
-use super::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use crate::restrictions::{Restriction, with_ulimit};
+use crate::subject;
 
 const FLAG: &str = "--memory-mlock";
 
@@ -27,7 +29,9 @@ const BATCH_KEYS: usize = 100;
 
 /// Checks that a server that may not lock memory refuses to start, says what to do, and has neither created
 /// its data directory nor begun to import one.
-pub(super) fn fails_without_locked_memory(binary: &Binary) -> Result<()> {
+#[test]
+fn server_does_not_start_without_locked_memory() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let site = Site::new("memory-lock")?;
     expect_refusal(binary, &site)?;
     assert!(!site.data_dir().exists(), "the data directory was created");
@@ -40,7 +44,8 @@ pub(super) fn fails_without_locked_memory(binary: &Binary) -> Result<()> {
 fn expect_refusal(binary: &Binary, site: &Site) -> Result<()> {
     let flags = site.flags();
     let args: Vec<&str> = flags.iter().map(String::as_str).chain([FLAG]).collect();
-    let exit = with_restriction(binary, "memlock")?.run(&args, HANG_TIMEOUT)?;
+    let exit =
+        Restriction::NoIpcLock.apply_to(|| Ok(with_ulimit(binary, "-l 0").run(&args, HANG_TIMEOUT)?))?;
     let has_advice =
         exit.output.iter().any(|line| line.contains("cannot lock the index") && line.contains(REMEDY));
     assert!(exit.status.code() == Some(1) && has_advice, "unexpected exit: {exit:#?}");
@@ -49,12 +54,14 @@ fn expect_refusal(binary: &Binary, site: &Site) -> Result<()> {
 
 /// Checks that a server locks its index but not the address space that it has reserved, and that it keeps
 /// serving when the index outgrows the limit.
-pub(super) fn locks_the_index_as_far_as_allowed(binary: &Binary) -> Result<()> {
-    if getrlimit(Resource::Memlock).maximum.is_some_and(|bytes| bytes < USUAL_LIMIT_BYTES) {
-        println!("flags: the limit on locked memory is below 8 MiB, so {FLAG} is checked only for its error");
-        return Ok(());
-    }
-    let server = Server::start(&with_restriction(binary, "no-ipc-lock")?, &[FLAG])?;
+#[test]
+fn server_locks_the_index_as_far_as_allowed() -> Result<()> {
+    let binary = &subject::kontiki()?;
+    ensure!(
+        getrlimit(Resource::Memlock).maximum.is_none_or(|bytes| bytes >= USUAL_LIMIT_BYTES),
+        "this test needs 8 MiB of locked memory; raise the hard limit to `ulimit -l 8192`"
+    );
+    let server = Restriction::NoIpcLock.apply_to(|| Ok(Server::start(binary, &[FLAG])?))?;
     wait_until(HANG_TIMEOUT, || locked_kib(&server) >= Some(EMPTY_INDEX_KIB));
     let locked = locked_kib(&server);
     assert!(
@@ -76,7 +83,8 @@ pub(super) fn locks_the_index_as_far_as_allowed(binary: &Binary) -> Result<()> {
         "the failure to lock was not logged: {:#?}",
         server.log()
     );
-    expect_ok(client.put(b"key", b"value")).map(drop)
+    expect_ok(client.put(b"key", b"value"))?;
+    Ok(())
 }
 
 fn locked_kib(server: &Server) -> Option<u64> {

@@ -7,15 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use kontiki_tests::harness::client::Client;
+use anyhow::{Context, Result};
+
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::{del, get, op, put, txn};
 use kontiki_tests::harness::scratch::{Scratch, workspace};
 use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
+use crate::subject;
 
 /// The flags of both servers. The long election timeout keeps the first leader in office on a busy machine.
 const FLAGS: [&str; 3] = ["--metrics=extensive", "--snapshot-catchup-entries=5", "--election-timeout=2000"];
@@ -36,26 +39,26 @@ struct Family {
 /// Metric families by name.
 type Families = BTreeMap<String, Family>;
 
-/// Runs the scenario on etcd and on `subject`, and compares the results.
-pub fn run(subject: &Binary) -> CheckResult {
-    let etcd = Binary::etcd()?;
+/// Runs the same scenario on etcd and on Kontiki, and compares the results.
+#[test]
+fn metrics_have_the_types_labels_buckets_and_counts_of_etcd() -> Result<()> {
+    let (kontiki, etcd) = (subject::kontiki()?, Binary::etcd()?);
     // Both clusters spend most of their time waiting before they accept a new member.
     let (theirs, ours) = std::thread::scope(|scope| {
         let theirs = scope.spawn(|| run_scenario(&etcd, "--snapshot-count=20"));
-        let ours = run_scenario(subject, "--kontiki-checkpoint-entries=20");
-        (theirs.join().expect("the scenario does not panic"), ours)
+        let ours = run_scenario(&kontiki, "--kontiki-checkpoint-entries=20");
+        (theirs.join().expect("the scenario failed on etcd"), ours)
     });
     let (theirs, ours) = (theirs?, ours?);
     let page = std::fs::read_to_string(workspace().join("docs/reference/metrics.md"))?;
-    let (exported, absent) =
-        page.split_once(ABSENT_HEADING).ok_or_else(|| Failure::Violation("the page has no list".into()))?;
+    let (exported, absent) = page.split_once(ABSENT_HEADING).context("the page has no list")?;
     let absent: Vec<&str> = rows(absent).flat_map(|cells| code_spans(cells[0])).collect();
     let is_absent = |name: &str| {
         absent
             .iter()
             .any(|entry| entry.strip_suffix('*').map_or(*entry == name, |prefix| name.starts_with(prefix)))
     };
-    let (mut differences, mut matched) = (Vec::new(), 0);
+    let mut differences = Vec::new();
     for (name, expected) in &theirs {
         let is_documented = rows(exported).any(|cells| {
             code_spans(cells[0]).eq([name.as_str()])
@@ -63,7 +66,7 @@ pub fn run(subject: &Binary) -> CheckResult {
                 && code_spans(cells[2]).eq(&expected.labels)
         });
         match ours.get(name) {
-            Some(found) if found == expected && is_documented => matched += 1,
+            Some(found) if found == expected && is_documented => {}
             None if is_absent(name) => {}
             // Whether a cluster has had a failure of some kind depends on chance.
             None if is_documented && name.contains("_failures") => {}
@@ -73,7 +76,7 @@ pub fn run(subject: &Binary) -> CheckResult {
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
-    Ok(format!("{matched} of etcd's {} metric families match, and the others are documented", theirs.len()))
+    Ok(())
 }
 
 /// Returns the cells of each row of the Markdown tables in `text`.
@@ -89,18 +92,17 @@ fn code_spans(cell: &str) -> impl Iterator<Item = &str> {
 /// that its members export. `short_log` is the flag that makes the server compact its Raft log often.
 fn run_scenario(binary: &Binary, short_log: &str) -> Result<Families> {
     let scratch = Scratch::new("metrics")?;
-    let mut binary = binary.clone();
-    binary.flags.extend(FLAGS.into_iter().chain([short_log]).map(String::from));
+    let binary = binary.clone().with_flags(&FLAGS).with_flags(&[short_log]);
     let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
     let leader = cluster.clients()[cluster.wait_leader()?];
     let mut client = Client::open(leader)?;
     count_requests(&mut client, leader)?;
 
     expect_ok(client.compact(2, true))?;
-    write_until(&mut client, leader, "etcd_debugging_mvcc_db_compaction_last", 1.0)?;
+    write_until(&mut client, leader, "etcd_debugging_mvcc_db_compaction_last", 1.0);
 
     // After several checkpoints, the log no longer has its first entries, so a new member needs a snapshot.
-    write_until(&mut client, leader, "etcd_disk_backend_commit_duration_seconds_count", 4.0)?;
+    write_until(&mut client, leader, "etcd_disk_backend_commit_duration_seconds_count", 4.0);
     let learner = cluster.add_without_waiting(None, true)?;
     cluster.promote(learner)?;
     cluster.wait_ready(learner)?;
@@ -111,20 +113,20 @@ fn run_scenario(binary: &Binary, short_log: &str) -> Result<Families> {
         (address, "etcd_snap_db_fsync_duration_seconds_count"),
         (address, r#"etcd_server_apply_duration_seconds_count{op="Put",success="true""#),
     ] {
-        write_until(&mut client, member, series, 1.0)?;
+        write_until(&mut client, member, series, 1.0);
     }
-    expect_sum(address, "etcd_network_snapshot_receive_inflights_total", 0.0)?;
-    expect_sum(address, "etcd_server_snapshot_apply_in_progress_total", 0.0)?;
-    expect_sum(leader, "etcd_network_snapshot_send_inflights_total", 0.0)?;
-    expect_sum(leader, "etcd_server_learner_promote_successes", 1.0)?;
-    expect_sum(leader, "etcd_network_known_peers", 4.0)?;
-    expect_sum(leader, "etcd_network_active_peers", 3.0)?;
+    expect_sum(address, "etcd_network_snapshot_receive_inflights_total", 0.0);
+    expect_sum(address, "etcd_server_snapshot_apply_in_progress_total", 0.0);
+    expect_sum(leader, "etcd_network_snapshot_send_inflights_total", 0.0);
+    expect_sum(leader, "etcd_server_learner_promote_successes", 1.0);
+    expect_sum(leader, "etcd_network_known_peers", 4.0);
+    expect_sum(leader, "etcd_network_active_peers", 3.0);
 
     let mut families = Families::new();
     add_families(&http_get(address, "/metrics")?, &mut families);
     cluster.kill(learner)?;
-    expect_sum(leader, "etcd_network_active_peers", 2.0)?;
-    write_until(&mut client, leader, "etcd_network_peer_round_trip_time_seconds_count", 1.0)?;
+    expect_sum(leader, "etcd_network_active_peers", 2.0);
+    write_until(&mut client, leader, "etcd_network_peer_round_trip_time_seconds_count", 1.0);
     add_families(&http_get(leader, "/metrics")?, &mut families);
     Ok(families)
 }
@@ -162,7 +164,7 @@ fn count_requests(client: &mut Client, member: SocketAddr) -> Result<()> {
         (r#"apply_duration_seconds_count{op="Txn",success="true",version="v3"}"#, 1),
         ("learner_promote_failures", 1),
     ] {
-        expect_sum(member, &format!("etcd_server_{series}"), count.into())?;
+        expect_sum(member, &format!("etcd_server_{series}"), count.into());
     }
     http_get(member, "/readyz")?;
     Ok(())
@@ -176,19 +178,19 @@ fn sum(member: SocketAddr, prefix: &str) -> Option<f64> {
 }
 
 /// Waits until the series that start with `prefix` add up to `expected`.
-fn expect_sum(member: SocketAddr, prefix: &str, expected: f64) -> Result<()> {
+#[track_caller]
+fn expect_sum(member: SocketAddr, prefix: &str, expected: f64) {
     let waited = wait_until(HANG_TIMEOUT, || sum(member, prefix) == Some(expected));
     assert!(waited.is_some(), "{prefix} is {:?} instead of {expected}", sum(member, prefix));
-    Ok(())
 }
 
 /// Writes with `client` until the series of `member` that start with `prefix` add up to at least `min`.
-fn write_until(client: &mut Client, member: SocketAddr, prefix: &str, min: f64) -> Result<()> {
+#[track_caller]
+fn write_until(client: &mut Client, member: SocketAddr, prefix: &str, min: f64) {
     let waited = wait_until(HANG_TIMEOUT, || {
         (0..10).all(|_| expect_ok(client.put(b"key", b"value")).is_ok()) && sum(member, prefix) >= Some(min)
     });
     assert!(waited.is_some(), "{prefix} is {:?}, which is below {min}", sum(member, prefix));
-    Ok(())
 }
 
 /// Adds the families in `text`, which is in the Prometheus text format, to `families`.

@@ -2,21 +2,21 @@
 //!
 //! Exactly one client must create each key, and all others must read that client's value.
 
-use std::net::SocketAddr;
-use std::sync::{Arc, Barrier};
+use std::ops::Range;
+use std::sync::Barrier;
 use std::thread;
 
+use anyhow::Result;
 use bytes::Bytes;
 
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::{compare, get, op, put, txn};
 use kontiki_tests::harness::server::{Binary, Server};
 
+use crate::subject;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
-
-use super::{CheckResult, Failure, ensure};
 
 const CONTENDERS: u64 = 8;
 /// The number of transactions that each client has in flight.
@@ -25,54 +25,41 @@ const PIPELINE_DEPTH: u64 = 64;
 /// One client's result for one key: the ID of the creator, and whether this client was the creator.
 type Observation = (Bytes, bool);
 
-/// Runs `count` transactions, rounded up to a multiple of the number of clients.
-pub fn run(binary: &Binary, count: u64) -> CheckResult {
-    let keys = count.div_ceil(CONTENDERS);
-    let server = Server::start(binary, &[])?;
-    let address = server.client();
-    let barrier = Arc::new(Barrier::new(CONTENDERS as usize));
-    let contenders = (0..CONTENDERS).map(|contender| {
-        let barrier = barrier.clone();
-        thread::spawn(move || {
-            contend(address, contender, keys, &barrier).map_err(|failure| failure.to_string())
-        })
-    });
-    let contenders = contenders.collect::<Vec<_>>();
-    let seen = contenders
-        .into_iter()
-        .map(|contender| contender.join().expect("a client thread panicked").map_err(Failure::Violation))
-        .collect::<Result<Vec<Vec<Observation>>, _>>()?;
-    for key in 0..keys as usize {
-        let views = seen.iter().map(|views| &views[key]).collect::<Vec<_>>();
-        let winners = views.iter().filter(|(_, won)| *won).count();
-        assert!(winners == 1, "key {key} was created {winners} times: {views:?}");
-        let agreed = views.iter().all(|(creator, _)| *creator == views[0].0);
-        assert!(agreed, "key {key} was seen with several creators: {views:?}");
-    }
-    let wins = seen.iter().map(|views| views.iter().filter(|(_, won)| *won).count()).collect::<Vec<_>>();
-    Ok(format!(
-        "{} transactions on {keys} keys, one creator each; wins per client: {wins:?}",
-        keys * CONTENDERS
-    ))
-}
+test_with!(each_key_has_exactly_one_creator: io_uring, epoll, frontend_thread);
 
-fn contend(address: SocketAddr, contender: u64, keys: u64, barrier: &Barrier) -> Result<Vec<Observation>> {
-    let mut client = Client::open(address)?;
-    let mut seen = Vec::new();
-    for first in (0..keys).step_by(PIPELINE_DEPTH as usize) {
-        // Keep all clients on the same keys at the same time.
-        barrier.wait();
-        let last = (first + PIPELINE_DEPTH).min(keys);
-        let streams = (first..last)
-            .map(|key| client.start("/etcdserverpb.KV/Txn", &create(key, contender)))
-            .collect::<Result<Vec<_>, _>>()?;
-        for stream in streams {
-            let response = client.finish::<pb::TxnResponse>(stream)?;
-            let response = response.map_err(|status| Failure::Violation(format!("{status:?}")))?;
-            seen.push(view(contender, response)?);
+fn each_key_has_exactly_one_creator(binary: &Binary) -> Result<()> {
+    let key_count = subject::size(30_000, 1_000_000) / CONTENDERS;
+    let server = Server::start(binary, &[])?;
+    let mut clients =
+        (0..CONTENDERS).map(|_| Client::open(server.client())).collect::<Result<Vec<_>, _>>()?;
+    for first in (0..key_count).step_by(PIPELINE_DEPTH as usize) {
+        let keys = first..key_count.min(first + PIPELINE_DEPTH);
+        let seen = race(&mut clients, &keys)?;
+        for (position, key) in keys.enumerate() {
+            let views = seen.iter().map(|views| &views[position]).collect::<Vec<_>>();
+            let winners = views.iter().filter(|(_, won)| *won).count();
+            assert_eq!(winners, 1, "key {key} was not created exactly once: {views:?}");
+            let agreed = views.iter().all(|(creator, _)| *creator == views[0].0);
+            assert!(agreed, "key {key} was seen with several creators: {views:?}");
         }
     }
-    Ok(seen)
+    Ok(())
+}
+
+/// Lets all clients try to create `keys` at the same time, and returns the observations of each client.
+fn race(clients: &mut [Client], keys: &Range<u64>) -> Result<Vec<Vec<Observation>>> {
+    let barrier = Barrier::new(clients.len());
+    let contend = &|client: &mut Client, contender: u64| -> Result<Vec<Observation>> {
+        barrier.wait();
+        let start = |key| client.start("/etcdserverpb.KV/Txn", &create(key, contender));
+        let streams = keys.clone().map(start).collect::<Result<Vec<_>, _>>()?;
+        streams.into_iter().map(|stream| Ok(view(contender, expect_ok(client.finish(stream))?))).collect()
+    };
+    thread::scope(|scope| {
+        let spawn = |(client, contender)| scope.spawn(move || contend(client, contender));
+        let threads: Vec<_> = clients.iter_mut().zip(0..).map(spawn).collect();
+        threads.into_iter().map(|thread| thread.join().expect("a client thread panicked")).collect()
+    })
 }
 
 fn create(key: u64, contender: u64) -> pb::TxnRequest {
@@ -82,16 +69,12 @@ fn create(key: u64, contender: u64) -> pb::TxnRequest {
     txn([absent], [op(put(key.as_str(), contender.to_string()))], [op(get(key.as_str()))])
 }
 
-fn view(contender: u64, response: pb::TxnResponse) -> Result<Observation> {
+fn view(contender: u64, response: pb::TxnResponse) -> Observation {
     if response.succeeded {
-        return Ok((contender.to_string().into(), true));
+        return (contender.to_string().into(), true);
     }
     match response.responses.into_iter().next().and_then(|op| op.response) {
-        Some(Response::ResponseRange(range)) if range.kvs.len() == 1 => {
-            Ok((range.kvs[0].value.clone(), false))
-        }
-        other => {
-            Err(Failure::Violation(format!("the compare found the key, but the read returned {other:?}")))
-        }
+        Some(Response::ResponseRange(range)) if range.kvs.len() == 1 => (range.kvs[0].value.clone(), false),
+        other => panic!("the compare found the key, but the read returned {other:?}"),
     }
 }

@@ -3,20 +3,24 @@
 //! The follower is paused while the others write more than their logs retain. Its configuration file is
 //! removed in the meantime, so a member that started over would fail.
 
+use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
 
-use kontiki_tests::harness::client::Client;
+use anyhow::{Context, Result};
+
+use kontiki_tests::harness::auth::{add_admin, call_auth, log_in};
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::proto::v3lockpb::{LockRequest, LockResponse};
 use kontiki_tests::harness::requests::{del, get, range};
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::server::Process;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use kontiki_tests::harness::watch::{Watch, watch_key};
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, http_get};
+use crate::subject;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 
@@ -29,24 +33,40 @@ const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-cat
 /// The size of the values that fill the socket buffers and the leader's window for the paused follower.
 const FILLER_BYTES: usize = 64 << 10;
 
-/// Runs the scenario with one thread and with frontend threads.
-pub fn run(binary: &Binary) -> CheckResult {
-    for executors in [1, 3] {
-        keeps_auth_and_tokens(binary, executors)?;
-        run_with(binary, executors)?;
-    }
-    restarts_if_address_space_is_limited(binary)?;
-    Ok("a follower kept its connections, watchers, lock waiters and tokens through two snapshots".into())
+#[test]
+fn watchers_and_lock_waiters_survive_on_one_thread() -> Result<()> {
+    check_watchers_and_lock_waiters(1)
 }
 
-fn run_with(binary: &Binary, executors: usize) -> Result<()> {
-    let scratch = Scratch::new("reopen")?;
-    let mut binary = binary.clone();
-    binary.flags.extend(SHORT_LOG.map(String::from));
-    binary.flags.push(format!("--kontiki-threads={executors}"));
-    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
+#[test]
+fn watchers_and_lock_waiters_survive_on_frontend_threads() -> Result<()> {
+    check_watchers_and_lock_waiters(3)
+}
+
+#[test]
+fn tokens_survive_on_one_thread() -> Result<()> {
+    check_tokens(1)
+}
+
+#[test]
+fn tokens_survive_on_frontend_threads() -> Result<()> {
+    check_tokens(3)
+}
+
+/// Starts three members with a short log and `flags`, and returns them with the leader and a follower.
+fn start_cluster(scratch: &Scratch, flags: &[&str]) -> Result<(Cluster, usize, usize)> {
+    let binary = subject::kontiki()?.with_flags(&SHORT_LOG).with_flags(flags);
+    let cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
     let leader = cluster.wait_leader()?;
-    let follower = (leader + 1) % 3;
+    Ok((cluster, leader, (leader + 1) % 3))
+}
+
+/// Connections, a watcher and a lock waiter survive a snapshot. After one that includes a compaction, the
+/// watcher is canceled and the waiter leaves no key. The old stores must be unmapped at the end.
+fn check_watchers_and_lock_waiters(threads: usize) -> Result<()> {
+    let scratch = Scratch::new("reopen")?;
+    let (mut cluster, leader, follower) =
+        start_cluster(&scratch, &[&format!("--kontiki-threads={threads}")])?;
     cluster.stop(follower)?;
     let config_file = scratch.path().join("follower.yaml");
     cluster.launch_with_config_file(follower, &config_file, &[])?;
@@ -68,7 +88,7 @@ fn run_with(binary: &Binary, executors: usize) -> Result<()> {
     cluster.pause(follower, true)?;
     let revisions = write_past_the_log(&mut writer)?;
     expect_ok(writer.delete(&del(held.key.to_vec())))?;
-    resume_and_install(&mut cluster, follower, 1)?;
+    resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
     expect_events(&mut watch, &revisions)?;
     expect_ok(client.finish::<LockResponse>(waiter))?;
     expect_events(&mut watch, &[put_watched(&mut client)?])?;
@@ -85,36 +105,30 @@ fn run_with(binary: &Binary, executors: usize) -> Result<()> {
     write_past_the_log(&mut writer)?;
     // The leader may have begun a snapshot before the compaction. A new leader begins another.
     cluster.move_leader(leader, (leader + 2) % 3)?;
-    resume_and_install(&mut cluster, follower, 2)?;
+    resume_until_logged(&mut cluster, follower, REOPENED, 2)?;
     let canceled = loop {
-        let response = watch
-            .recv(HANG_TIMEOUT)?
-            .ok_or_else(|| Failure::Violation("the watcher was not canceled".into()))?;
+        let response = watch.recv(HANG_TIMEOUT)?.expect("the watcher should be canceled");
         if response.canceled {
             break response;
         }
     };
-    assert!(canceled.compact_revision == compacted, "unexpected cancellation: {canceled:?}");
+    assert_eq!(canceled.compact_revision, compacted, "unexpected cancellation: {canceled:?}");
     assert!(client.finish::<LockResponse>(waiter)?.is_err(), "two clients hold the lock");
     wait_for_lock_keys(&mut client, 1)?;
-    assert!(expect_ok(client.range(&get("watched")))?.count == 1, "the key is missing");
+    assert_eq!(expect_ok(client.range(&get("watched")))?.count, 1, "the key is missing");
 
     // Most of the address space is the index, so a store that was kept would nearly double it.
     let is_released =
         |cluster: &mut Cluster| Ok(address_space_kib(cluster, follower)? < reserved_kib + reserved_kib / 4);
-    wait_until("the old store is still mapped", || is_released(&mut cluster))?;
+    assert_eventually("the old store is still mapped", || is_released(&mut cluster))?;
     Ok(cluster.stop(follower)?)
 }
 
 /// A token stays valid across a snapshot, but not if the snapshot contains the deletion of its user.
-fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<()> {
+fn check_tokens(threads: usize) -> Result<()> {
     let scratch = Scratch::new("reopen")?;
-    let mut binary = binary.clone();
-    binary.flags.extend(SHORT_LOG.map(String::from));
-    binary.flags.extend([format!("--kontiki-threads={executors}"), "--bcrypt-cost=4".into()]);
-    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
-    let leader = cluster.wait_leader()?;
-    let follower = (leader + 1) % 3;
+    let flags = [&format!("--kontiki-threads={threads}"), "--bcrypt-cost=4"];
+    let (mut cluster, leader, follower) = start_cluster(&scratch, &flags)?;
     let address = cluster.clients()[follower];
     let mut root = Client::open(cluster.clients()[leader])?;
     add_admin(&mut root, "root")?;
@@ -122,70 +136,40 @@ fn keeps_auth_and_tokens(binary: &Binary, executors: usize) -> Result<()> {
     call_auth(&mut root, "AuthEnable", &pb::AuthEnableRequest {})?;
     root = log_in(cluster.clients()[leader], "root")?;
     let (mut ann, mut anonymous) = (log_in(address, "ann")?, Client::open(address)?);
-    let mut expect_denied = |client: Option<&mut Client>, text: &str| {
-        let outcome = client.unwrap_or(&mut anonymous).range(&get("watched"))?;
-        assert!(
-            outcome.as_ref().is_err_and(|status| status.message.contains(text)),
-            "expected the error {text:?}, but got {outcome:?}"
-        );
+    let expect_denied = |client: &mut Client, text: &str| {
+        let status = client.range(&get("watched"))?.expect_err("the read should be denied");
+        assert!(status.message.contains(text), "expected the error {text:?}, but got {status:?}");
         Ok(())
     };
 
     cluster.pause(follower, true)?;
     write_past_the_log(&mut root)?;
-    resume_and_install(&mut cluster, follower, 1)?;
+    resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
     put_watched(&mut ann)?;
     expect_ok(ann.range(&get("watched")))?;
-    expect_denied(None, "user name is empty")?;
+    expect_denied(&mut anonymous, "user name is empty")?;
 
-    let installed = count_installed(process(&mut cluster, follower));
+    let installed = count_lines(process(&mut cluster, follower), REOPENED);
     cluster.pause(follower, true)?;
     write_past_the_log(&mut root)?;
     call_auth(&mut root, "UserDelete", &pb::AuthUserDeleteRequest { name: "ann".into() })?;
     add_admin(&mut root, "bob")?;
     write_past_the_log(&mut root)?;
-    resume_and_install(&mut cluster, follower, installed + 1)?;
+    resume_until_logged(&mut cluster, follower, REOPENED, installed + 1)?;
     // The follower may still need another snapshot, which fails the calls in progress.
-    wait_until("the new user cannot read", || {
+    assert_eventually("the new user cannot read", || {
         Ok(log_in(address, "bob").and_then(|mut bob| expect_ok(bob.range(&get("watched")))).is_ok())
     })?;
-    expect_denied(Some(&mut ann), "invalid auth token")?;
-    expect_denied(None, "user name is empty")
-}
-
-pub(super) fn call_auth(client: &mut Client, method: &str, request: &impl prost::Message) -> Result<()> {
-    expect_ok(client.call(&format!("/etcdserverpb.Auth/{method}"), request))
-}
-
-/// Adds a user that has the role `root`, and its own name as its password.
-pub(super) fn add_admin(client: &mut Client, name: &str) -> Result<()> {
-    let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
-    call_auth(client, "UserAdd", &user)?;
-    call_auth(
-        client,
-        "UserGrantRole",
-        &pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() },
-    )
-}
-
-pub(super) fn log_in(address: SocketAddr, name: &str) -> Result<Client> {
-    let mut client = Client::open(address)?;
-    let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
-    let response: pb::AuthenticateResponse =
-        expect_ok(client.call("/etcdserverpb.Auth/Authenticate", &request))?;
-    client.token = Some(response.token);
-    Ok(client)
+    expect_denied(&mut ann, "invalid auth token")?;
+    expect_denied(&mut anonymous, "user name is empty")
 }
 
 /// Two stores do not fit under a limit on the address space, so the member must restart instead. It must do
 /// so without its configuration file, as it does when it finds damage.
-fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<()> {
+#[test]
+fn follower_restarts_if_its_address_space_is_limited() -> Result<()> {
     let scratch = Scratch::new("reopen")?;
-    let mut binary = binary.clone();
-    binary.flags.extend(SHORT_LOG.map(String::from));
-    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
-    let leader = cluster.wait_leader()?;
-    let follower = (leader + 1) % 3;
+    let (mut cluster, leader, follower) = start_cluster(&scratch, &[])?;
     cluster.stop(follower)?;
     let limited = ["sh", "-c", "ulimit -v 16000000 && exec \"$0\" \"$@\""].map(String::from);
     let config_file = scratch.path().join("follower.yaml");
@@ -194,17 +178,10 @@ fn restarts_if_address_space_is_limited(binary: &Binary) -> Result<()> {
     std::fs::remove_file(config_file)?;
     cluster.pause(follower, true)?;
     write_past_the_log(&mut Client::open(cluster.clients()[leader])?)?;
-    cluster.pause(follower, false)?;
-    let process = process(&mut cluster, follower);
-    let outcome = wait_until("no snapshot was installed", || {
-        assert!(process.is_running(), "the follower exited");
-        Ok(process.lines().iter().any(|line| line.contains("installed a Raft snapshot")))
-    });
-    assert!(outcome.is_ok(), "{outcome:?}; log: {:#?}", process.lines());
-    Ok(())
+    resume_until_logged(&mut cluster, follower, "installed a Raft snapshot", 1)
 }
 
-/// Returns a request for the lock with a new lease, which outlasts the check even on a slow machine.
+/// Returns a request for the lock with a new lease, which outlasts the test even on a slow machine.
 fn contender(client: &mut Client) -> Result<LockRequest> {
     let grant = pb::LeaseGrantRequest { id: 0, ttl: 3600 };
     let lease: pb::LeaseGrantResponse = expect_ok(client.call("/etcdserverpb.Lease/LeaseGrant", &grant))?;
@@ -220,74 +197,72 @@ fn open_watch(address: SocketAddr) -> Result<Watch> {
 }
 
 /// Writes the watched key and returns the new revision.
-fn put_watched(client: &mut Client) -> Result<i64> {
+fn put_watched(client: &mut Client) -> io::Result<i64> {
     Ok(expect_ok(client.put(b"watched", b"value"))?.header.map_or(0, |header| header.revision))
 }
 
 /// Writes more than the leader sends to a follower that does not respond, and more than it retains. Returns
 /// the revisions at which the watched key was written.
-fn write_past_the_log(writer: &mut Client) -> Result<Vec<i64>> {
+fn write_past_the_log(writer: &mut Client) -> io::Result<Vec<i64>> {
     let filler = vec![b'x'; FILLER_BYTES];
     let write = |_| expect_ok(writer.put(b"filler", &filler)).and_then(|_| put_watched(writer));
     (0..300).map(write).collect()
 }
 
-/// Lets the paused follower run, and waits until it has installed `count` snapshots in total.
-fn resume_and_install(cluster: &mut Cluster, follower: usize, count: usize) -> Result<()> {
+/// Lets the paused follower run, and waits until `count` lines of its log contain `text`.
+fn resume_until_logged(cluster: &mut Cluster, follower: usize, text: &str, count: usize) -> Result<()> {
     cluster.pause(follower, false)?;
     let process = process(cluster, follower);
-    let outcome = wait_until("no snapshot was installed", || {
-        assert!(process.is_running(), "the follower exited");
-        Ok(count_installed(process) >= count)
-    });
-    assert!(outcome.is_ok(), "{outcome:?}; log: {:#?}", process.lines());
+    wait_until(HANG_TIMEOUT, || !process.is_running() || count_lines(process, text) >= count);
+    assert!(process.is_running(), "the follower exited; log: {:#?}", process.lines());
+    assert!(count_lines(process, text) >= count, "no snapshot was installed; log: {:#?}", process.lines());
     Ok(())
 }
 
-fn count_installed(process: &Process) -> usize {
-    process.lines().iter().filter(|line| line.contains(REOPENED)).count()
+fn count_lines(process: &Process, text: &str) -> usize {
+    process.lines().iter().filter(|line| line.contains(text)).count()
 }
 
 fn expect_events(watch: &mut Watch, revisions: &[i64]) -> Result<()> {
     let mut seen = Vec::new();
     while seen.len() < revisions.len() {
-        let response =
-            watch.recv(HANG_TIMEOUT)?.ok_or_else(|| Failure::Violation("the watcher has stopped".into()))?;
+        let response = watch.recv(HANG_TIMEOUT)?.expect("the watcher should get more events");
         assert!(!response.canceled, "the watcher was canceled: {response:?}");
         seen.extend(response.events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision));
     }
-    assert!(seen == revisions, "expected events at {revisions:?}, but got {seen:?}");
+    assert_eq!(seen, revisions, "the watcher got other events");
     Ok(())
 }
 
 fn wait_for_lock_keys(client: &mut Client, count: i64) -> Result<()> {
-    wait_until(&format!("the lock does not have {count} keys"), || {
+    assert_eventually(&format!("the lock does not have {count} keys"), || {
         Ok(expect_ok(client.range(&range("lock/", "lock0")))?.count == count)
     })
 }
 
 /// Waits until the member has `count` watchers. A lock waiter has one.
 fn wait_for_watchers(address: SocketAddr, count: usize) -> Result<()> {
-    wait_until(&format!("the member does not have {count} watchers"), || {
+    assert_eventually(&format!("the member does not have {count} watchers"), || {
         let metrics = http_get(address, "/metrics")?;
         Ok(metrics.contains(&format!("\netcd_debugging_mvcc_watcher_total {count}\n")))
     })
 }
 
-fn wait_until(failure: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
-    let started_at = Instant::now();
-    while !is_done()? {
-        assert!(started_at.elapsed() < HANG_TIMEOUT, "{}", failure.into());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// Polls `is_done`, and panics with the message `failure` if it does not return true in time.
+fn assert_eventually(failure: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+    let mut result = Ok(false);
+    wait_until(HANG_TIMEOUT, || {
+        result = is_done();
+        !matches!(result, Ok(false))
+    });
+    assert!(result?, "{failure}");
     Ok(())
 }
 
 fn address_space_kib(cluster: &mut Cluster, index: usize) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process(cluster, index).id()))?;
     let size = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.split_whitespace().next());
-    size.and_then(|size| size.parse().ok())
-        .ok_or_else(|| Failure::Violation("the process status has no VmSize".into()))
+    size.and_then(|size| size.parse().ok()).context("the process status has no VmSize")
 }
 
 fn process(cluster: &mut Cluster, index: usize) -> &mut Process {

@@ -10,15 +10,18 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::memory::MemoryGroup;
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, SERVER_START_TIMEOUT, Server, Site};
+use kontiki_tests::harness::wait::wait_until;
 
-use super::{CheckResult, Failure, ensure, expect_ok, wait_until};
-use kontiki_tests::harness::memory::MemoryGroup;
+use crate::restrictions::{via_shell, with_ulimit};
+use crate::subject;
 
 /// The duration of the writes while the log output is blocked.
 const BLOCKED_LOG_DURATION: Duration = Duration::from_secs(2);
@@ -32,42 +35,49 @@ const MEMORY_BYTES: u64 = 1 << 30;
 /// The additional memory that the member may use once the limit is lowered.
 const MEMORY_HEADROOM_BYTES: u64 = 64 << 20;
 
-/// Runs all scenarios. `mib` is the amount of data, in MiB, that is read while descriptors are scarce.
-pub fn run(binary: &Binary, mib: u64) -> CheckResult {
-    let put_counts = [
-        blocked_log(binary, |pipe| format!("exec \"$0\" \"$@\" 2>'{pipe}'"))?,
-        blocked_log(binary, |pipe| format!("exec \"$0\" \"$@\" --log-outputs='{pipe}'"))?,
-    ];
-    Ok(format!(
-        "{} puts with stderr blocked, {} with the log file blocked; {}; {}",
-        put_counts[0],
-        put_counts[1],
-        scarce_descriptors(binary, mib)?,
-        out_of_memory(binary)?
-    ))
+test_with!(member_serves_while_stderr_is_blocked:
+    #[ignore = "writes for a fixed time"] io_uring,
+    #[ignore = "writes for a fixed time"] epoll,
+);
+
+test_with!(member_serves_while_its_log_file_is_blocked:
+    #[ignore = "writes for a fixed time"] io_uring,
+    #[ignore = "writes for a fixed time"] epoll,
+);
+
+test_with!(member_serves_while_descriptors_are_scarce:
+    #[ignore = "slow"] io_uring,
+    #[ignore = "slow"] epoll,
+);
+
+test_with!(acknowledged_writes_survive_an_oom_kill:
+    #[ignore = "needs root, for a memory cgroup"] io_uring,
+    #[ignore = "needs root, for a memory cgroup"] epoll,
+);
+
+fn member_serves_while_stderr_is_blocked(binary: &Binary) -> Result<()> {
+    check_blocked_log(binary, |pipe| format!("exec \"$0\" \"$@\" 2>'{pipe}'"))
 }
 
-/// Returns a copy of `binary` that is started by the shell command `script`.
-pub(super) fn via_shell(binary: &Binary, script: String) -> Binary {
-    Binary { launcher: vec!["sh".to_owned(), "-c".to_owned(), script], ..binary.clone() }
+fn member_serves_while_its_log_file_is_blocked(binary: &Binary) -> Result<()> {
+    check_blocked_log(binary, |pipe| format!("exec \"$0\" \"$@\" --log-outputs='{pipe}'"))
 }
 
-/// Writes to a server that logs every request into a full pipe, and returns the number of completed puts.
+/// Writes to a server that logs every request into a full pipe.
 ///
 /// `script` returns the shell command that directs the log to the pipe with the given path.
-fn blocked_log(binary: &Binary, script: impl Fn(&str) -> String) -> Result<u64> {
+fn check_blocked_log(binary: &Binary, script: impl Fn(&str) -> String) -> Result<()> {
     let scratch = Scratch::new("blocked-log")?;
     let path = scratch.path().join("pipe");
     let _pipe = full_pipe(&path)?;
     let binary = via_shell(binary, script(&path.display().to_string()));
     let server = Server::launch(&binary, Site::new("blocked-log")?, &["--warning-apply-duration=1ns"])?;
     assert!(accepts_clients(&server), "the server does not start while its log is blocked");
-    let (mut client, started, mut puts) = (Client::open(server.client())?, Instant::now(), 0);
+    let (mut client, started) = (Client::open(server.client())?, Instant::now());
     while started.elapsed() < BLOCKED_LOG_DURATION {
         expect_ok(client.put(b"key", b"value"))?;
-        puts += 1;
     }
-    Ok(puts)
+    Ok(())
 }
 
 /// Creates a named pipe and fills it. It stays full for as long as the returned file is open.
@@ -86,11 +96,11 @@ fn full_pipe(path: &Path) -> Result<File> {
 ///
 /// The member must still be able to open every file that it needs, and must accept new clients once the
 /// connections are closed.
-fn scarce_descriptors(binary: &Binary, mib: u64) -> CheckResult {
+fn member_serves_while_descriptors_are_scarce(binary: &Binary) -> Result<()> {
     /// Enough data to require new WAL and history files and a checkpoint.
     const WRITTEN_MIB: u64 = 160;
-    let mut binary = via_shell(binary, format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\""));
-    binary.flags.push("--quota-backend-bytes=-1".to_owned());
+    let mib = subject::size(20, 3072);
+    let binary = with_ulimit(binary, &format!("-n {FILES_MAX}")).with_flags(&["--quota-backend-bytes=-1"]);
     let mut server = Server::start(&binary, &[])?;
     write(&mut Client::open(server.client())?, mib)?;
     // After the restart, no data is cached and no data file is open.
@@ -108,35 +118,28 @@ fn scarce_descriptors(binary: &Binary, mib: u64) -> CheckResult {
     let is_logged = server.wait_for_line("too many connections", SERVER_START_TIMEOUT);
     assert!(is_logged, "the connection limit was not logged: {:#?}", server.log());
     let result = read(&mut client, mib).and_then(|()| write(&mut client, WRITTEN_MIB));
-    result.map_err(|failure| {
-        Failure::Violation(format!("at the connection limit: {failure}: {:?}", server.log().last()))
-    })?;
-    let open = std::fs::read_dir(format!("/proc/{}/fd", server.id()))?.count();
+    result.with_context(|| format!("at the connection limit: {:?}", server.log().last()))?;
     drop(idle_connections);
     assert!(accepts_clients(&server), "new clients are rejected after the idle connections closed");
-    Ok(format!("{mib} MiB read and {WRITTEN_MIB} MiB written with {open} of {FILES_MAX} descriptors in use"))
+    Ok(())
 }
 
 /// Lowers the cgroup limit so that the kernel kills the member during writes, and checks that every
 /// acknowledged write survives.
-fn out_of_memory(binary: &Binary) -> CheckResult {
-    let group = match MemoryGroup::new(MEMORY_BYTES) {
-        Ok(group) => group,
-        Err(reason) => return Ok(format!("the OOM scenario was skipped: {reason}")),
-    };
+fn acknowledged_writes_survive_an_oom_kill(binary: &Binary) -> Result<()> {
+    let group = MemoryGroup::new(MEMORY_BYTES)?;
     // With the default cache, the server stays within the limit however much is written.
     let cache = format!("--kontiki-history-cache-bytes={MEMORY_BYTES}");
-    let mut server = Server::start(&group.wrap(binary)?, &[&cache])?;
+    let mut server = Server::start(&group.wrap(binary), &[&cache])?;
     let (mut client, mut written) = (Client::open(server.client())?, 0);
     group.limit_headroom(MEMORY_HEADROOM_BYTES)?;
     while written < MEMORY_BYTES >> 20 && matches!(client.put(&key(written), &value(written)), Ok(Ok(_))) {
         written += 1;
     }
-    let is_killed = wait_until(SERVER_START_TIMEOUT, || group.oom_kills() != Some(0)).is_some();
+    let is_killed = wait_until(SERVER_START_TIMEOUT, || group.oom_kills() > Some(0)).is_some();
     assert!(is_killed, "no OOM kill happened after writing {written} MiB");
     server.kill_and_restart(binary)?;
-    read(&mut Client::open(server.client())?, written)?;
-    Ok(format!("{written} MiB survived an OOM kill"))
+    read(&mut Client::open(server.client())?, written)
 }
 
 /// Waits until the server serves a new connection. Returns false on timeout.
@@ -148,7 +151,8 @@ fn accepts_clients(server: &Server) -> bool {
 fn write(client: &mut Client, count: u64) -> Result<()> {
     (0..count).try_for_each(|number| {
         expect_ok(client.put(&key(number), &value(number)))?;
-        expect_ok(client.put(&short_value_key(number), b"short")).map(drop)
+        expect_ok(client.put(&short_value_key(number), b"short"))?;
+        Ok(())
     })
 }
 

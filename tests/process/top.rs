@@ -1,23 +1,26 @@
 //! Checks that `kontiki top` and the slow request log name the client and the key prefix that cause load.
 //!
-//! The reports cover only the last few seconds, so the check keeps the load running until `top` shows it.
+//! The reports cover only the last few seconds, so the tests keep the load running until `top` shows it.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use anyhow::Result;
 use serde_json::Value;
 
-use super::reopen::{add_admin, call_auth, log_in};
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::auth::{add_admin, call_auth, log_in};
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
+
+use crate::subject;
 
 const KEY: &str = "/busy/app/secret-part/secret-name";
 const PREFIX: &str = "/busy/app/";
@@ -25,27 +28,25 @@ const VALUE: &str = "secret-value";
 /// With this flag, every key-value request counts as slow.
 const LOG_ALL: &str = "--warning-apply-duration=1ns";
 
-/// Runs the check on `binary`. `etcd` is used to check the message for a server that has no usage report.
-pub fn run(binary: &Binary, etcd: &Binary) -> CheckResult {
-    finds_the_load_on_another_member(binary)?;
-    for executors in [1, 2] {
-        names_the_user(binary, executors)?;
-    }
-    hides_prefixes(binary)?;
-    let [http_port] = free_ports()?;
-    let split = Server::start(binary, &[&format!("--listen-client-http-urls=http://127.0.0.1:{http_port}")])?;
-    expect_failure(binary, split.client(), &[], "--listen-client-http-urls")?;
-    let etcd = Server::start(etcd, &[])?;
-    expect_failure(binary, etcd.client(), &[], "the server does not support `kontiki top`")?;
-    Ok("top and the slow request log named the busy client, user and prefix, and no key or value".into())
+#[test]
+fn grpc_only_port_is_reported_with_the_flag_that_causes_it() -> Result<()> {
+    let (binary, [port]) = (subject::kontiki()?, free_ports()?);
+    let server = Server::start(&binary, &[&format!("--listen-client-http-urls=http://127.0.0.1:{port}")])?;
+    expect_failure(&binary, server.client(), &[], "--listen-client-http-urls")
 }
 
-fn finds_the_load_on_another_member(binary: &Binary) -> Result<()> {
+#[test]
+fn etcd_is_reported_as_unsupported() -> Result<()> {
+    let etcd = Server::start(&Binary::etcd()?, &[])?;
+    expect_failure(&subject::kontiki()?, etcd.client(), &[], "the server does not support `kontiki top`")
+}
+
+/// Asks a follower about the load on the leader, while the third member is down.
+#[test]
+fn load_on_another_member_is_found() -> Result<()> {
     let scratch = Scratch::new("top")?;
-    let mut binary = binary.clone();
     // Durability is not checked here, and a busy disk could cause an election, during which a put fails.
-    binary.flags.push("--unsafe-no-fsync".into());
-    let binary = &binary;
+    let binary = &subject::kontiki()?.with_flags(&["--unsafe-no-fsync"]);
     let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
     let leader = cluster.wait_leader()?;
     let (asked, stopped) = (cluster.clients()[(leader + 1) % 3], (leader + 2) % 3);
@@ -73,9 +74,19 @@ fn finds_the_load_on_another_member(binary: &Binary) -> Result<()> {
     Ok(())
 }
 
-fn names_the_user(binary: &Binary, executors: usize) -> Result<()> {
-    let server =
-        Server::start(binary, &[&format!("--kontiki-threads={executors}"), "--bcrypt-cost=4", LOG_ALL])?;
+#[test]
+fn user_is_named_on_one_thread() -> Result<()> {
+    check_user_is_named(&subject::kontiki()?.with_flags(&["--kontiki-threads=1"]))
+}
+
+#[test]
+fn user_is_named_on_a_frontend_thread() -> Result<()> {
+    check_user_is_named(&subject::frontend_thread()?)
+}
+
+/// Checks that both reports name the user but no whole key or value, and that `top` needs the root role.
+fn check_user_is_named(binary: &Binary) -> Result<()> {
+    let server = Server::start(binary, &["--bcrypt-cost=4", LOG_ALL])?;
     let mut admin = Client::open(server.client())?;
     add_admin(&mut admin, "root")?;
     add_admin(&mut admin, "ann")?;
@@ -90,10 +101,13 @@ fn names_the_user(binary: &Binary, executors: usize) -> Result<()> {
         report["clients"][0]["user"] == "ann" && report["prefixes"][0]["prefix"] == PREFIX
     })?;
     expect_failure(binary, server.client(), &["--user=bob:bob"], "only the root role")?;
-    ensure_absent("secret", &server.log().join("\n"))
+    assert_absent("secret", &server.log().join("\n"));
+    Ok(())
 }
 
-fn hides_prefixes(binary: &Binary) -> Result<()> {
+#[test]
+fn prefixes_are_hidden_at_depth_zero() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let server = Server::start(binary, &["--kontiki-key-prefix-depth=0", LOG_ALL])?;
     let mut busy = Client::open(server.client())?;
     let line = log_one_put(&server, &mut busy)?;
@@ -102,10 +116,12 @@ fn hides_prefixes(binary: &Binary) -> Result<()> {
     let report = wait_for_report(binary, server.client(), &[], &mut busy, |report| {
         report["clients"][0]["ports"][0]["port"] == port && report["hides_prefixes"] == true
     })?;
-    ensure_absent("/busy", &format!("{report}\n{}", server.log().join("\n")))
+    assert_absent("/busy", &format!("{report}\n{}", server.log().join("\n")));
+    Ok(())
 }
 
-/// Writes [`KEY`], and returns the request's line in the slow request log after checking its address and size.
+/// Writes [`KEY`], and returns the request's line in the slow request log after checking its address and
+/// size.
 fn log_one_put(server: &Server, client: &mut Client) -> Result<Value> {
     let response = expect_ok(client.put(KEY.as_bytes(), VALUE.as_bytes()))?;
     assert!(server.wait_for_line("KV/Put size", HANG_TIMEOUT), "the put was not logged");
@@ -119,7 +135,8 @@ fn log_one_put(server: &Server, client: &mut Client) -> Result<Value> {
     Ok(line)
 }
 
-/// Reads [`KEY`] through `busy` until the JSON output of `top` satisfies `is_expected`, and returns that output.
+/// Reads [`KEY`] through `busy` until the JSON output of `top` satisfies `is_expected`, and returns that
+/// output.
 fn wait_for_report(
     binary: &Binary,
     endpoint: SocketAddr,
@@ -149,7 +166,7 @@ fn wait_for_report(
         found
     });
     assert!(found.is_some(), "top did not show the load: {output}");
-    ensure_absent("secret", &output)?;
+    assert_absent("secret", &output);
     Ok(report)
 }
 
@@ -167,8 +184,8 @@ fn expect_failure(binary: &Binary, endpoint: SocketAddr, flags: &[&str], text: &
     Ok(())
 }
 
-fn ensure_absent(word: &str, text: &str) -> Result<()> {
+#[track_caller]
+fn assert_absent(word: &str, text: &str) {
     let line = text.lines().find(|line| line.contains(word));
     assert!(line.is_none(), "{word:?} was revealed in {line:?}");
-    Ok(())
 }

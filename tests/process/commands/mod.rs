@@ -3,6 +3,34 @@
 //! The commands always come from the program under test. etcdctl prepares the servers, and its JSON is the
 //! reference for that of the commands.
 
+/// Defines the tests `scenario::kontiki`, `scenario::etcd` and `scenario::etcd_3_6`, each of which calls the
+/// function `scenario` with the client programs and with that server.
+macro_rules! test_against_each_server {
+    ($scenario:ident) => {
+        mod $scenario {
+            use kontiki_tests::harness::server::Binary;
+
+            use crate::commands::{Tools, without_fsync};
+
+            #[test]
+            fn kontiki() -> anyhow::Result<()> {
+                super::$scenario(&Tools::find()?, &without_fsync(crate::subject::kontiki()?))
+            }
+
+            #[test]
+            fn etcd() -> anyhow::Result<()> {
+                super::$scenario(&Tools::find()?, &without_fsync(Binary::etcd()?))
+            }
+
+            #[test]
+            #[ignore = "needs etcd 3.6"]
+            fn etcd_3_6() -> anyhow::Result<()> {
+                super::$scenario(&Tools::find()?, &without_fsync(Binary::etcd_3_6()?))
+            }
+        }
+    };
+}
+
 mod bench;
 mod keys;
 mod members;
@@ -12,35 +40,20 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use anyhow::Result;
 use serde_json::Value;
 
 use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, wait_until};
+use crate::subject;
 
 /// Timeouts that a slow machine does not reach. A flag that is given later overrides them.
 const TIMEOUTS: &str = "--dial-timeout=30s --command-timeout=30s";
 
-/// Runs every scenario against `subject` and against each of `etcds`, which must not be empty.
-pub fn run(subject: &Binary, etcds: &[Binary]) -> CheckResult {
-    let tools = Tools { kontiki: subject.clone(), etcdctl: etcds[0].path.with_file_name("etcdctl") };
-    let check = |server: &Binary| {
-        // Durability is not checked here, and a busy disk could cause elections.
-        let mut server = server.clone();
-        server.flags.push("--unsafe-no-fsync".into());
-        [keys::run, security::run, members::run, bench::run]
-            .iter()
-            .try_for_each(|scenario| scenario(&tools, &server))
-            .map_err(|failure| Failure::Violation(format!("against {}: {failure}", server.path.display())))
-    };
-    // The scenarios spend most of their time waiting, so the servers are checked at the same time.
-    std::thread::scope(|scope| {
-        let threads: Vec<_> =
-            std::iter::once(subject).chain(etcds).map(|server| scope.spawn(|| check(server))).collect();
-        security::check_advertised_urls(&tools)?;
-        threads.into_iter().try_for_each(|thread| thread.join().expect("a scenario does not panic"))
-    })?;
-    Ok(format!("the commands work against Kontiki and {} of etcd's releases", etcds.len()))
+/// Turns off the server's syncs. Durability is not checked here, and a busy disk could cause elections.
+fn without_fsync(server: Binary) -> Binary {
+    server.with_flags(&["--unsafe-no-fsync"])
 }
 
 /// The two client programs.
@@ -50,14 +63,18 @@ struct Tools {
 }
 
 impl Tools {
+    fn find() -> Result<Tools> {
+        Ok(Tools { kontiki: subject::kontiki()?, etcdctl: Binary::etcd()?.path.with_file_name("etcdctl") })
+    }
+
     /// Returns the programs with the connection flags `flags`.
     fn with(&self, flags: impl std::fmt::Display) -> Shell<'_> {
         Shell { tools: self, flags: format!("{TIMEOUTS} {flags}") }
     }
 }
 
-/// Runs command lines with common connection flags, which are placed before the name of the command. A line is
-/// split at spaces, and `''` is an empty argument.
+/// Runs command lines with common connection flags, which are placed before the name of the command. A line
+/// is split at spaces, and `''` is an empty argument.
 struct Shell<'a> {
     tools: &'a Tools,
     flags: String,
@@ -74,8 +91,17 @@ impl Shell<'_> {
         Ok(Outcome::new(line, child.wait_with_output()?))
     }
 
+    /// Repeats a command of `kontiki` until `holds` is true of its outcome, and panics if that never happens.
+    #[track_caller]
+    fn kontiki_until(&self, line: &str, holds: impl Fn(&Outcome) -> bool) -> Result<()> {
+        if wait_until(HANG_TIMEOUT, || self.kontiki(line).is_ok_and(|outcome| holds(&outcome))).is_none() {
+            self.kontiki(line)?.require(holds, "eventually have another outcome");
+        }
+        Ok(())
+    }
+
     fn etcdctl(&self, line: &str) -> Result<Outcome> {
-        Outcome::new(line, self.command(&self.tools.etcdctl, line).output()?).succeeds()
+        Ok(Outcome::new(line, self.command(&self.tools.etcdctl, line).output()?).succeeds())
     }
 
     /// Starts a command of `kontiki` that keeps running.
@@ -96,11 +122,11 @@ impl Shell<'_> {
 
     /// Returns the current revision of the store.
     fn revision(&self) -> Result<i64> {
-        Ok(self.kontiki("get any -w json")?.succeeds()?.json()?["header"]["revision"].as_i64().unwrap_or(0))
+        Ok(self.kontiki("get any -w json")?.succeeds().json()?["header"]["revision"].as_i64().unwrap_or(0))
     }
 }
 
-/// What a command has printed, and its exit status.
+/// What a command has printed, and its exit status. The methods that take `self` are assertions.
 #[derive(Debug)]
 struct Outcome {
     line: String,
@@ -116,49 +142,52 @@ impl Outcome {
         Outcome { line: line.to_owned(), status: output.status.code(), stdout, stderr }
     }
 
-    fn require(self, holds: impl FnOnce(&Outcome) -> bool, expected: &str) -> Result<Outcome> {
-        assert!(holds(&self), "{}", {
-            let Outcome { line, status, stdout, stderr } = &self;
-            format!(
-                "`{line}` should {expected}, but exited with {status:?} and printed:\n{stdout:.2000}{stderr}"
-            )
-        });
-        Ok(self)
+    fn has_succeeded(&self) -> bool {
+        self.status == Some(0)
     }
 
-    fn succeeds(self) -> Result<Outcome> {
-        self.require(|outcome| outcome.status == Some(0), "succeed")
+    /// Returns whether the exit status is 1, and `text` is on standard error.
+    fn has_failed_with(&self, text: &str) -> bool {
+        self.status == Some(1) && self.stderr.contains(text)
+    }
+
+    /// Returns whether `text` is on standard output or standard error.
+    fn contains(&self, text: &str) -> bool {
+        self.stdout.contains(text) || self.stderr.contains(text)
+    }
+
+    #[track_caller]
+    fn require(self, holds: impl FnOnce(&Outcome) -> bool, expected: &str) -> Outcome {
+        let Outcome { line, status, stdout, stderr } = &self;
+        assert!(
+            holds(&self),
+            "`{line}` should {expected}, but exited with {status:?} and printed:\n{stdout:.2000}{stderr}"
+        );
+        self
+    }
+
+    #[track_caller]
+    fn succeeds(self) -> Outcome {
+        self.require(Outcome::has_succeeded, "succeed")
     }
 
     /// Requires success, and exactly `expected` on standard output.
-    fn prints(self, expected: &str) -> Result<Outcome> {
-        self.succeeds()?.require(|outcome| outcome.stdout == expected, &format!("print {expected:?}"))
+    #[track_caller]
+    fn prints(self, expected: &str) -> Outcome {
+        self.succeeds().require(|outcome| outcome.stdout == expected, &format!("print {expected:?}"))
     }
 
-    /// Requires `text` on standard output or standard error.
-    fn mentions(self, text: &str) -> Result<Outcome> {
-        self.require(|o| o.stdout.contains(text) || o.stderr.contains(text), &format!("mention {text:?}"))
+    #[track_caller]
+    fn mentions(self, text: &str) -> Outcome {
+        self.require(|outcome| outcome.contains(text), &format!("mention {text:?}"))
     }
 
-    /// Requires exit status 1, and `text` on standard error.
-    fn fails_with(self, text: &str) -> Result<Outcome> {
-        self.require(|o| o.status == Some(1) && o.stderr.contains(text), &format!("fail with {text:?}"))
+    #[track_caller]
+    fn fails_with(self, text: &str) -> Outcome {
+        self.require(|outcome| outcome.has_failed_with(text), &format!("fail with {text:?}"))
     }
 
     fn json(&self) -> Result<Value> {
         Ok(serde_json::from_str(&self.stdout)?)
     }
-}
-
-/// Repeats `attempt` until it passes. If it never does, the failure of a last attempt is returned.
-fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<()> {
-    match wait_until(HANG_TIMEOUT, || attempt().is_ok()) {
-        Some(_) => Ok(()),
-        None => attempt().map(drop),
-    }
-}
-
-fn ensure_equal<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) -> Result<()> {
-    assert!(found == expected, "{what}: found {found:?}, but expected {expected:?}");
-    Ok(())
 }

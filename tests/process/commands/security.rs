@@ -3,20 +3,23 @@
 use std::fs;
 use std::net::SocketAddr;
 
-use crate::{Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
+use anyhow::Result;
+
 use kontiki_tests::harness::certificates::CertificateAuthority;
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
-use super::{Outcome, Shell, Tools, eventually};
+use super::{Outcome, Shell, Tools, without_fsync};
 
 const LOGINS_METRIC: &str = r#"grpc_server_started_total{grpc_method="Authenticate""#;
 
-/// Enables authentication, with the users `root` and `reader`, who may only read. Both have the password `pw`.
+/// Enables authentication, with the users `root` and `reader`, who may only read. Both have the password
+/// `pw`.
 pub(super) fn enable_auth(shell: &Shell<'_>) -> Result<()> {
     [
         "user add root:pw",
@@ -39,7 +42,9 @@ pub(super) fn reader_token(address: SocketAddr) -> Result<String> {
     Ok(response.token)
 }
 
-pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<()> {
+test_against_each_server!(tls_and_logins_work_and_mistakes_get_advice);
+
+fn tls_and_logins_work_and_mistakes_get_advice(tools: &Tools, binary: &Binary) -> Result<()> {
     let (scratch, authority) = (Scratch::new("commands-tls")?, CertificateAuthority::new("test CA"));
     let ca = scratch.path().join("ca.crt");
     fs::write(&ca, authority.pem())?;
@@ -66,7 +71,7 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<()> {
     let identity = format!("--cert {} --key {}", client.certificate.display(), client.key.display());
     let tls = format!("--endpoints {secure} {trust} {identity}");
     // A user is accepted while authentication is still disabled.
-    tools.with(format!("{tls} --user root:pw")).kontiki("put k v")?.succeeds()?;
+    tools.with(format!("{tls} --user root:pw")).kontiki("put k v")?.succeeds();
     enable_auth(&tools.with(format!("--endpoints {plain}")))?;
     for (flags, advice) in [
         (format!("--endpoints {secure}"), "use an https:// endpoint"),
@@ -78,59 +83,61 @@ pub(super) fn run(tools: &Tools, binary: &Binary) -> Result<()> {
         (format!("{tls} --user root:wrong"), "Check the name and the password"),
         (format!("{tls} --user reader:pw"), "grant the permission"),
     ] {
-        let outcome = tools.with(flags).kontiki("put k other")?.fails_with(advice)?;
+        let outcome = tools.with(flags).kontiki("put k other")?.fails_with(advice);
         outcome.require(
             |outcome| !outcome.stderr.contains("may not have been"),
             "know that nothing was written",
-        )?;
+        );
     }
 
     let reader = tools.with(format!("{tls} --user reader --password pw"));
-    reader.kontiki("get k")?.prints("k\nv\n")?;
-    reader.kontiki("du k")?.succeeds()?;
-    reader.kontiki("status")?.succeeds()?.mentions("leader")?;
-    reader.kontiki("watch other")?.fails_with("permission denied")?;
+    reader.kontiki("get k")?.prints("k\nv\n");
+    reader.kontiki("du k")?.succeeds();
+    reader.kontiki("status")?.succeeds().mentions("leader");
+    reader.kontiki("watch other")?.fails_with("permission denied");
     let watch = reader.spawn("watch k --rev 1")?;
     assert!(watch.wait_for_line("PUT", HANG_TIMEOUT), "the watch printed {:?}", watch.lines());
 
     let mut command = tools.with("").command(&tools.kontiki.path, "get k");
     command.env("ETCDCTL_ENDPOINTS", plain.to_string()).env("ETCDCTL_AUTH_JWT_TOKEN", reader_token(plain)?);
-    Outcome::new("get k, with variables", command.output()?).prints("k\nv\n")?;
+    Outcome::new("get k, with variables", command.output()?).prints("k\nv\n");
 
     let root = tools.with(format!("{tls} --user root:pw"));
-    root.kontiki("bench get --keys 10 --seconds 1 --connections 2")?.succeeds()?.mentions("Throughput")?;
-    let denied = reader.kontiki("bench put")?.fails_with("permission denied")?;
-    denied.require(|outcome| outcome.stdout.is_empty(), "report no throughput").map(drop)
+    root.kontiki("bench get --keys 10 --seconds 1 --connections 2")?.succeeds().mentions("Throughput");
+    let denied = reader.kontiki("bench put")?.fails_with("permission denied");
+    denied.require(|outcome| outcome.stdout.is_empty(), "report no throughput");
+    Ok(())
 }
 
-/// Checks that a password that is given with a TLS endpoint does not reach a member that advertises no such URL.
-pub(super) fn check_advertised_urls(tools: &Tools) -> Result<()> {
+/// Checks that a password that is given with a TLS endpoint does not reach a member that advertises no such
+/// URL.
+#[test]
+fn password_is_not_sent_to_a_member_without_tls() -> Result<()> {
+    let tools = Tools::find()?;
     let (scratch, [port]) = (Scratch::new("commands-advertised")?, free_ports()?);
-    let mut binary = tools.kontiki.clone();
-    binary.flags.extend(["--unsafe-no-fsync", "--bcrypt-cost=4"].map(str::to_owned));
+    let binary = without_fsync(tools.kontiki.clone()).with_flags(&["--bcrypt-cost=4"]);
     let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 2)?;
     let (first, second) = (cluster.clients()[0], cluster.clients()[1]);
     let plain = tools.with(format!("--endpoints {first}"));
-    eventually(|| plain.kontiki("status")?.succeeds())?;
-    binary.flags.push(format!("--listen-client-urls=http://{first},https://127.0.0.1:{port}"));
-    binary.flags.push("--auto-tls".into());
-    cluster.use_binary(binary);
+    plain.kontiki_until("status", Outcome::has_succeeded)?;
+    let urls = format!("--listen-client-urls=http://{first},https://127.0.0.1:{port}");
+    cluster.use_binary(binary.with_flags(&[&urls, "--auto-tls"]));
     cluster.kill(0)?;
     cluster.launch(0)?;
     cluster.wait_ready(0)?;
 
     let secure =
         tools.with(format!("--endpoints 127.0.0.1:{port} --insecure-skip-tls-verify --user root:pw"));
-    let bundle = |name: &str| {
+    let bundle = |name: &str| -> Result<Outcome> {
         let outcome = secure.kontiki(&format!("debug bundle -o {}", scratch.path().join(name).display()))?;
-        outcome.succeeds()?.mentions("without TLS")
+        Ok(outcome.succeeds().mentions("without TLS"))
     };
     // While authentication is disabled, the other member is asked without the password.
-    eventually(|| secure.kontiki("status")?.succeeds())?;
+    secure.kontiki_until("status", Outcome::has_succeeded)?;
     bundle("disabled")?;
     enable_auth(&plain)?;
-    secure.kontiki("status")?.fails_with("without TLS")?;
-    secure.kontiki("top")?.mentions("without TLS")?;
+    secure.kontiki("status")?.fails_with("without TLS");
+    secure.kontiki("top")?.mentions("without TLS");
     bundle("enabled")?;
     let metrics = http_get(second, "/metrics")?;
     let logins = metrics.lines().find(|line| line.starts_with(LOGINS_METRIC));

@@ -1,4 +1,4 @@
-//! Writes the data of the damage check, and compares a member's responses with what was acknowledged.
+//! Writes the data of the damage tests, and compares a member's responses with what was acknowledged.
 //!
 //! There is one writer and each write has a revision of its own, so the list of writes determines every
 //! correct response.
@@ -6,16 +6,18 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use anyhow::{Result, anyhow};
 use bytes::Bytes;
 
-use super::WAIT_TIMEOUT;
-use crate::{Failure, ensure, wait_until};
 use kontiki_tests::harness::client::{Client, Reply};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::proto::mvccpb::KeyValue;
 use kontiki_tests::harness::requests::{compare, del, op, put, range, txn};
+use kontiki_tests::harness::wait::wait_until;
 use kontiki_tests::harness::watch::{Watch, watch_range};
 use kontiki_tests::harness::wire::Status;
+
+use super::WAIT_TIMEOUT;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 /// A text that occurs in only one key. No key near it is written after the template has been built, so its
@@ -89,7 +91,7 @@ fn retry<R>(what: &str, address: SocketAddr, mut call: impl FnMut(&mut Client) -
         result = connect(address).and_then(|mut client| response(what, call(&mut client)));
         result.is_ok()
     });
-    result.map_err(|error| Failure::Violation(format!("the member at {address} does not serve: {error:?}")))
+    result.map_err(|error| anyhow!("the member at {address} does not serve: {error:?}"))
 }
 
 /// Returns one of the keys that are written first. They are long, so that they fill several index pages.
@@ -187,11 +189,7 @@ impl Data {
         let request =
             txn([compare(key, CompareTarget::Mod, CompareResult::Equal, expected)], [operation], []);
         let header = retry("write", address, |client| client.txn(&request))?.header.unwrap_or_default();
-        assert!(
-            header.revision == revision,
-            "a write of {key} returned revision {}, and should have {revision}",
-            header.revision
-        );
+        assert_eq!(header.revision, revision, "a write of {key} returned the wrong revision");
         self.events.push(event);
         Ok(())
     }

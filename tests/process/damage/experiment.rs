@@ -3,6 +3,11 @@
 use std::path::Path;
 use std::process::ExitStatus;
 
+use anyhow::Result;
+
+use kontiki_tests::harness::server::ProcessOutput;
+use kontiki_tests::harness::wait::wait_until;
+
 use super::WAIT_TIMEOUT;
 use super::data::{Data, Phase, ReadError};
 use super::files::{self, Location};
@@ -10,8 +15,6 @@ use super::image::Image;
 use super::members::Members;
 use super::table::{Cell, Damage, Moment, Outcome, Part, Role};
 use super::template::Template;
-use crate::{Failure, ensure, wait_until};
-use kontiki_tests::harness::server::ProcessOutput;
 
 const REPAIR_STARTED: &str = "repair from peers started";
 const REPAIR_COMPLETED: &str = "repair from peers completed";
@@ -66,7 +69,8 @@ impl<'a> Experiment<'a> {
         let older = self.write_recent()?;
         if cell.part == Part::WalUnused {
             // The member prepares its next segment in the background. If the active one has enough room, that
-            // happens only when a checkpoint frees an old segment. The outcome is the same after a checkpoint.
+            // happens only when a checkpoint frees an old segment. The outcome is the same after a
+            // checkpoint.
             let is_prepared = |image: Image| files::locate(&image, cell.part).is_some();
             wait_until(WAIT_TIMEOUT, || Image::capture(&dir).is_ok_and(is_prepared));
         }
@@ -102,19 +106,19 @@ impl<'a> Experiment<'a> {
             self.write_to_intact()?;
             self.members.launch(self.damaged, &[])?;
         } else if cell.moment == Moment::Scrub {
-            self.wait_for_scrub()?;
+            self.wait_for_scrub();
         }
         let hash = match self.intact.first() {
             Some(&member) => self.data.hash(self.members.client(member))?,
             // A single member that is damaged while it runs must fail before it gets as far as the hash.
             None => hash.unwrap_or_default(),
         };
-        let mut outcome = self.observe(hash)?;
+        let mut outcome = self.observe(hash);
         if outcome == Outcome::Refuses && self.has_logged(BUS_ERROR) {
             // An access to a truncated mapping cannot return an error, so the member asks to be restarted.
             self.check_exit(&location)?;
             self.members.launch(self.damaged, &[])?;
-            outcome = self.observe(hash)?;
+            outcome = self.observe(hash);
         }
         if outcome == Outcome::Serves
             && cell.is_rollback()
@@ -124,11 +128,7 @@ impl<'a> Experiment<'a> {
             return Ok(Verdict::Disturbed("the leader that knew of the lost entries was replaced"));
         }
         let message = self.fatal_message();
-        assert!(
-            outcome == cell.expected,
-            "the outcome is {outcome}, and should be {}; error: {message:?}",
-            cell.expected
-        );
+        assert_eq!(outcome, cell.expected, "the outcome differs from the table; error: {message:?}");
         match outcome {
             Outcome::Refuses => self.check_refusal(&location, hash)?,
             Outcome::Serves | Outcome::Repairs => self.check_service()?,
@@ -189,16 +189,15 @@ impl<'a> Experiment<'a> {
         self.members.process(self.damaged).lines().iter().any(|line| line.contains(text))
     }
 
-    fn wait_for_scrub(&mut self) -> Result<()> {
+    fn wait_for_scrub(&mut self) {
         let found = wait_until(WAIT_TIMEOUT, || {
             self.has_logged(REPAIR_STARTED) || !self.members.process(self.damaged).is_running()
         });
         assert!(found.is_some(), "the scrub did not find the damage");
-        Ok(())
     }
 
     /// Reads from the damaged member until it has served everything or has exited.
-    fn observe(&mut self, hash: u32) -> Result<Outcome> {
+    fn observe(&mut self, hash: u32) -> Outcome {
         let address = self.members.client(self.damaged);
         let mut result = Err(ReadError::Unavailable(String::new()));
         wait_until(WAIT_TIMEOUT, || {
@@ -213,30 +212,28 @@ impl<'a> Experiment<'a> {
             !matches!(result, Err(ReadError::Unavailable(_)))
         });
         match result {
-            Ok(Outcome::Serves) if self.has_repaired()? => Ok(Outcome::Repairs),
-            Ok(outcome) => Ok(outcome),
-            Err(ReadError::Wrong(text)) => Err(Failure::Violation(format!("wrong data: {text}"))),
-            Err(ReadError::Unavailable(text)) => {
-                Err(Failure::Violation(format!("the member neither serves nor exits: {text}")))
-            }
+            Ok(Outcome::Serves) if self.has_repaired() => Outcome::Repairs,
+            Ok(outcome) => outcome,
+            Err(ReadError::Wrong(text)) => panic!("wrong data: {text}"),
+            Err(ReadError::Unavailable(text)) => panic!("the member neither serves nor exits: {text}"),
         }
     }
 
     /// Waits until no repair is in progress, and returns whether there was one. The log and the metrics must
     /// agree on that.
-    fn has_repaired(&mut self) -> Result<bool> {
+    fn has_repaired(&mut self) -> bool {
         let mut repairs = None;
         wait_until(WAIT_TIMEOUT, || {
             let sums = self.metric_sums(["kontiki_repair_in_progress", "kontiki_repairs_total"]);
             repairs = sums.and_then(|[in_progress, total]| (in_progress == 0.0).then_some(total));
             repairs.is_some()
         });
-        let repairs = repairs.ok_or_else(|| Failure::Violation("a repair does not complete".to_owned()))?;
+        let repairs = repairs.expect("a repair should complete");
         let process = self.members.process(self.damaged);
         let is_logged = repairs > 0.0 && process.wait_for_line(REPAIR_COMPLETED, WAIT_TIMEOUT);
         let is_consistent = is_logged == (repairs > 0.0) && is_logged == self.has_logged(REPAIR_STARTED);
         assert!(is_consistent, "the metrics count {repairs} repairs, but the log disagrees");
-        Ok(is_logged)
+        is_logged
     }
 
     /// Returns the sum over all labels of each of the damaged member's metrics in `names`.
@@ -264,8 +261,8 @@ impl<'a> Experiment<'a> {
     fn check_refusal(&mut self, location: &Location, hash: u32) -> Result<()> {
         self.check_exit(location)?;
         self.members.launch(self.damaged, &[])?;
-        let outcome = self.observe(hash)?;
-        assert!(outcome == Outcome::Refuses, "the outcome of a second start is {outcome}");
+        let outcome = self.observe(hash);
+        assert_eq!(outcome, Outcome::Refuses, "a second start has another outcome");
         self.check_exit(location)?;
         self.write_to_intact()
     }
@@ -296,10 +293,10 @@ impl<'a> Experiment<'a> {
         let hash = self.data.hash(address)?;
         for &member in &self.intact {
             let other = self.data.hash(self.members.client(member))?;
-            assert!(other == hash, "m{member} has the hash {other}, and the damaged member {hash}");
+            assert_eq!(other, hash, "m{member} and the damaged member have different hashes");
         }
-        let outcome = self.observe(hash)?;
-        assert!(outcome == self.cell.expected, "the outcome after further writes is {outcome}");
+        let outcome = self.observe(hash);
+        assert_eq!(outcome, self.cell.expected, "further writes changed the outcome");
         Ok(())
     }
 }

@@ -9,14 +9,16 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, bail};
+
 use super::data::{Phase, UNCHANGED_KEY_TEXT};
 use super::image::{BLOCK_BYTES, Contents, Image};
 use super::table::{Damage, Part};
-use crate::Failure;
 
 const INDEX: &str = "index.db";
 const MANIFEST: &str = "wal.manifest";
-/// The offset of the list of segments in the manifest, and the size of each entry, which starts with a number.
+/// The offset of the list of segments in the manifest, and the size of each entry, which starts with a
+/// number.
 const MANIFEST_SEGMENTS_AT: usize = 68;
 const MANIFEST_SEGMENT_BYTES: usize = 12;
 const META_GENERATION_AT: usize = 16;
@@ -56,13 +58,10 @@ impl FileKind {
 
 /// Fails if `image` has a file of a kind that the table does not cover.
 pub(super) fn check_kinds(image: &Image) -> Result<()> {
-    match image.files().find(|(path, _)| FileKind::of(path).is_none()) {
-        None => Ok(()),
-        Some((path, _)) => Err(Failure::Violation(format!(
-            "member/{} is a new kind of file; add it to the damage table",
-            path.display()
-        ))),
+    if let Some((path, _)) = image.files().find(|(path, _)| FileKind::of(path).is_none()) {
+        bail!("member/{} is a new kind of file; add it to the damage table", path.display());
     }
+    Ok(())
 }
 
 /// The place of a [`Part`] in one directory.

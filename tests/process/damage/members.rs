@@ -9,12 +9,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use super::WAIT_TIMEOUT;
-use crate::{Failure, ensure, wait_until};
+use anyhow::{Context, Result};
+
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, Process, ProcessOutput};
+use kontiki_tests::harness::wait::wait_until;
+
+use super::WAIT_TIMEOUT;
 
 /// Short timeouts, because many cells wait for an election.
 const FLAGS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
@@ -125,7 +128,7 @@ impl Members {
                 .max_by_key(|&(_, term)| term);
             leader.is_some()
         });
-        leader.ok_or_else(|| Failure::Violation(format!("the members {candidates:?} elected no leader")))
+        leader.with_context(|| format!("the members {candidates:?} elected no leader"))
     }
 
     /// Runs `kontiki utl verify` on the data directory of a stopped member.

@@ -42,7 +42,7 @@ pub(super) enum Part {
 }
 
 impl Part {
-    /// Returns the name of the part on the command line, and its description in the documentation.
+    /// Returns the name of the part in the names of cells, and its description in the documentation.
     fn names(self) -> (&'static str, &'static str) {
         match self {
             Part::Identity => ("identity", "`identity`"),
@@ -298,7 +298,7 @@ mod tests {
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(&path, updated).unwrap();
         } else {
-            assert!(page == updated, "run: UPDATE_DOCS=1 cargo test -p kontiki-tests damage_reference");
+            assert!(page == updated, "run: UPDATE_DOCS=1 cargo xtask process damage_reference");
         }
     }
 

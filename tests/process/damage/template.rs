@@ -2,14 +2,16 @@
 
 use std::io;
 
+use anyhow::{Result, bail};
+
+use kontiki_tests::harness::server::Binary;
+
 use super::ATTEMPTS_MAX;
 use super::data::{Data, Phase};
 use super::files::{check_kinds, locate};
 use super::image::Image;
 use super::members::Members;
 use super::table::Part;
-use crate::Failure;
-use kontiki_tests::harness::server::Binary;
 
 /// The number of writes in each run of the members after the compaction. Their values fill a history chunk.
 const WRITES_PER_RUN: usize = 100;
@@ -38,7 +40,7 @@ impl Template {
                 None => return Ok(template),
             }
         }
-        Err(io::Error::other(format!("all {ATTEMPTS_MAX} templates were incomplete")).into())
+        bail!("all {ATTEMPTS_MAX} templates were incomplete")
     }
 
     /// Runs a new cluster four times. Each run ends with a checkpoint.

@@ -3,13 +3,14 @@
 use std::net::TcpStream;
 use std::path::Path;
 
+use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::{Failure, HANG_TIMEOUT, ensure, wait_until};
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use kontiki_tests::harness::websocket::WebSocketClient;
 
 /// The flags with which Chromium shows no window and contacts nothing but the pages that it is told to open.
@@ -60,8 +61,7 @@ impl Browser {
         process.wait_for_line(LISTENING, 4 * HANG_TIMEOUT);
         let lines = process.lines();
         let url = lines.iter().find_map(|line| line.strip_prefix(LISTENING)?.split_once('/'));
-        let (address, path) =
-            url.ok_or_else(|| std::io::Error::other(format!("Chromium did not start: {lines:?}")))?;
+        let (address, path) = url.with_context(|| format!("Chromium did not start: {lines:?}"))?;
         let stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(4 * HANG_TIMEOUT))?;
         let socket = WebSocketClient::open(stream, &format!("GET /{path}"), &[("Host", address)])?;
@@ -87,7 +87,7 @@ impl Browser {
         loop {
             let mut message = self.socket.receive()?;
             if message["id"] == self.commands {
-                assert!(message["error"].is_null(), "{method} failed: {message}");
+                ensure!(message["error"].is_null(), "{method} failed: {message}");
                 return Ok(message["result"].take());
             }
             if message["method"] == "Runtime.exceptionThrown"
@@ -107,11 +107,11 @@ impl Browser {
     pub fn evaluate(&mut self, script: &str) -> Result<Value> {
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         let mut result = self.call("Runtime.evaluate", params)?;
-        assert!(result["exceptionDetails"].is_null(), "{script} failed: {result}");
+        ensure!(result["exceptionDetails"].is_null(), "{script} failed: {result}");
         Ok(result["result"]["value"].take())
     }
 
-    /// Returns the text that the page shows.
+    /// Returns the text that the page shows, which is empty while a page is being loaded.
     pub fn text(&mut self) -> String {
         let text = self.evaluate("document.body.innerText").unwrap_or_default();
         text.as_str().unwrap_or_default().to_owned()
@@ -147,7 +147,7 @@ impl Browser {
         let picture =
             self.call("Page.captureScreenshot", json!({ "clip": clip, "captureBeyondViewport": true }))?;
         std::fs::write(file, STANDARD.decode(picture["data"].as_str().unwrap_or_default())?)?;
-        assert!(size[0] == size[1], "the page in {} is wider than the window", file.display());
+        assert_eq!(size[0], size[1], "the page in {} is wider than the window", file.display());
         Ok(())
     }
 }

@@ -1,17 +1,19 @@
 //! Checks the status endpoints and `kontiki debug bundle`. [`page`] checks the status page in a browser.
 
 mod browser;
-pub mod page;
+mod page;
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
+use kontiki_tests::harness::auth::call_auth;
 use kontiki_tests::harness::certificates::{self, CertificateAuthority};
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
@@ -19,10 +21,10 @@ use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::secure::HttpsConn;
 use kontiki_tests::harness::server::{Binary, Server, Site};
 use kontiki_tests::harness::tunnel::Tunnel;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use kontiki_tests::harness::wire::{Conn, Request};
 
-use super::reopen::call_auth;
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, require_kontiki, wait_until};
+use crate::subject;
 
 /// The text that is used as a value, as a password and as a secret flag. No report may contain it.
 const SECRET: &str = "hunter2";
@@ -30,17 +32,14 @@ const SECRET: &str = "hunter2";
 /// The same text in base64, which is how etcd's JSON represents values.
 const SECRET_BASE64: &str = "aHVudGVyMg";
 
-/// Checks the access rules on one member, the reports of a cluster that loses its members, and a bundle of etcd.
-pub fn run(binary: &Binary) -> CheckResult {
-    require_kontiki(binary, "status")?;
-    let mut binary = binary.clone();
-    binary.flags.extend(["--bcrypt-cost=4".to_owned(), format!("--initial-cluster-token={SECRET}")]);
+test_with!(only_root_sees_the_report: kontiki, frontend_thread);
+test_with!(members_report_without_a_quorum: kontiki, frontend_thread);
+
+/// Returns `binary` with a secret flag, and with flags that keep logins fast and reliable.
+fn configure(binary: &Binary) -> Binary {
     // Durability is not checked here, and a busy disk could cause an election, during which a login fails.
-    binary.flags.push("--unsafe-no-fsync".to_owned());
-    only_root_sees_the_report(&binary)?;
-    members_report_without_a_quorum(&binary)?;
-    bundle_works_with_etcd(&binary)?;
-    Ok("access rules, reports without a quorum, and bundles of Kontiki and etcd".to_owned())
+    let flags = ["--unsafe-no-fsync", "--bcrypt-cost=4", &format!("--initial-cluster-token={SECRET}")];
+    binary.clone().with_flags(&flags)
 }
 
 /// Sends a `POST` of `body` if it is given, and otherwise a `GET`. Returns the status code and the body.
@@ -54,13 +53,14 @@ fn http(address: SocketAddr, path: &str, token: &str, body: Option<&Value>) -> R
     let response = io::read_to_string(stream)?;
     let parse =
         || Some((response.split(' ').nth(1)?.parse().ok()?, response.split_once("\r\n\r\n")?.1.to_owned()));
-    parse().ok_or_else(|| Failure::Violation(format!("{path}: malformed response {response:?}")))
+    parse().with_context(|| format!("{path}: malformed response {response:?}"))
 }
 
+/// Returns the report of a member. An error status is an error and not a panic, because callers may retry.
 fn report(address: SocketAddr, token: &str) -> Result<Value> {
     let (status, body) = http(address, "/status/data", token, None)?;
-    assert!(status == 200, "/status/data responded with {status}: {body}");
-    ensure_no_secret("the report", &body)?;
+    ensure!(status == 200, "/status/data responded with {status}: {body}");
+    assert_no_secret("the report", &body);
     Ok(serde_json::from_str(&body)?)
 }
 
@@ -76,12 +76,13 @@ fn wait_for_report(
     Ok(())
 }
 
-fn ensure_no_secret(what: &str, text: &str) -> Result<()> {
+#[track_caller]
+fn assert_no_secret(what: &str, text: &str) {
     assert!(!text.contains(SECRET) && !text.contains(SECRET_BASE64), "{what} contains a secret: {text}");
-    Ok(())
 }
 
-/// Enables authentication with the users `root` and `ann`, who has no role. Both have the password [`SECRET`].
+/// Enables authentication with the users `root` and `ann`, who has no role. Both have the password
+/// [`SECRET`].
 fn enable_auth(address: SocketAddr) -> Result<()> {
     let mut client = Client::open(address)?;
     for name in ["root", "ann"] {
@@ -91,13 +92,14 @@ fn enable_auth(address: SocketAddr) -> Result<()> {
     }
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     call_auth(&mut client, "UserGrantRole", &grant)?;
-    call_auth(&mut client, "AuthEnable", &pb::AuthEnableRequest {})
+    call_auth(&mut client, "AuthEnable", &pb::AuthEnableRequest {})?;
+    Ok(())
 }
 
 fn login(address: SocketAddr, user: &str) -> Result<String> {
     let (_, body) = http(address, "/status/login", "", Some(&json!({ "name": user, "password": SECRET })))?;
     let token = serde_json::from_str::<Value>(&body)?["token"].as_str().map(str::to_owned);
-    token.ok_or_else(|| Failure::Violation(format!("{user} cannot log in: {body}")))
+    token.with_context(|| format!("{user} cannot log in: {body}"))
 }
 
 fn backup_report(revision: i64, unix_ms: u64) -> Value {
@@ -109,6 +111,7 @@ fn backup_report(revision: i64, unix_ms: u64) -> Value {
     })
 }
 
+/// Requests the status endpoints on each kind of port, with each kind of credential.
 fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
     let mut site = Site::new("status")?;
     let (dir, address, peer) = (site.scratch().path().to_owned(), site.client(), site.peer());
@@ -125,7 +128,7 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
         "--client-cert-auth",
         "--enable-grpc-gateway=false",
     ];
-    let _server = Server::start_at(binary, site, &flags).map_err(|(error, _)| error)?;
+    let _server = Server::start_at(&configure(binary), site, &flags).map_err(|(error, _)| error)?;
     expect_ok(Client::open(address)?.put(b"/app/password", SECRET.as_bytes()))?;
     wait_for_report(address, "", "the put", |report| {
         report["store"]["keys"] == 1 && report["writes"]["count"] == 1
@@ -137,9 +140,8 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
         let gets = [status("/status", None)?, status("/status/data", None)?, status("/status/config", None)?];
         Ok([gets[0], gets[1], gets[2], status("/status/backup", Some(&backup))?])
     };
-    let check = |who: &str, address, token: &str, expected: [u16; 4]| {
-        let found = statuses(address, token)?;
-        assert!(found == expected, "{who} got the status codes {found:?} instead of {expected:?}");
+    let check = |who: &str, address, token: &str, expected: [u16; 4]| -> Result<()> {
+        assert_eq!(statuses(address, token)?, expected, "the status codes for {who} are wrong");
         Ok(())
     };
     check("a client of the metrics port", metrics, "", [404; 4])?;
@@ -151,13 +153,13 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
     check("a user without the root role", address, &ann, [200, 403, 403, 403])?;
     assert!(report(address, &root)?["backup"].is_null(), "a rejected backup report was stored");
     check("root", address, &root, [200, 200, 200, 204])?;
-    assert!(report(address, &root)?["backup"]["revision"] == 7, "the backup report was not stored");
+    assert_eq!(report(address, &root)?["backup"]["revision"], 7, "the backup report was not stored");
 
     for (user, expected) in [("root", 200), ("ann", 403), ("nobody", 403)] {
         let config =
             |protocol| certificates::client(&authority, Some(&authority.issue(user, &[])), &[protocol]);
         let (status, _) = HttpsConn::open(secure, &config("http/1.1"))?.get("/status/data")?;
-        assert!(status == expected, "the certificate of {user} got {status} over HTTP/1.1");
+        assert_eq!(status, expected, "the status for the certificate of {user} over HTTP/1.1 is wrong");
 
         let tunnel = Tunnel::open(secure, &config("h2"))?;
         let mut conn = Conn::open(tunnel.address())?;
@@ -180,9 +182,10 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
     Ok(())
 }
 
+/// Checks the reports and the debug bundle of a cluster that loses one follower after the other.
 fn members_report_without_a_quorum(binary: &Binary) -> Result<()> {
     let dir = Scratch::new("status")?;
-    let mut cluster = Cluster::start(binary, Network::Loopback, dir.path(), 3)?;
+    let mut cluster = Cluster::start(&configure(binary), Network::Loopback, dir.path(), 3)?;
     let first = cluster.wait_leader()?;
     let (addresses, [second, third]) = (cluster.clients(), [(first + 1) % 3, (first + 2) % 3]);
     expect_ok(Client::open(addresses[first])?.put(b"/app/password", SECRET.as_bytes()))?;
@@ -227,7 +230,9 @@ fn members_report_without_a_quorum(binary: &Binary) -> Result<()> {
     })
 }
 
-fn bundle_works_with_etcd(binary: &Binary) -> Result<()> {
+#[test]
+fn bundle_works_with_etcd() -> Result<()> {
+    let binary = &subject::kontiki()?;
     let dir = Scratch::new("status")?;
     let etcd = Server::start(&Binary::etcd()?, &[&format!("--initial-cluster-token={SECRET}")])?;
     let (listing, _) = bundle(binary, dir.path(), etcd.client(), &[])?;
@@ -235,8 +240,8 @@ fn bundle_works_with_etcd(binary: &Binary) -> Result<()> {
     Ok(())
 }
 
-/// Runs `kontiki debug bundle`, checks the parts that every bundle has, and returns the command's output and the
-/// contents of all files.
+/// Runs `kontiki debug bundle`, checks the parts that every bundle has, and returns the command's output and
+/// the contents of all files.
 fn bundle(binary: &Binary, dir: &Path, address: SocketAddr, flags: &[&str]) -> Result<(String, String)> {
     let file = dir.join("bundle.tar.gz");
     let own = [
@@ -262,6 +267,6 @@ fn bundle(binary: &Binary, dir: &Path, address: SocketAddr, flags: &[&str]) -> R
     ] {
         assert!(contents.contains(text), "the bundle does not contain {text}:\n{listing}");
     }
-    ensure_no_secret("the bundle", &contents)?;
+    assert_no_secret("the bundle", &contents);
     Ok((listing, contents))
 }

@@ -1,24 +1,27 @@
 //! Opens the status page of a cluster under load in headless Chromium, and takes screenshots.
+//!
+//! The screenshots are written to `status-page` in the test data directory. After changing the page, look at
+//! them, and copy `healthy.png` to `docs/images/status-page.png`.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::Result;
 use prost::Message;
 
-use super::browser::Browser;
-use super::{SECRET, backup_report, enable_auth, ensure_no_secret, http, login};
-use crate::{CheckResult, Failure, ensure, expect_ok, require_kontiki};
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests;
-use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::scratch::{Scratch, scratch_root};
 use kontiki_tests::harness::watch::{Watch, watch_range};
 use kontiki_tests::harness::wire::Request;
+
+use super::browser::Browser;
+use super::{SECRET, assert_no_secret, backup_report, enable_auth, http, login};
+use crate::subject;
 
 /// The time that the charts of a newly opened page cover.
 const CHART_SPAN: Duration = Duration::from_secs(30);
@@ -37,23 +40,25 @@ const CLIENTS: [(&str, &str, u32, u32); 4] = [
     ("config-agent", "/config/flags/", 2, 0),
 ];
 
-/// Checks the page while the cluster is healthy, has lost a member, has an alarm, requires a login, has lost its quorum, and has
-/// stopped. The screenshots are written to `dir`.
-pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
-    require_kontiki(binary, "status-page")?;
-    std::fs::create_dir_all(dir)?;
-    let (mut binary, data) = (binary.clone(), Scratch::new("status-page")?);
-    binary.flags.extend(["--bcrypt-cost=4", "--kontiki-scrub-interval=20s"].map(str::to_owned));
+/// Checks the page while the cluster is healthy, has lost a member, has an alarm, requires a login, has lost
+/// its quorum, and has stopped.
+#[test]
+#[ignore = "needs Chromium"]
+fn page_shows_each_state_of_a_cluster() -> Result<()> {
+    let binary = subject::kontiki()?.with_flags(&["--bcrypt-cost=4", "--kontiki-scrub-interval=20s"]);
+    let (dir, data) = (scratch_root().join("status-page"), Scratch::new("status-page")?);
+    std::fs::create_dir_all(&dir)?;
     let mut browser = Browser::start()?;
     let mut cluster = Cluster::start(&binary, Network::Loopback, data.path(), 3)?;
     let leader = cluster.wait_leader()?;
     let (addresses, [follower, lost]) = (cluster.clients(), [(leader + 1) % 3, (leader + 2) % 3]);
     let names: Vec<String> = cluster.members().iter().map(|member| member.name.clone()).collect();
     let (address, unreachable) = (addresses[leader], format!("{} is unreachable.", names[lost]));
-    let shoot = |browser: &mut Browser, name: &str, width, scheme| {
+    let shoot = |browser: &mut Browser, name: &str, width, scheme| -> Result<()> {
         browser.set_screen(width, scheme)?;
         browser.screenshot(&dir.join(format!("{name}.png")))?;
-        ensure_no_secret("the page", &browser.text())
+        assert_no_secret("the page", &browser.text());
+        Ok(())
     };
 
     under_load(address, || {
@@ -104,13 +109,13 @@ pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
         let outcome = browser.evaluate(&format!(
             "fetch('http://{address}/{path}', {options}).then(() => true, () => false)"
         ))?;
-        assert!(outcome == is_allowed, "a request for /{path} from another origin returned {outcome}");
+        assert_eq!(outcome, is_allowed, "a request for /{path} from another origin has the wrong outcome");
     }
 
     browser.open(&format!("http://{}/status/", addresses[follower]))?;
     browser.wait_for(&[&unreachable, &format!("the status page of {}", names[leader])])?;
     let link = browser.evaluate("document.querySelector('#lag-note a').href")?;
-    assert!(link == format!("http://{address}/status"), "the link to the leader is {link}");
+    assert_eq!(link, format!("http://{address}/status"), "the link to the leader is wrong");
     shoot(&mut browser, "follower", DESKTOP_WIDTH, "light")?;
 
     enable_auth(address)?;
@@ -133,7 +138,7 @@ pub fn run(binary: &Binary, dir: &Path) -> CheckResult {
     browser.wait_for(&[&format!("{} is not answering.", names[follower])])?;
     shoot(&mut browser, "not-answering", DESKTOP_WIDTH, "light")?;
     assert!(browser.errors.is_empty(), "the page had errors: {:?}", browser.errors);
-    Ok(format!("the page showed every state; the screenshots are in {}", dir.display()))
+    Ok(())
 }
 
 /// Submits the login form, and waits until the page shows `expected`.
@@ -146,14 +151,16 @@ fn sign_in(browser: &mut Browser, user: &str, password: &str, expected: &str) ->
 }
 
 /// Runs `work` while the member at `address` serves [`CLIENTS`] and a watch, and receives backup reports.
-fn under_load(address: SocketAddr, work: impl FnOnce() -> Result<()>) -> Result<()> {
+fn under_load(address: SocketAddr, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     let is_done = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         let mut threads =
             Vec::from(CLIENTS.map(|client| scope.spawn(move || send_requests(address, client, is_done))));
         threads.push(scope.spawn(move || watch_and_report(address, is_done)));
-        let result = work();
+        // The work has a thread of its own, so that the load also stops after a failed assertion.
+        let result = scope.spawn(work).join();
         is_done.store(true, Ordering::Relaxed);
+        let result = result.unwrap_or_else(|payload| std::panic::resume_unwind(payload));
         threads
             .into_iter()
             .try_for_each(|thread| thread.join().expect("a load thread does not panic"))
