@@ -126,7 +126,7 @@ impl Shell<'_> {
     }
 }
 
-/// What a command has printed, and its exit status. The methods that take `self` are assertions.
+/// The output and the exit status of a command. The methods that take `self` are assertions.
 #[derive(Debug)]
 struct Outcome {
     line: String,
