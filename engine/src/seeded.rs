@@ -108,6 +108,17 @@ raft::seeded_bugs! {
     SnapshotWithoutLeases,
     /// A Raft snapshot omits the users and roles.
     SnapshotWithoutUsers,
+    /// The WAL records the term but not the vote.
+    VoteNotWritten,
+    /// A received snapshot is committed before its mark is durable in the WAL.
+    CommitSnapshotBeforeMark,
+    /// A member that loses leadership keeps the lease revocations that it has not proposed yet, and forwards
+    /// them to the next leader.
+    KeepRevocation,
+    /// A leader reports that a lease does not exist without confirming that it is still the leader.
+    DenyLeaseWithoutRound,
+    /// WAL replay passes membership changes to Raft although its configuration already includes them.
+    ApplyConfChangeTwice,
     /// The scheduler grants work without regard to the budget of the iteration.
     IgnoreIterationBudget,
     /// The scheduler grants nothing to bulk work while writes are active.

@@ -12,13 +12,16 @@
 //! This module rejects only changes that would break consensus. Checking whether members are started,
 //! connected or allowed to join is the caller's responsibility.
 //!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
+//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
+//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
+//! (see `raft::seeded`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::progress::{Progress, ProgressState};
 use crate::propose::{ProposeError, Proposed};
 use crate::raft::Raft;
+use crate::seeded::{self, Bug};
 use crate::types::{ConfState, EntryKind, LogIndex, MemberId};
 
 /// The operation that a [`ConfChange`] performs on its member.
@@ -135,7 +138,7 @@ impl Raft {
     /// - [`ProposeError::InvalidConfChange`] if the change is not allowed in the current configuration.
     pub fn propose_conf_change(&mut self, change: &ConfChange) -> Result<Proposed, ProposeError> {
         self.check_proposal(self.config.apply_gap_max)?;
-        if self.pending_conf_index > self.log.applied() {
+        if self.has_pending_conf_change() {
             return Err(ProposeError::ConfChangePending);
         }
         if !self.has_committed_in_term() {
@@ -151,8 +154,12 @@ impl Raft {
     /// Returns whether this member is ready for a membership change. That requires it to be the leader, to
     /// have committed an entry in its term, and to have no leader transfer or other change in progress.
     pub fn accepts_conf_changes(&self) -> bool {
-        let none_pending = self.pending_conf_index <= self.log.applied();
-        self.has_committed_in_term() && self.transfer.is_none() && none_pending
+        self.has_committed_in_term() && self.transfer.is_none() && !self.has_pending_conf_change()
+    }
+
+    /// Returns whether the leader's log may hold a membership change that it has not applied.
+    fn has_pending_conf_change(&self) -> bool {
+        self.pending_conf_index > self.log.applied() && !seeded::is(Bug::OverlapConfChanges)
     }
 
     /// Returns whether `member` has at least 90% of the leader's durable log (etcd's `isLearnerReady`).
@@ -207,7 +214,9 @@ impl Raft {
     /// configuration.
     pub(crate) fn sync_peers(&mut self) {
         let id = self.config.id;
-        self.peers.retain(|peer, _| self.conf.is_voter(*peer) || self.conf.is_learner(*peer));
+        if !seeded::is(Bug::CountRemovedMember) {
+            self.peers.retain(|peer, _| self.conf.is_voter(*peer) || self.conf.is_learner(*peer));
+        }
         let next = self.log.last_index().next();
         for peer in self.conf.members().filter(|&member| member != id) {
             self.peers.entry(peer).or_insert_with(|| Progress::for_new_member(&self.config, next));

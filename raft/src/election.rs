@@ -383,14 +383,16 @@ impl Raft {
 
     /// Records a vote. Only the first reply from each voter counts, and replies from non-voters are ignored.
     fn record_vote(&mut self, from: MemberId, granted: bool) {
-        if self.conf.is_voter(from) {
+        if self.conf.is_voter(from) || seeded::is(Bug::CountLearnerVote) {
             self.votes.entry(from).or_insert(granted);
             self.count_votes();
         }
     }
 
     fn count_votes(&mut self) {
-        let result = quorum::tally(&self.conf.voters, |id| self.votes.get(&id).copied());
+        let miscounted = self.miscounted_voters(&[Bug::CountLearnerVote]);
+        let voters = miscounted.as_deref().unwrap_or(&self.conf.voters);
+        let result = quorum::tally(voters, |id| self.votes.get(&id).copied());
         match (result, self.role) {
             (VoteResult::Won, Role::PreCandidate) => self.become_candidate(false),
             (VoteResult::Won, _) => self.become_leader(),
@@ -408,6 +410,8 @@ impl Raft {
     }
 
     fn other_voters(&self) -> Vec<MemberId> {
-        self.conf.voters.iter().copied().filter(|&id| id != self.config.id).collect()
+        let miscounted = self.miscounted_voters(&[Bug::CountLearnerVote]);
+        let voters = miscounted.as_deref().unwrap_or(&self.conf.voters);
+        voters.iter().copied().filter(|&id| id != self.config.id).collect()
     }
 }

@@ -439,6 +439,13 @@ impl Raft {
         seeded::is(bug) && message.to != self.config.id
     }
 
+    /// Returns this member and all its peers if one of the seeded `bugs` is active. The caller then counts
+    /// them in place of the voters.
+    pub(crate) fn miscounted_voters(&self, bugs: &[Bug]) -> Option<Vec<MemberId>> {
+        let is_active = bugs.iter().any(|&bug| seeded::is(bug));
+        is_active.then(|| self.peers.keys().copied().chain([self.config.id]).collect())
+    }
+
     pub(crate) fn message(&self, to: MemberId, payload: Payload) -> Message {
         Message { from: self.config.id, to, term: self.term, payload }
     }

@@ -190,7 +190,7 @@ impl Raft {
     /// Closes the open round, so that the next messages carry its number. It has no effect until the leader
     /// has committed an entry in its term.
     pub(crate) fn close_round(&mut self) {
-        if self.has_committed_in_term() {
+        if self.has_committed_in_term() || seeded::is(Bug::ReadBeforeCommitInTerm) {
             self.reads.close(self.log.commit());
         }
     }

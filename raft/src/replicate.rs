@@ -168,7 +168,8 @@ impl Raft {
         if seeded::is(Bug::TruncateRepeated) && last_new < self.log.last_index() && !self.is_leader() {
             self.truncate_from(last_new.next());
         }
-        self.commit_to(leader_commit.min(last_new));
+        let bound = if seeded::is(Bug::CommitBeyondAppend) { self.log.last_index() } else { last_new };
+        self.commit_to(leader_commit.min(bound));
         self.leave_recovery(last_new, leader_commit);
         self.reply_append(from, AppendOutcome::Matched { index: last_new }, round);
     }
@@ -294,7 +295,7 @@ impl Raft {
         // A probe checks the entry just before `progress.next`, so its reply acknowledges at least that
         // entry. An index below that entry comes from a late reply, or from the reply to a message of an
         // older term, for which the follower did not compare logs.
-        let is_probe_reply = index >= progress.next.prev();
+        let is_probe_reply = index >= progress.next.prev() || seeded::is(Bug::CommitBeyondAppend);
         let advanced = progress.on_matched(index);
         match progress.state {
             ProgressState::Probe if is_probe_reply => progress.become_replicate(),
@@ -336,7 +337,9 @@ impl Raft {
     /// `true`.
     pub(crate) fn maybe_commit(&mut self) -> bool {
         let local_id = self.config.id;
-        let majority_index = quorum::majority_value(&self.conf.voters, |id| {
+        let miscounted = self.miscounted_voters(&[Bug::CountLearnerAck, Bug::CountRemovedMember]);
+        let voters = miscounted.as_deref().unwrap_or(&self.conf.voters);
+        let majority_index = quorum::majority_value(voters, |id| {
             if id == local_id {
                 if seeded::is(Bug::CountUnwritten) { self.log.last_index() } else { self.log.stable() }
             } else {

@@ -90,4 +90,21 @@ seeded_bugs! {
     RecoverWithoutReports,
     /// A follower trusts a heartbeat although it lacks the entry that the leader says it has acknowledged.
     IgnoreLostEntries,
+    /// A new leader confirms reads before it has committed an entry in its term.
+    ReadBeforeCommitInTerm,
+    /// A follower commits entries beyond those that an `Append` carries. The leader also takes any
+    /// acknowledgement for the reply to its probe, because it otherwise never sends an `Append` that ends
+    /// before a follower's conflicting entries.
+    CommitBeyondAppend,
+    /// The leader counts acknowledgements that were sent in an earlier term.
+    CountAckOfOlderTerm,
+    /// The leader counts learners in the quorum for commits.
+    CountLearnerAck,
+    /// A candidate requests the votes of learners and counts them.
+    CountLearnerVote,
+    /// The leader keeps replicating to a removed member and counts it in the quorum for commits. The replica
+    /// also passes that member's messages to Raft, because it otherwise discards them.
+    CountRemovedMember,
+    /// The leader proposes a membership change while an earlier one is unapplied.
+    OverlapConfChanges,
 }

@@ -98,7 +98,11 @@ impl Raft {
         }
         if message.term < self.term {
             self.handle_older_term(message, from_leader);
-            return matches!(message.payload, Payload::TermRequest { .. } | Payload::TermReport { .. });
+            return match message.payload {
+                Payload::TermRequest { .. } | Payload::TermReport { .. } => true,
+                Payload::AppendReply { .. } => seeded::is(Bug::CountAckOfOlderTerm),
+                _ => false,
+            };
         }
         true
     }

@@ -2,9 +2,13 @@
 //!
 //! The methods route each item to or from the component that owns it, and set the priority among the
 //! outputs.
+//!
+//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
 
 use std::time::Instant;
 
+use raft::seeded::{self, Bug};
 use raft::{LogIndex, MemberId, StepError};
 
 use super::lease::forward::PeerRequest;
@@ -217,7 +221,7 @@ impl Replica {
     }
 
     fn route_message(&mut self, now: Instant, from: u64, message: Message) -> Result<(), StepError> {
-        if self.store.members().is_removed(from) {
+        if self.store.members().is_removed(from) && !seeded::is(Bug::CountRemovedMember) {
             self.outbox.send_membership(from, MembershipBody::Removed);
             return Ok(());
         }

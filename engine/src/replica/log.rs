@@ -65,7 +65,7 @@ impl RaftLog {
         );
         let hard_state = wal::HardState {
             term: append.hard_state.term.0,
-            vote: append.hard_state.vote.map(|member| member.0),
+            vote: append.hard_state.vote.filter(|_| !seeded::is(Bug::VoteNotWritten)).map(|member| member.0),
             commit: append.hard_state.commit.0,
         };
         let term_and_vote = (hard_state.term, hard_state.vote);

@@ -10,6 +10,9 @@
 //! means that the outcome is unknown.
 //!
 //! A member *publishes* its name and client URLs by recording them in the cluster's membership.
+//!
+//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -28,6 +31,7 @@ use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::replica::message::{MembershipBody, Outbox};
 use crate::replica::{Config, WritableStore};
 use crate::response::Response;
+use crate::seeded::{self, Bug};
 
 /// Maximum number of changes that may be pending at one member, and that may be queued at the leader.
 const PENDING_MAX: usize = 64;
@@ -359,7 +363,7 @@ impl ActiveConf {
         if let Err(error) = store.members().check(&proposal.change, proposal.learners_max) {
             return Ok(Err(error));
         }
-        let is_new = index > self.index;
+        let is_new = index > self.index || seeded::is(Bug::ApplyConfChangeTwice);
         let current = raft.conf_state();
         let conf_state = if is_new { current.after(change) } else { current.clone() };
         store.put_raft_config(&IndexedConfState { conf_state, index: self.index.max(index) }.encode())?;

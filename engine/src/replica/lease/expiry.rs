@@ -5,7 +5,9 @@
 //! that waited for them. As in etcd, the lessor is *primary* while it may let leases expire. That is the case
 //! on a leader that has applied an entry of its own term.
 //!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
+//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
+//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +22,7 @@ use crate::replica::propose::Proposals;
 use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::request::{LeaseGrant, Write};
 use crate::response::Response;
+use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 
 /// How long a renewal waits for a new leader to apply the entries that its predecessors committed.
@@ -74,7 +77,9 @@ impl LeaseExpiry {
             Authority::UnconfirmedLeader => Renewal::Blocked(RenewalBlocker::LeadershipCheck),
             Authority::Leader => match self.lessor.renew(now, id) {
                 // A successor that this member does not know of may have granted the lease.
-                Renewal::NotFound => Renewal::Blocked(RenewalBlocker::LeadershipCheck),
+                Renewal::NotFound if !seeded::is(Bug::DenyLeaseWithoutRound) => {
+                    Renewal::Blocked(RenewalBlocker::LeadershipCheck)
+                }
                 renewal => renewal,
             },
             Authority::SoleVoter => self.lessor.renew(now, id),
@@ -115,8 +120,10 @@ impl LeaseExpiry {
     /// They must not be forwarded to the next leader, which may have extended the leases.
     pub fn demote(&mut self, proposals: &mut Proposals, events: &mut EventQueue) {
         resume(self.lessor.demote(), events);
-        for _ in 0..proposals.withdraw(Caller::Internal(InternalCall::LeaseRevoke)) {
-            self.on_revoke_completed(false);
+        if !seeded::is(Bug::KeepRevocation) {
+            for _ in 0..proposals.withdraw(Caller::Internal(InternalCall::LeaseRevoke)) {
+                self.on_revoke_completed(false);
+            }
         }
         if proposals.withdraw(Caller::Internal(InternalCall::LeaseCheckpoint)) > 0 {
             self.on_checkpoint_completed(false);

@@ -14,6 +14,9 @@
 //!
 //! A quarantined member keeps its log if that contains the snapshot's last entry. In step 1, Raft then logs
 //! only the snapshot's configuration, and that write takes the place of the mark.
+//!
+//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
+//! normal builds (see `raft::seeded`).
 
 use std::time::{Duration, Instant};
 
@@ -26,6 +29,7 @@ use crate::mvcc::history::History;
 use crate::pager::PagerError;
 use crate::replica::Fatal;
 use crate::replica::message::{Outbox, SnapshotBody};
+use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::snapshot::transfer::spool::{Spool, Stage};
 use crate::types::Seq;
@@ -184,7 +188,7 @@ impl SnapshotReceiver {
             return None;
         }
         if let Some(mark) = self.mark {
-            if durable >= mark {
+            if durable >= mark || seeded::is(Bug::CommitSnapshotBeforeMark) {
                 spool.commit();
             }
             return None;
