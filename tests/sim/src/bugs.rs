@@ -4,8 +4,10 @@
 //! `seeded-bugs` feature. [`find_bug`] enables one and tries seeds until a run fails.
 
 use engine::seeded::Bug;
+use raft::seeded::Bug as RaftBug;
 
 use crate::cluster;
+use crate::directed::{self, Scenario};
 use crate::faults;
 use crate::outcome::Summary;
 use crate::seeds;
@@ -13,16 +15,19 @@ use crate::seeds;
 /// Number of seeds to try before a bug is reported as not found.
 pub const SEEDS_MAX: u64 = 2_000;
 
+/// Number of seeds to try for a bug that has a directed scenario. The first one should be enough.
+const DIRECTED_SEEDS_MAX: u64 = 10;
+
 /// A seeded bug in either of the crates under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeededBug {
     /// A bug in the storage engine, the replica or the service layer.
     Engine(Bug),
     /// A bug in the Raft implementation.
-    Raft(raft::seeded::Bug),
+    Raft(RaftBug),
 }
 
-/// Engine bugs that only have an effect in a cluster of several members.
+/// Engine bugs without a directed scenario that only have an effect in a cluster of several members.
 const CLUSTER_ONLY_BUGS: [Bug; 9] = [
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
@@ -37,19 +42,35 @@ const CLUSTER_ONLY_BUGS: [Bug; 9] = [
 
 /// Bugs that only have an effect after a member has lost data.
 const DATA_LOSS_BUGS: &[SeededBug] = &[
-    SeededBug::Raft(raft::seeded::Bug::RecoverWithoutReports),
-    SeededBug::Raft(raft::seeded::Bug::IgnoreLostEntries),
+    SeededBug::Raft(RaftBug::RecoverWithoutReports),
+    SeededBug::Raft(RaftBug::IgnoreLostEntries),
     SeededBug::Engine(Bug::RepairDropsEntries),
+];
+
+/// The bugs that random faults rarely expose, each with the directed scenario that does.
+const DIRECTED_BUGS: &[(SeededBug, Scenario)] = &[
+    (SeededBug::Engine(Bug::VoteNotWritten), directed::elections::RESTART_BETWEEN_VOTES),
+    (SeededBug::Raft(RaftBug::ReadBeforeCommitInTerm), directed::elections::READ_AT_NEW_LEADER),
+    (SeededBug::Raft(RaftBug::CountAckOfOlderTerm), directed::replication::ACK_FROM_OLDER_TERM),
+    (SeededBug::Raft(RaftBug::CommitBeyondAppend), directed::replication::APPEND_BEFORE_CONFLICT),
+    (SeededBug::Engine(Bug::CommitSnapshotBeforeMark), directed::replication::POWER_CUT_BEFORE_MARK),
+    (SeededBug::Engine(Bug::KeepRevocation), directed::leases::EXPIRY_DURING_TRANSFER),
+    (SeededBug::Engine(Bug::DenyLeaseWithoutRound), directed::leases::RENEWAL_AT_OLD_LEADER),
+    (SeededBug::Raft(RaftBug::CountLearnerAck), directed::membership::LEADER_WITH_LEARNER),
+    (SeededBug::Raft(RaftBug::CountLearnerVote), directed::membership::LEADER_WITH_LEARNER),
+    (SeededBug::Raft(RaftBug::CountRemovedMember), directed::membership::LEADER_WITH_REMOVED_MEMBER),
+    (SeededBug::Raft(RaftBug::OverlapConfChanges), directed::membership::TWO_REMOVALS),
+    (SeededBug::Engine(Bug::ApplyConfChangeTwice), directed::membership::REPLAY_OF_REMOVAL),
 ];
 
 impl SeededBug {
     /// Returns all seeded bugs, starting with those that a single member can exhibit.
     pub fn all() -> Vec<SeededBug> {
         let engine_bugs = |needs_cluster: bool| {
-            let chosen = Bug::ALL.iter().filter(move |bug| CLUSTER_ONLY_BUGS.contains(bug) == needs_cluster);
-            chosen.map(|bug| SeededBug::Engine(*bug))
+            let all = Bug::ALL.iter().map(|bug| SeededBug::Engine(*bug));
+            all.filter(move |bug| bug.needs_cluster() == needs_cluster)
         };
-        let raft_bugs = raft::seeded::Bug::ALL.iter().map(|bug| SeededBug::Raft(*bug));
+        let raft_bugs = RaftBug::ALL.iter().map(|bug| SeededBug::Raft(*bug));
         engine_bugs(false).chain(engine_bugs(true)).chain(raft_bugs).collect()
     }
 
@@ -64,9 +85,14 @@ impl SeededBug {
     /// Returns whether the bug only has an effect in a cluster of several members.
     pub fn needs_cluster(self) -> bool {
         match self {
-            SeededBug::Engine(bug) => CLUSTER_ONLY_BUGS.contains(&bug),
+            SeededBug::Engine(bug) => CLUSTER_ONLY_BUGS.contains(&bug) || self.scenario().is_some(),
             SeededBug::Raft(_) => true,
         }
+    }
+
+    /// Returns the directed scenario that exposes the bug, if it has one.
+    fn scenario(self) -> Option<Scenario> {
+        DIRECTED_BUGS.iter().find(|(bug, _)| *bug == self).map(|(_, scenario)| *scenario)
     }
 
     /// Enables `chosen` and disables every other seeded bug.
@@ -119,6 +145,7 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("of its own term", "leaders commit entries of their own term"),
     ("which no majority of", "majority rule"),
     ("without a majority of", "majority rule"),
+    ("an older configuration", "configurations only advance"),
     ("is committed there", "committed entries match"),
     ("went back from", "terms and indexes only increase"),
     ("has applied index", "only committed entries are applied"),
@@ -152,9 +179,9 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 
 /// Enables `bug` and tries up to [`SEEDS_MAX`] seeds. Returns the first failure, or `None` if all runs pass.
 ///
-/// A bug that needs a data loss is tested with recovery runs, and one that needs a cluster with cluster runs.
-/// Any other bug is tested with single-member runs, and every tenth seed also tries some crash points, bit
-/// flips and lost files.
+/// A bug that has a directed scenario is tested with a few seeds of that scenario. A bug that needs a data
+/// loss is tested with recovery runs, and one that needs a cluster with cluster runs. Any other bug is tested
+/// with single-member runs, and every tenth seed also tries some crash points, bit flips and lost files.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     SeededBug::enable(Some(bug));
     let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
@@ -164,9 +191,18 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     } else {
         try_single_member_seed
     };
-    let detection = (0..SEEDS_MAX).find_map(try_seed);
+    let detection = match bug.scenario() {
+        Some(scenario) => (0..DIRECTED_SEEDS_MAX).find_map(|seed| try_directed_seed(scenario, seed)),
+        None => (0..SEEDS_MAX).find_map(try_seed),
+    };
     SeededBug::enable(None);
     detection
+}
+
+/// A script that misses a step has detected nothing, so only the failure of a check counts.
+fn try_directed_seed(scenario: Scenario, seed: u64) -> Option<Detection> {
+    let message = scenario.run(seed).err()?;
+    Some(Detection { case: format!("directed {}:{seed}", scenario.name), message })
 }
 
 fn try_recovery_seed(seed: u64) -> Option<Detection> {

@@ -23,8 +23,12 @@ struct NodeState {
     is_leader: bool,
     /// Whether the node's process started with data missing.
     may_recover: bool,
+    /// Whether a fault has ever damaged or replaced the node's files. A crash or a power cut does not.
+    was_damaged: bool,
     /// The configuration after the node's last event.
     conf: ConfState,
+    /// The index of the entry that created `conf`.
+    conf_index: u64,
     /// The candidate that the node voted for in each term, according to the messages that it sent.
     votes: BTreeMap<Term, MemberId>,
 }
@@ -62,9 +66,15 @@ impl ConsensusChecker {
         self.leaders.len() as u64
     }
 
+    /// Records that a fault has damaged a file of `node`.
+    pub fn on_damage(&mut self, node: usize) {
+        self.nodes.entry(node).or_default().was_damaged = true;
+    }
+
     /// Records that `node` may have lost entries. Its acknowledgements of them may still be in the network,
     /// and the leader is right to count those.
     pub fn on_entries_lost(&mut self, node: usize) {
+        self.on_damage(node);
         let counted = self.counted.range((node, Term(0))..(node + 1, Term(0)));
         self.counted_before_loss.extend(counted.map(|((_, term), index)| ((id_of(node), *term), *index)));
     }
@@ -95,14 +105,27 @@ impl ConsensusChecker {
         self.counted_before_loss.get(&(member, leader.term())) >= Some(&leader.commit_index())
     }
 
-    /// Records that `node` has started with the state in `raft`.
+    /// Records that `node` has started with the state in `raft`, whose configuration the entry at
+    /// `conf_index` created.
     ///
     /// # Errors
     ///
     /// Returns a violation if the node lost a vote or an acknowledged entry without being in the recovering
-    /// state.
-    pub fn on_start(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
+    /// state, or if it is in that state although its files are intact.
+    pub fn on_start(&mut self, node: usize, conf_index: u64, raft: &Raft) -> Result<(), String> {
         let known = self.nodes.entry(node).or_default();
+        if !known.was_damaged {
+            if raft.is_recovering() {
+                return Err(format!("node {node} starts to recover although it has lost no data"));
+            }
+            let (sent, stored) = (known.votes.get(&raft.term()), raft.hard_state().vote);
+            if let Some(sent) = sent.filter(|sent| Some(**sent) != stored) {
+                return Err(format!(
+                    "node {node} forgot its vote for {sent} in term {}: it restarted with {stored:?}",
+                    raft.term()
+                ));
+            }
+        }
         let may_lack_data = raft.is_recovering() || self.hidden_losses.contains(&node);
         if raft.term() < known.term && !may_lack_data {
             // A node may lose a term, unless it has sent a vote in that term.
@@ -129,7 +152,7 @@ impl ConsensusChecker {
         (known.term, known.commit, known.applied) = (raft.term(), raft.commit_index(), raft.applied_index());
         known.is_leader = false;
         known.may_recover = may_lack_data;
-        known.conf = raft.conf_state().clone();
+        (known.conf, known.conf_index) = (raft.conf_state().clone(), conf_index);
         Ok(())
     }
 
@@ -261,9 +284,17 @@ impl ConsensusChecker {
     ///
     /// Returns a violation if another node derived a different configuration from the same entry. Also
     /// returns one if the configuration differs from the previous or next one by more than one voter, because
-    /// their majorities might then not overlap.
+    /// their majorities might then not overlap. For the same reason, a running process must never return to
+    /// an older configuration.
     pub fn check_configuration(&mut self, node: usize, index: u64, raft: &Raft) -> Result<(), String> {
         let conf = raft.conf_state();
+        let previous = std::mem::replace(&mut self.nodes.entry(node).or_default().conf_index, index);
+        if index < previous {
+            return Err(format!(
+                "node {node} returned to an older configuration: {conf:?} at entry {index}, after that of \
+                 entry {previous}"
+            ));
+        }
         // A joining member applies the entries that add the initial members one at a time.
         if index <= self.initial_member_count {
             return Ok(());

@@ -29,6 +29,7 @@
 //!
 //! - [`seeds`] restarts and crashes a single member.
 //! - [`cluster`] runs three or five members under network, process and disk faults.
+//! - [`directed`] steers a cluster into situations that random faults rarely produce.
 //! - [`faults`] injects one kind of fault at many points of a single member's run.
 //! - `bugs` checks that deliberately seeded bugs are detected. It needs the `seeded-bugs` feature.
 //!
@@ -61,6 +62,7 @@ pub mod compaction_hashes;
 pub mod connection;
 pub mod consensus;
 pub mod coverage;
+pub mod directed;
 pub mod dump;
 pub mod faults;
 pub mod hash;

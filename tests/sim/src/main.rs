@@ -7,6 +7,7 @@ use std::time::Instant;
 use clap::Parser;
 use sim::cluster::{self, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
+use sim::directed::{self, Progress, Scenario};
 use sim::faults;
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
@@ -56,6 +57,10 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     recovery: Option<SeedSelection>,
 
+    /// Run every directed scenario with a range of seeds, or run one scenario and print its trace
+    #[arg(long, value_name = "A..B|NAME:N", value_parser = parse_directed_selection)]
+    directed: Option<DirectedSelection>,
+
     /// Run the single-member fault campaigns, each with about N injection points [default: as in CI]
     #[arg(long, value_name = "N")]
     faults: Option<Option<u64>>,
@@ -77,6 +82,15 @@ enum SeedSelection {
     Many(Range<u64>),
 }
 
+/// The value of `--directed`.
+#[derive(Clone, Debug)]
+enum DirectedSelection {
+    /// Run this scenario with this seed and print its trace.
+    One(Scenario, u64),
+    /// Run every scenario with each of these seeds and print only the failures.
+    All(Range<u64>),
+}
+
 fn main() -> ExitCode {
     let success = match Args::parse() {
         Args { seed: Some(seed), .. } => print_trace(World::new(seed), seed, seeds::run_in),
@@ -87,6 +101,12 @@ fn main() -> ExitCode {
             print_trace(recovery::world(seed), seed, |world| recovery::run_in(world, seed))
         }
         Args { recovery: Some(SeedSelection::Many(seeds)), .. } => run_recoveries(seeds),
+        Args { directed: Some(DirectedSelection::One(scenario, seed)), .. } => {
+            print_trace(directed::world(seed), seed, |world| {
+                scenario.run_in(world).map(|progress| println!("sim: {progress}"))
+            })
+        }
+        Args { directed: Some(DirectedSelection::All(seeds)), .. } => run_directed(seeds),
         Args { faults: Some(points), .. } => run_faults(points),
         Args { bugs: Some(names), .. } => find_bugs(names.as_deref()),
         _ => run_seeds(DEFAULT_SEEDS) & run_faults(None),
@@ -103,6 +123,17 @@ fn parse_seed_selection(text: &str) -> Result<SeedSelection, &'static str> {
     let selection =
         text.parse().map(SeedSelection::One).or_else(|_| parse_range(text).map(SeedSelection::Many));
     selection.map_err(|_| "expected a seed, such as 42, or a range of seeds, such as 0..100")
+}
+
+fn parse_directed_selection(text: &str) -> Result<DirectedSelection, String> {
+    let one = text.split_once(':').and_then(|(name, seed)| {
+        let scenario = directed::SCENARIOS.iter().find(|scenario| scenario.name == name)?;
+        Some(DirectedSelection::One(*scenario, seed.parse().ok()?))
+    });
+    one.or_else(|| parse_range(text).ok().map(DirectedSelection::All)).ok_or_else(|| {
+        let names: Vec<&str> = directed::SCENARIOS.iter().map(|scenario| scenario.name).collect();
+        format!("expected a range of seeds, such as 0..100, or NAME:SEED with one of {}", names.join(", "))
+    })
 }
 
 /// Runs `scenario` in `world` and prints the trace, the settings and any failure. Returns whether it passed.
@@ -179,6 +210,27 @@ fn run_recoveries(seeds: Range<u64>) -> bool {
     }
     let failed: u64 = by_fault.iter().map(|outcomes| outcomes.failed).sum();
     println!("sim: ran {} recovery seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
+}
+
+/// Runs every directed scenario with each seed, and prints the failures. Returns whether all runs passed and
+/// reached every step.
+fn run_directed(seeds: Range<u64>) -> bool {
+    let (start, mut failed) = (Instant::now(), 0);
+    for scenario in directed::SCENARIOS {
+        let on_result = |seed, result: Result<Progress, String>| {
+            let failure = match result {
+                Ok(Progress::Complete) => return,
+                Ok(missed) => missed.to_string(),
+                Err(error) => error,
+            };
+            println!("directed {}:{seed}: {}", scenario.name, abbreviate(&failure));
+            failed += 1;
+        };
+        run_all(seeds.clone(), |seed| scenario.run(seed), on_result);
+    }
+    let runs = directed::SCENARIOS.len() * seeds.count();
+    println!("sim: ran {runs} directed scenarios, {failed} failed, {:.1?}", start.elapsed());
     failed == 0
 }
 

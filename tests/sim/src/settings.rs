@@ -149,6 +149,23 @@ impl Settings {
         self.kept_entries_max = Some(0);
     }
 
+    /// Makes every process write no checkpoint in a short run, and apply only a few entries per iteration. A
+    /// restart then replays the whole WAL in many steps.
+    pub fn replay_slowly(&mut self) {
+        (self.checkpoint_entries, self.checkpoint_idle) = (10_000, Duration::from_secs(3_600));
+        self.foreground_divisor = 4096;
+    }
+
+    /// Makes leaders send each entry in a message of its own.
+    pub fn send_entries_singly(&mut self) {
+        self.append_bytes_max = Some(1);
+    }
+
+    /// Makes every disk operation take less than 15 ms, so that a script can rely on the order of its steps.
+    pub fn use_fast_disks(&mut self) {
+        self.disk_us = 20;
+    }
+
     /// Returns the replica configuration for these settings.
     pub fn replica_config(&self) -> Config {
         let mut config = Config::new(0xc1, FIRST_MEMBER_ID, 1);

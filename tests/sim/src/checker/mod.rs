@@ -182,6 +182,11 @@ impl Checker {
         &self.calls[call].request
     }
 
+    /// Returns the reply to a call, or `None` if it has not ended or its outcome is unknown.
+    pub fn reply(&self, call: usize) -> Option<&Reply> {
+        self.calls[call].reply.as_ref()
+    }
+
     /// Returns the node that received a call.
     pub fn node_of(&self, call: usize) -> usize {
         self.calls[call].node

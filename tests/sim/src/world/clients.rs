@@ -68,9 +68,7 @@ impl World {
     /// Returns `false` without starting a call if no calls are left, if the client is still waiting for a
     /// reply, or if no member is running.
     pub(super) fn begin_call(&mut self, client: usize) -> Result<bool, RunError> {
-        let waiting =
-            |node: &Node| node.process.as_ref().is_some_and(|process| process.clients[client].is_some());
-        if self.calls_left == 0 || self.nodes.iter().any(waiting) {
+        if self.calls_left == 0 || self.is_waiting(client) {
             return Ok(false);
         }
         let retry = self.retries.remove(&client);
@@ -95,8 +93,37 @@ impl World {
             }
             None => self.workload.next(&mut self.rng, self.checker.seen_revision()),
         };
+        self.send_request(client, request);
+        self.maybe_send_auth_request()?;
+        Ok(true)
+    }
+
+    /// Sends `request` to the selected node from a client that is idle. Returns the number to pass to
+    /// [`Checker::reply`](crate::checker::Checker::reply).
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation or a replica error from the iteration that follows the request.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no process is running on the node, or if every client is waiting for a reply.
+    pub fn call(&mut self, request: Request) -> Result<usize, RunError> {
+        let client = (0..self.settings.clients).find(|client| !self.is_waiting(*client));
+        let call = self.send_request(client.expect("a client is idle"), request);
+        self.run_once().map(|()| call)
+    }
+
+    /// Returns whether `client` is waiting for a reply.
+    fn is_waiting(&self, client: usize) -> bool {
+        let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        processes.any(|process| process.clients[client].is_some())
+    }
+
+    /// Sends the request of `client` to a random thread of the selected node, and returns the call's number.
+    fn send_request(&mut self, client: usize, request: Request) -> usize {
         self.trace.record(format_args!("{} client {client} {request:?}\n", self.now.as_micros()));
-        let call = self.checker.begin(node, request.clone());
+        let call = self.checker.begin(self.selected, request.clone());
         let now = self.now();
         self.process().clients[client] = Some(call);
         self.process().calls.insert(call);
@@ -109,8 +136,7 @@ impl World {
         if let Some(client_timeout) = self.settings.client_timeout {
             self.schedule(client_timeout, Event::ClientTimeout(client, call));
         }
-        self.maybe_send_auth_request()?;
-        Ok(true)
+        call
     }
 
     /// Chooses one of `running` members for a client. A client usually uses the same one.

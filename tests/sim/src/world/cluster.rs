@@ -7,7 +7,9 @@
 
 use std::time::Duration;
 
+use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
+use engine::replica::CallId;
 use engine::types::LeaseId;
 use raft::{ConfState, MemberId};
 
@@ -34,7 +36,9 @@ impl World {
             let arrivals = self.network.send(&mut self.rng, self.now, self.selected, to, message.clone());
             self.probe_send(&message, arrivals.is_empty());
             for (number, after) in arrivals {
-                self.schedule(after, Event::Message(number));
+                if !self.holds.keep(&message, number) {
+                    self.schedule(after, Event::Message(number));
+                }
             }
         }
         Ok(())
@@ -115,6 +119,21 @@ impl World {
         self.process().replica.lease_renew(now, id)
     }
 
+    /// Asks the selected node to transfer its leadership to the node `to`, and returns its response.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation or a replica error from the iteration that follows the request.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no process is running on the selected node.
+    pub fn move_leader(&mut self, to: usize) -> Result<Result<(), ApiError>, RunError> {
+        let (now, to) = (self.now(), self.nodes[to].id);
+        let response = self.process().replica.move_leader(now, CallId::DETACHED, to);
+        self.run_once().map(|()| response)
+    }
+
     /// Returns the node with the highest term among those that consider themselves the leader.
     pub fn leader(&self) -> Option<usize> {
         let leads = |n: &usize| self.nodes[*n].process.as_ref().is_some_and(|m| m.replica.raft().is_leader());
@@ -122,8 +141,8 @@ impl World {
         (0..self.nodes.len()).filter(leads).max_by_key(term)
     }
 
-    /// Begins a recovery phase: makes the network reliable, repairs the disks, ends pauses and starts all
-    /// stopped nodes. This is also how a new cluster is started.
+    /// Begins a recovery phase: makes the network reliable, releases held messages, repairs the disks, ends
+    /// pauses and starts all stopped nodes. This is also how a new cluster is started.
     ///
     /// # Errors
     ///
@@ -131,6 +150,7 @@ impl World {
     pub fn heal_all(&mut self) -> Result<(), RunError> {
         self.network.heal();
         self.network.profile = NetworkProfile::reliable();
+        self.release_all();
         self.repair_disks();
         for node in 0..self.nodes.len() {
             self.select_node(node);

@@ -56,6 +56,17 @@ impl World {
         self.nodes[self.selected].disk_state.stalls_until = self.now + time;
     }
 
+    /// Keeps all further operations of the selected node's WAL from reaching the disk, until its process
+    /// ends. The operations on other files continue.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no process is running on the node.
+    pub fn block_wal(&mut self) {
+        self.trace.record(format_args!("{} node {} WAL blocked\n", self.now.as_micros(), self.selected));
+        self.process().is_wal_blocked = true;
+    }
+
     /// Limits the selected node's disk to `free_bytes` bytes of free space.
     pub fn fill_disk(&mut self, free_bytes: u64) {
         let used: u64 = self
@@ -114,6 +125,7 @@ impl World {
             self.consensus.on_data_loss(id);
         } else {
             node.store_damage = StoreDamage::Latent;
+            self.consensus.on_damage(id);
         }
         self.record_coverage(if in_wal { CoveragePoint::WalFileLost } else { CoveragePoint::StoreFileLost });
     }
@@ -132,6 +144,7 @@ impl World {
         let (now, node) = (self.now.as_micros(), self.selected);
         self.trace.record(format_args!("{now} node {node} bit {bit} of byte {offset} of {file} flipped\n"));
         self.disk_mut().flip_bit(file, offset, bit);
+        self.consensus.on_damage(node);
     }
 
     /// Returns whether any node that is still in service has corrupt files, or was wiped or rolled back.

@@ -19,6 +19,7 @@
 //! - `replica_thread` and `frontend` are the event loops of a member's threads.
 //! - `reopen` replaces a member's replica when it has received a Raft snapshot.
 //! - `cluster` delivers messages and runs the recovery phase (see [`crate::cluster`]).
+//! - [`holds`] keeps chosen messages in flight until a directed scenario releases them.
 //! - [`members`] handles membership changes.
 //! - `disks` injects disk faults into cluster members.
 //! - `store_damage` corrupts the index and the history, and follows their repair.
@@ -38,6 +39,7 @@ mod coverage_probes;
 mod data_loss;
 mod disks;
 mod frontend;
+pub mod holds;
 mod inspect;
 pub mod members;
 mod reopen;
@@ -143,6 +145,8 @@ struct Process {
     inspection: Inspection,
     password_job: Option<PasswordJob>,
     checkpoint_job: Option<CheckpointJob>,
+    /// Whether [`World::block_wal`] keeps the WAL's operations from reaching the disk.
+    is_wal_blocked: bool,
     /// For each client, the call that it is waiting for on this process.
     clients: Vec<Option<usize>>,
     /// The calls in flight, including those whose clients have timed out.
@@ -206,6 +210,7 @@ pub struct World {
     selected: usize,
     /// The network between the nodes.
     pub network: Network,
+    holds: holds::Holds,
     /// Checks Raft's safety invariants.
     pub consensus: ConsensusChecker,
     /// Checks that members compute the same compaction hashes.
@@ -276,6 +281,7 @@ impl World {
             membership: members::MembershipPlan::default(),
             selected: 0,
             network: Network::default(),
+            holds: holds::Holds::default(),
             consensus: ConsensusChecker::default(),
             hashes: CompactionHashChecker::default(),
             stickiness: StickinessChecker::default(),
@@ -398,6 +404,7 @@ impl World {
             inspection: Inspection::default(),
             password_job: None,
             checkpoint_job: None,
+            is_wal_blocked: false,
             clients: vec![None; self.settings.clients],
             calls: BTreeSet::new(),
             next_iteration: None,
@@ -434,8 +441,8 @@ impl World {
     /// Tells the checkers that the selected node has a new replica.
     fn on_replica_opened(&mut self) -> Result<(), RunError> {
         let World { consensus, nodes, selected, .. } = self;
-        let raft = nodes[*selected].process.as_ref().expect("the process was just started").replica.raft();
-        consensus.on_start(*selected, raft).map_err(RunError::Violation)?;
+        let replica = &nodes[*selected].process.as_ref().expect("the process was just started").replica;
+        consensus.on_start(*selected, replica.conf_index(), replica.raft()).map_err(RunError::Violation)?;
         self.stickiness.on_start(self.selected);
         self.probe_start();
         Ok(())
@@ -584,9 +591,20 @@ impl World {
         &self.nodes[self.selected].process.as_ref().expect("the process runs").replica
     }
 
+    /// Returns the replica of `node`, or `None` if no process is running on it.
+    pub fn replica_of(&self, node: usize) -> Option<&Replica> {
+        self.nodes[node].process.as_ref().map(|process| &process.replica)
+    }
+
+    /// Returns the simulated time since the run began.
+    pub fn elapsed(&self) -> Duration {
+        self.now
+    }
+
     fn start_work(&mut self) -> Result<(), RunError> {
         while let Some(work) = self.process().replica.poll_work() {
             match work {
+                Work::Disk(token, _) if token.owner == Owner::Wal && self.process().is_wal_blocked => {}
                 Work::Disk(token, op) => self.submit(token, op),
                 Work::Checkpoint(checkpoint_job) => {
                     assert!(self.process().checkpoint_job.is_none(), "a checkpoint is already in progress");

@@ -41,7 +41,7 @@ impl World {
         if !self.process().is_closed() && self.replica().needs_reopen() {
             self.close_replica();
         }
-        let is_disk_idle = self.disk().in_flight().is_empty();
+        let is_disk_idle = self.disk().in_flight().is_empty() && !self.process().is_wal_blocked;
         let process = self.process();
         match process.stage {
             ReopenStage::Closing if is_disk_idle && process.frontends.iter().all(|one| !one.must_suspend) => {

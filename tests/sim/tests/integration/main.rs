@@ -1,9 +1,10 @@
 //! Integration tests of the simulator. They share one binary to save build time.
 //!
 //! `random_runs` runs random single-member scenarios. `disks`, `members` and `recovering` are scripted
-//! cluster scenarios, and `search` tests the checker itself.
+//! cluster scenarios, `directed` runs the directed scenarios, and `search` tests the checker itself.
 
 mod data_loss;
+mod directed;
 mod disks;
 mod members;
 mod random_runs;

@@ -1,0 +1,57 @@
+//! Directed scenarios for votes, and for the first moments of a new leader.
+
+use raft::Payload;
+
+use super::Scenario;
+use super::script::{Script, Step, id, put};
+use crate::call::{Keys, Op, Range, Request};
+
+/// A member votes, restarts, and is then asked for its vote by a second candidate of the same term.
+pub const RESTART_BETWEEN_VOTES: Scenario =
+    Scenario { name: "restart-between-votes", steps: restart_between_votes };
+
+fn restart_between_votes(script: &mut Script<'_>) -> Step {
+    let [voter, first, second] = script.start()?;
+    let term = script.raft(voter).term().next();
+    // The two candidates know nothing of each other, and the election in `term` never ends.
+    script.disconnect(first, second);
+    script.hold(move |message| match message.payload {
+        Payload::PreVote { .. } => message.from == id(voter) || message.term > term,
+        _ => false,
+    });
+    let [first_request, second_request] = [first, second].map(|candidate| {
+        script.hold(move |message| {
+            message.from == id(candidate) && matches!(message.payload, Payload::Vote { .. })
+        })
+    });
+    let vote = script.hold(|message| matches!(message.payload, Payload::VoteReply { granted: true, .. }));
+    // The restart ends the voter's leadership.
+    script.power_cycle(voter)?;
+    script.until("both candidates request a vote", |world| {
+        world.has_held(first_request) && world.has_held(second_request)
+    })?;
+
+    script.world.release(first_request);
+    script.until("the first candidate is granted the vote", |world| world.has_held(vote))?;
+    script.power_cycle(voter)?;
+    script.world.release(second_request);
+    script.settle()
+}
+
+/// A new leader receives a linearizable read while its commit index is still behind an acknowledged write.
+pub const READ_AT_NEW_LEADER: Scenario = Scenario { name: "read-at-new-leader", steps: read_at_new_leader };
+
+fn read_at_new_leader(script: &mut Script<'_>) -> Step {
+    let [old, new, _] = script.start()?;
+    let index = script.hide_next_commit(old);
+    script.call(old, put(1))?;
+    script.isolate(old);
+    // Replies to heartbeats can confirm a read, but the new leader cannot commit its first entry.
+    script.hold(|message| matches!(message.payload, Payload::AppendReply { .. }));
+    script.elect(new)?;
+    script.send(new, Request::Op(Op::Range(Range::new(Keys::all(), 0))))?;
+    script.settle()?;
+    script.until_on(new, "the new leader does not know of the commit", |replica| {
+        replica.raft().commit_index() < index
+    })
+}
