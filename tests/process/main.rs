@@ -35,4 +35,13 @@ mod subject;
 
 // (separator)
 
-// LOAD
+mod delayed_peers;
+mod floods;
+mod leases;
+mod lists;
+mod reclaim;
+mod snapshot;
+mod soak;
+mod stall;
+mod start;
+mod tls;

@@ -1,48 +1,34 @@
 //! Checks that snapshots can move data from Kontiki to etcd and back.
 //!
-//! `etcdctl snapshot save` takes a snapshot while clients write. `etcdutl` must accept the file, and an etcd
-//! restored from it must return the same keys and hashes. A Kontiki server restored from a snapshot of that
-//! etcd must do the same.
-//!
-//! The same must hold after both restores have bumped the revision, and for a snapshot that is exported from
-//! the directory of a killed server. `kontiki utl verify` must accept that directory until it is damaged.
-//!
-//! The check also limits the memory that a snapshot uses. The latency of concurrent puts is a timing target.
+//! Two servers hold the same data if they return the same keys and the same hashes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::process::Command;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, SystemTime};
 
-use kontiki_tests::harness::client::Client;
+use anyhow::{Context, Result};
+use kontiki_tests::harness::background::{on_threads, repeat_until, run_during};
+use kontiki_tests::harness::bulk::{self, LARGE_QUOTA};
+use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::memory::anonymous_bytes;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::requests::{del_range, op, put, range, txn};
+use kontiki_tests::harness::requests::{del_range, op, put, range};
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, Server, Site};
 
-use super::targets::Targets;
-use super::{CheckResult, Failure, ensure, expect_ok};
-use kontiki_tests::harness::latency::LatencySummary;
+use crate::subject;
 
 const VALUE_LEN: u64 = 1000;
-/// The number of keys that one transaction writes while loading.
-const BATCH_KEYS: u64 = 100;
-/// The number of clients that send sequential puts before and during the snapshot.
+/// The number of clients that send sequential puts during the snapshot.
 const WRITERS: u64 = 4;
-/// The duration of the baseline latency measurement.
-const BASELINE_DURATION: Duration = Duration::from_secs(5);
-/// The number of puts during the snapshot below which the p99 is meaningless and has no target.
-const SAMPLES_MIN: usize = 2000;
-/// The allowance for noise with snapshots below `SMALL_MIB`. They take about a second, so their p99 mostly
-/// reflects stalls of a shared machine.
-const SMALL_RUN_NOISE: Duration = Duration::from_millis(2);
-const SMALL_MIB: u64 = 512;
-/// The maximum growth of the server's anonymous memory during a snapshot of any size, in KiB.
-const MEMORY_KIB_MAX: u64 = 64 << 10;
+/// The maximum growth of the server's anonymous memory during a snapshot of any size.
+const GROWTH_BYTES_MAX: u64 = 64 << 20;
+/// The delay between two samples of the server's memory.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of revisions whose hashes are compared.
 const HASHES: i64 = 5;
 /// The timeout for `HashKV`. etcd scans its whole database, and may have to read it from disk first.
@@ -52,62 +38,53 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of keys per request when two stores are compared.
 const PAGE_LIMIT: i64 = 1000;
 
-/// Runs the check with `mib` MiB of values.
-pub fn run(binary: &Binary, mib: u64, targets: &mut Targets) -> CheckResult {
-    let tools = EtcdTools::find()?;
-    let server = Server::start(binary, &["--quota-backend-bytes=8589934592"])?;
-    let keys = (mib << 20) / VALUE_LEN;
-    load(server.client(), keys)?;
+/// `etcdctl` saves a snapshot while clients write, which may use only little of the server's memory. An etcd that
+/// is restored from the file has the same data, and so has a Kontiki that is restored from a snapshot of that etcd.
+#[test]
+fn snapshot_taken_under_load_moves_the_data_to_etcd_and_back() -> Result<()> {
+    let (binary, tools) = (&subject::kontiki()?, EtcdTools::find()?);
+    let server = start_loaded(binary, subject::size(20, 1024))?;
     let scratch = Scratch::new("snapshot")?;
     let file = scratch.path().join("snapshot.db");
 
-    let baseline = Writers::start(server.client());
-    thread::sleep(BASELINE_DURATION);
-    let baseline = baseline.stop()?;
-    let memory_before = anonymous_kib(server.id());
-    let writers = Writers::start(server.client());
-    let started = Instant::now();
-    let memory = tools.save(&server, &file)?;
-    let elapsed = started.elapsed();
-    let under_load = writers.stop()?;
-    let growth_kib = memory.saturating_sub(memory_before);
+    let (address, process) = (server.client(), server.id());
+    let memory_before = anonymous_bytes(process)?;
+    let mut memory_peak = memory_before;
+    let sample =
+        || anonymous_bytes(process).map(|bytes| memory_peak = memory_peak.max(bytes)).map_err(Into::into);
+    run_during(
+        |done| on_threads(WRITERS, |writer| put_until(done, address, writer)),
+        || run_during(|done| repeat_until(done, SAMPLE_INTERVAL, sample), || tools.save(&server, &file)),
+    )?;
+    let growth = memory_peak - memory_before;
+    assert!(growth <= GROWTH_BYTES_MAX, "the snapshot used {} MiB of memory", growth >> 20);
 
-    println!(
-        "snapshot: took {elapsed:.1?} and {growth_kib} KiB; puts before: {baseline}, during: {under_load}"
-    );
     let status = tools.status(&file)?;
     let revision = status["revision"].as_i64().unwrap_or_default();
     tools.same_status(binary, &file)?;
     let restored = tools.restore(&file, &[])?;
     same_hashes(&server, &restored, revision)?;
-    let same = same_keys(&server, &restored, revision)?;
-    assert!(status["totalKey"].as_u64() == Some(same), "found {same} keys, but snapshot status is {status}");
+    let key_count = same_keys(&server, &restored, revision)?;
+    assert_eq!(status["totalKey"].as_u64(), Some(key_count), "the snapshot's status is {status}");
+
     let file = scratch.path().join("etcd.db");
     tools.save(&restored, &file)?;
     let round_tripped = restore(binary, binary, &["utl"], &file, &[])?;
     same_hashes(&round_tripped, &restored, revision)?;
     same_keys(&round_tripped, &restored, revision)?;
-    drop((round_tripped, restored));
-    check_bump(binary, &tools, &file)?;
-    check_offline_tools(binary, &tools, server, &scratch.path().join("exported.db"))?;
-    let summary = format!(
-        "{} bytes, {same} keys in {elapsed:.1?} with {growth_kib} KiB; puts before: {baseline}, \
-         during: {under_load}",
-        status["totalSize"]
-    );
-    assert!(growth_kib <= MEMORY_KIB_MAX, "the snapshot used too much memory: {summary}");
-    let noise = if mib < SMALL_MIB { SMALL_RUN_NOISE } else { Duration::ZERO };
-    if under_load.count >= SAMPLES_MIN {
-        targets.at_most("put p99 during the snapshot", under_load.p99, baseline.p99 * 2 + noise);
-    } else {
-        println!("snapshot: the put p99 has no target with fewer than {SAMPLES_MIN} samples");
-    }
-    Ok(summary)
+    Ok(())
 }
 
-/// Restores `file` into both servers with a bumped revision, and compares them after a write. Then does the
-/// same with a snapshot of the bumped Kontiki server.
-fn check_bump(binary: &Binary, tools: &EtcdTools, file: &Path) -> Result<()> {
+/// Both servers restore a snapshot of etcd with a bumped revision, and have the same hash after a write. The same
+/// holds for a snapshot of the bumped Kontiki server.
+#[test]
+fn restore_with_a_bumped_revision_gives_the_same_hash_as_etcd() -> Result<()> {
+    let (binary, tools) = (&subject::kontiki()?, EtcdTools::find()?);
+    let scratch = Scratch::new("snapshot")?;
+    let file = &scratch.path().join("snapshot.db");
+    tools.save(&start_loaded(binary, subject::size(2, 1024))?, file)?;
+    tools.save(&tools.restore(file, &[])?, file)?;
+
     let flags = ["--bump-revision=1000", "--mark-compacted"];
     for _ in 0..2 {
         let servers = [restore(binary, binary, &["utl"], file, &flags)?, tools.restore(file, &flags)?];
@@ -119,16 +96,25 @@ fn check_bump(binary: &Binary, tools: &EtcdTools, file: &Path) -> Result<()> {
             let found = hash(&mut client, 0)?;
             hashes.push((found.hash, found.hash_revision, found.compact_revision));
         }
-        assert!(hashes[0] == hashes[1], "the hashes differ after a bump: {hashes:?}");
+        assert_eq!(hashes[0], hashes[1], "the hashes differ after a bump");
         tools.save(&servers[0], file)?;
         tools.same_status(binary, file)?;
     }
     Ok(())
 }
 
-/// Kills `server`, exports its directory to `file` for etcd, and verifies the directory with and without
-/// damage.
-fn check_offline_tools(binary: &Binary, tools: &EtcdTools, server: Server, file: &Path) -> Result<()> {
+/// The directory of a killed server passes `verify`, and its export gives etcd the same hash. Both tools leave the
+/// directory unchanged, and fail once it is damaged.
+#[test]
+fn directory_of_a_killed_server_is_verified_and_exported_unless_it_is_damaged() -> Result<()> {
+    let (binary, tools) = (&subject::kontiki()?, EtcdTools::find()?);
+    let mut server = start_loaded(binary, subject::size(20, 1024))?;
+    // The restart writes a checkpoint, so that the tools have to read both the history and the WAL.
+    server.restart(&binary.clone().with_flags(&[LARGE_QUOTA]))?;
+    write(server.client(), 0..1000)?;
+    let scratch = Scratch::new("snapshot")?;
+    let file = &scratch.path().join("exported.db");
+
     let (data_dir, file_name) = (server.site().data_dir().display().to_string(), file.display().to_string());
     let expect = |args: &[&str], code: i32, text: &str| -> Result<()> {
         let exit = binary.run(&[&["utl"], args].concat(), RESTORE_TIMEOUT)?;
@@ -151,15 +137,12 @@ fn check_offline_tools(binary: &Binary, tools: &EtcdTools, server: Server, file:
     let before = modification_times(&site.data_dir())?;
     expect(&verify, 0, "is intact")?;
     expect(&export, 0, "not known to be committed")?;
-    assert!(modification_times(&site.data_dir())? == before, "a tool modified the directory");
+    assert_eq!(modification_times(&site.data_dir())?, before, "a tool modified the directory");
     let restored = tools.restore(file, &[])?;
     let mut client = Client::open(restored.client())?;
     client.conn().set_read_timeout(HASH_TIMEOUT)?;
     let found = hash(&mut client, 0)?;
-    assert!(
-        (found.hash, found.hash_revision) == (expected.hash, expected.hash_revision),
-        "etcd has {found:?} after the export, but the member had {expected:?}"
-    );
+    assert_eq!((found.hash, found.hash_revision), (expected.hash, expected.hash_revision));
 
     // A graceful stop writes a checkpoint, after which the history is the only copy of the values.
     let (_, site) = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?.terminate()?;
@@ -169,7 +152,7 @@ fn check_offline_tools(binary: &Binary, tools: &EtcdTools, server: Server, file:
     let exported = std::fs::metadata(file)?.modified()?;
     expect(&verify, 1, ".seg: ")?;
     expect(&export, 1, "Nothing was exported")?;
-    assert!(std::fs::metadata(file)?.modified()? == exported, "a failed export replaced the file");
+    assert_eq!(std::fs::metadata(file)?.modified()?, exported, "a failed export replaced the file");
     Ok(())
 }
 
@@ -184,31 +167,33 @@ fn modification_times(path: &Path) -> std::io::Result<BTreeMap<PathBuf, SystemTi
     Ok(times)
 }
 
-/// Writes `keys` keys, and adds overwrites and deletes both before and after a compaction.
-fn load(address: SocketAddr, keys: u64) -> Result<()> {
-    write(address, 0, keys)?;
+/// Starts a server with `mib` MiB of values, and with overwrites and deletes before and after a compaction.
+fn start_loaded(binary: &Binary, mib: u64) -> Result<Server> {
+    let server = Server::start(binary, &[LARGE_QUOTA])?;
+    let (address, keys) = (server.client(), (mib << 20) / VALUE_LEN);
+    write(address, 0..keys)?;
+    write(address, 0..keys / 20)?;
     let mut client = Client::open(address)?;
-    write(address, 0, keys / 20)?;
-    let response = client.delete(&del_range(key(keys / 40), key(keys / 30)))?;
-    let deleted = response.map_err(|status| Failure::Violation(format!("deleting: {status:?}")))?;
-    let revision = deleted.header.unwrap_or_default().revision;
-    client
-        .compact(revision - 10, false)?
-        .map_err(|status| Failure::Violation(format!("compact: {status:?}")))?;
-    write(address, keys / 30, keys / 25)?;
+    let deleted = expect_ok(client.delete(&del_range(key(keys / 40), key(keys / 30))))?;
+    expect_ok(client.compact(deleted.header.unwrap_or_default().revision - 10, false))?;
+    write(address, keys / 30..keys / 25)?;
     expect_ok(client.delete(&del_range(key(0), key(20))))?;
-    Ok(())
+    Ok(server)
 }
 
-fn write(address: SocketAddr, from: u64, to: u64) -> Result<()> {
-    let mut client = Client::open(address)?;
-    for first in (from..to).step_by(BATCH_KEYS as usize) {
-        let mut request = txn([], [], []);
-        let value = |number: u64| vec![b'a' + (number % 26) as u8; VALUE_LEN as usize];
-        let batch = first..to.min(first + BATCH_KEYS);
-        request.success = batch.map(|number| op(put(key(number), value(number)))).collect();
-        client.txn(&request)?.map_err(|status| Failure::Violation(format!("loading: {status:?}")))?;
-    }
+fn write(address: SocketAddr, numbers: Range<u64>) -> std::io::Result<()> {
+    let value = |number: u64| vec![b'a' + (number % 26) as u8; VALUE_LEN as usize];
+    bulk::apply(address, numbers.map(|number| op(put(key(number), value(number)))))
+}
+
+/// Cycles through 1,000 keys that belong to `writer`, and puts each, until `done` is set.
+fn put_until(done: &AtomicBool, address: SocketAddr, writer: u64) -> Result<()> {
+    let (mut client, mut count) = (Client::open(address)?, 0);
+    repeat_until(done, Duration::ZERO, || {
+        count += 1;
+        expect_ok(client.put(format!("put/{writer}/{}", count % 1000).as_bytes(), b"value"))?;
+        Ok(())
+    })?;
     Ok(())
 }
 
@@ -229,37 +214,20 @@ impl EtcdTools {
         Ok(EtcdTools { etcd, dir })
     }
 
-    fn command(&self, tool: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(self.dir.join(tool));
-        command.args(args);
-        command
-    }
-
     fn run(&self, tool: &str, args: &[&str]) -> Result<String> {
-        let output = self.command(tool, args).output()?;
+        let output = Command::new(self.dir.join(tool))
+            .args(args)
+            .output()
+            .with_context(|| format!("cannot run {tool}; run tests/borrowed/get-etcd.sh"))?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{tool} {args:?}: {stderr}");
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Saves a snapshot of `server` to `file`. Returns the peak anonymous memory of the server meanwhile, in
-    /// KiB.
-    fn save(&self, server: &Server, file: &Path) -> Result<u64> {
-        let endpoint = format!("--endpoints={}", server.client());
-        let file = file.display().to_string();
-        let mut saving: Child = self
-            .command("etcdctl", &[&endpoint, "snapshot", "save", &file, "--command-timeout=600s"])
-            .spawn()?;
-        let mut memory = 0;
-        let status = loop {
-            memory = memory.max(anonymous_kib(server.id()));
-            match saving.try_wait()? {
-                Some(status) => break status,
-                None => thread::sleep(Duration::from_millis(20)),
-            }
-        };
-        assert!(status.success(), "etcdctl snapshot save: {status}");
-        Ok(memory)
+    /// Saves a snapshot of `server` to `file`.
+    fn save(&self, server: &Server, file: &Path) -> Result<()> {
+        let (endpoint, file) = (format!("--endpoints={}", server.client()), file.display().to_string());
+        self.run("etcdctl", &[&endpoint, "snapshot", "save", &file, "--command-timeout=600s"]).map(drop)
     }
 
     /// Returns the output of `etcdutl snapshot status`, which checks every page of the file.
@@ -313,22 +281,23 @@ fn same_hashes(ours: &Server, theirs: &Server, revision: i64) -> Result<()> {
         client.conn().set_read_timeout(HASH_TIMEOUT)?;
     }
     let newest = hash(&mut clients[1], 0)?;
-    assert!(newest.hash_revision == revision, "etcd is not at revision {revision}: {newest:?}");
+    assert_eq!(newest.hash_revision, revision, "etcd is at the wrong revision");
     let compacted = newest.compact_revision;
     for step in 1..=HASHES {
         let at = compacted + (revision - compacted) * step / HASHES;
         let [ours, theirs] = clients.each_mut().map(|client| hash(client, at));
         let (ours, theirs) = (ours?, theirs?);
-        let same = ours.hash == theirs.hash && ours.compact_revision == theirs.compact_revision;
-        assert!(same, "hashes differ at {at} of {revision}: {ours:?}, etcd has {theirs:?}");
+        assert_eq!(
+            (ours.hash, ours.compact_revision),
+            (theirs.hash, theirs.compact_revision),
+            "the hashes differ at revision {at} of {revision}"
+        );
     }
     Ok(())
 }
 
 fn hash(client: &mut Client, revision: i64) -> Result<pb::HashKvResponse> {
-    client
-        .hash_kv(revision)?
-        .map_err(|status| Failure::Violation(format!("HashKV at {revision}: {status:?}")))
+    expect_ok(client.hash_kv(revision)).with_context(|| format!("HashKV at revision {revision}"))
 }
 
 /// Compares all key-value pairs of two servers at `revision`, and returns their number.
@@ -338,11 +307,8 @@ fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64> {
     let mut seen = 0;
     loop {
         let request = pb::RangeRequest { revision, limit: PAGE_LIMIT, ..range(from, "\0") };
-        let [ours, theirs] = clients.each_mut().map(|client| client.range(&request));
+        let [ours, theirs] = clients.each_mut().map(|client| expect_ok(client.range(&request)));
         let (ours, theirs) = (ours?, theirs?);
-        let (Ok(ours), Ok(theirs)) = (ours, theirs) else {
-            return Err(Failure::Violation(format!("a range request at revision {revision} failed")));
-        };
         assert!(ours.kvs == theirs.kvs, "the stores differ in the page that starts at {:?}", request.key);
         seen += ours.kvs.len() as u64;
         match ours.kvs.last() {
@@ -350,57 +316,4 @@ fn same_keys(ours: &Server, theirs: &Server, revision: i64) -> Result<u64> {
             _ => return Ok(seen),
         }
     }
-}
-
-/// Returns the anonymous memory of a process in KiB. Mapped files are excluded, because the kernel can evict
-/// their pages.
-fn anonymous_kib(id: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
-    line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok()).unwrap_or_default()
-}
-
-/// Background clients that measure put latency. Each sends at least one put, however soon it is stopped.
-struct Writers {
-    stop: Arc<AtomicBool>,
-    workers: Vec<JoinHandle<Result<Vec<Duration>, String>>>,
-}
-
-impl Writers {
-    fn start(address: SocketAddr) -> Writers {
-        let stop = Arc::new(AtomicBool::new(false));
-        let workers = (0..WRITERS)
-            .map(|worker| {
-                let stop = stop.clone();
-                thread::spawn(move || puts(address, worker, &stop).map_err(|error| error.to_string()))
-            })
-            .collect();
-        Writers { stop, workers }
-    }
-
-    fn stop(self) -> Result<LatencySummary> {
-        self.stop.store(true, Ordering::Relaxed);
-        let mut times = Vec::new();
-        for worker in self.workers {
-            times.extend(worker.join().expect("a client thread panicked").map_err(Failure::Violation)?);
-        }
-        Ok(LatencySummary::from_samples(times))
-    }
-}
-
-fn puts(address: SocketAddr, worker: u64, stop: &AtomicBool) -> Result<Vec<Duration>> {
-    let mut client = Client::open(address)?;
-    let mut times = Vec::new();
-    for number in 0.. {
-        if stop.load(Ordering::Relaxed) && !times.is_empty() {
-            break;
-        }
-        let key = format!("put/{worker}/{}", number % 1000);
-        let started = Instant::now();
-        client
-            .put(key.as_bytes(), b"value")?
-            .map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
-        times.push(started.elapsed());
-    }
-    Ok(times)
 }

@@ -6,23 +6,27 @@
 use std::cell::OnceCell;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use super::{Failure, Fixture, HANG_TIMEOUT, ensure, expect_ok, expect_success, wait_until};
+use anyhow::{Context, Result};
 use kontiki_tests::harness::certificates::{self, CertificateAuthority, IssuedCert};
-use kontiki_tests::harness::client::Client;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::scratch::free_ports;
 use kontiki_tests::harness::secure::{HttpsConn, connect_from};
 use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::tls_server::TlsServer;
 use kontiki_tests::harness::tunnel::Tunnel;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
-const LOG_TIMEOUT: Duration = HANG_TIMEOUT;
+use super::etcdctl;
+
 const REJECTED: &str = "rejected connection on ";
+
+tls_test!(invalid_clients_are_rejected: default);
 
 /// Checks the client port with certificates that are missing, untrusted, expired, revoked or issued for
 /// another name, and with clients that use plain text, an unknown protocol or an old TLS version.
-pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String> {
-    let fixture = Fixture::start(binary, |dir, authority| {
+fn invalid_clients_are_rejected(binary: &Binary) -> Result<()> {
+    let fixture = TlsServer::start(binary, |dir, authority| {
         // Start with an empty CRL. The certificate is revoked while the server runs.
         std::fs::write(dir.join("crl"), authority.revoke(&[])).expect("cannot write the CRL");
         vec![
@@ -32,7 +36,7 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String> {
             "--client-cert-allowed-hostname=client.test,other.test".to_owned(),
         ]
     })?;
-    expect_success(fixture.etcdctl(Some(&fixture.client_files), &["put", "a", "b"])?)?;
+    etcdctl(&fixture, Some(&fixture.client_files), &["put", "a", "b"])?;
     let revoked = fixture.authority.issue("revoked", &["client.test"]);
     std::fs::write(fixture.path("crl"), fixture.authority.revoke(&[&revoked]))?;
     let config = certificates::client(&fixture.authority, Some(&revoked), &["http/1.1"]);
@@ -60,7 +64,7 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String> {
         let result = HttpsConn::handshake(connect_from(source, fixture.tls_address)?, &config)
             .and_then(|mut s| s.get("/health"));
         assert!(result.is_err(), "a client was accepted, expected {reason:?}");
-        expect_rejection_logged(&fixture, source, reason)?;
+        expect_rejection_logged(&fixture, source, reason);
     }
     let source = sources.next().expect("the range is unbounded");
     let mut plain = connect_from(source, fixture.tls_address)?;
@@ -69,7 +73,7 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String> {
     // The server may close or reset the connection. Either is fine, as long as it sends nothing.
     let _ = plain.read_to_end(&mut response);
     assert!(response.is_empty(), "the TLS port responded to plain HTTP: {}", response.escape_ascii());
-    expect_rejection_logged(&fixture, source, "tls: first record does not look like a TLS handshake")?;
+    expect_rejection_logged(&fixture, source, "tls: first record does not look like a TLS handshake");
 
     let source = sources.next().expect("the range is unbounded");
     let config = certificates::client(&fixture.authority, Some(&fixture.client), &["foo"]);
@@ -77,20 +81,20 @@ pub(super) fn invalid_clients_are_rejected(binary: &Binary) -> Result<String> {
         HttpsConn::handshake(connect_from(source, fixture.tls_address)?, &config).is_err(),
         "a client with an unknown ALPN protocol was accepted"
     );
-    expect_rejection_logged(&fixture, source, "tls: client requested unsupported application protocols")?;
+    expect_rejection_logged(&fixture, source, "tls: client requested unsupported application protocols");
 
     for minor in [1, 2] {
         let source = sources.next().expect("the range is unbounded");
         let mut old = connect_from(source, fixture.tls_address)?;
         old.write_all(&legacy_client_hello(minor))?;
-        expect_rejection_logged(&fixture, source, "tls: client offered only unsupported versions")?;
+        expect_rejection_logged(&fixture, source, "tls: client offered only unsupported versions");
     }
 
     // A TLS handshake on the plain-text port must fail too.
     let config = certificates::client(&fixture.authority, None, &["h2"]);
     assert!(HttpsConn::open(fixture.server.client(), &config).is_err(), "the plain-text port accepted TLS");
-    expect_success(fixture.etcdctl(Some(&fixture.client_files), &["put", "a", "b"])?)?;
-    Ok(format!("{} kinds of invalid clients rejected", cases.len() + 5))
+    etcdctl(&fixture, Some(&fixture.client_files), &["put", "a", "b"])?;
+    Ok(())
 }
 
 /// Returns a ClientHello for TLS 1.0 (`minor` 1) or 1.1 (`minor` 2), with one cipher suite and no extensions
@@ -101,11 +105,13 @@ fn legacy_client_hello(minor: u8) -> Vec<u8> {
     [&record[..], &handshake, &[3, minor], &[7; 32], &session, &suites, &compressions].concat()
 }
 
+tls_test!(invalid_peers_are_rejected: default);
+
 /// Checks the peer port, where a certificate must also have the allowed common name and list the address from
 /// which the peer connects.
-pub(super) fn invalid_peers_are_rejected(binary: &Binary) -> Result<String> {
+fn invalid_peers_are_rejected(binary: &Binary) -> Result<()> {
     let [port] = free_ports()?;
-    let fixture = Fixture::start(binary, |dir, _| {
+    let fixture = TlsServer::start(binary, |dir, _| {
         vec![
             format!("--listen-peer-urls=https://127.0.0.1:{port}"),
             format!("--peer-cert-file={}", dir.join("server.crt").display()),
@@ -132,30 +138,31 @@ pub(super) fn invalid_peers_are_rejected(binary: &Binary) -> Result<String> {
     for ((identity, reason), last) in cases.iter().zip(2..) {
         let source = IpAddr::from([127, 0, 8, last]);
         assert!(get_version(source, identity.as_ref()).is_err(), "a peer was accepted, expected {reason:?}");
-        expect_rejection_logged(&fixture, source, reason)?;
+        expect_rejection_logged(&fixture, source, reason);
     }
-    Ok(format!("{} kinds of invalid peers rejected", cases.len()))
+    Ok(())
 }
 
 /// Waits for the log message that rejects `source`, and checks that it contains `reason`.
-fn expect_rejection_logged(fixture: &Fixture, source: IpAddr, reason: &str) -> Result<()> {
+fn expect_rejection_logged(fixture: &TlsServer, source: IpAddr, reason: &str) {
     let from = format!("\"remote-addr\":\"{source}:");
     let line =
         || fixture.server.log().into_iter().find(|line| line.contains(REJECTED) && line.contains(&from));
-    wait_until(LOG_TIMEOUT, || line().is_some());
+    wait_until(HANG_TIMEOUT, || line().is_some());
     let line = line();
     assert!(
         line.as_ref().is_some_and(|line| line.contains(reason)),
         "expected {reason:?} in the log, found {line:?}"
     );
-    Ok(())
 }
 
+tls_test!(every_listener_enforces_the_crl: default);
+
 /// Checks that every listener enforces the CRL: each accepts a valid certificate and rejects a revoked one.
-pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String> {
+fn every_listener_enforces_the_crl(binary: &Binary) -> Result<()> {
     let [peer, metrics, http] = free_ports()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let revoked = OnceCell::new();
-    let fixture = Fixture::start(binary, |dir, authority| {
+    let fixture = TlsServer::start(binary, |dir, authority| {
         let revoked = revoked.get_or_init(|| authority.issue("revoked", &["127.0.0.1"]));
         std::fs::write(dir.join("crl"), authority.revoke(&[revoked])).expect("cannot write the CRL");
         let path = |name| dir.join(name).display().to_string();
@@ -190,14 +197,12 @@ pub(super) fn every_listener_enforces_the_crl(binary: &Binary) -> Result<String>
                 Some(path) => Ok(HttpsConn::open(address, &config)?.get(path).map(drop)?),
                 None => {
                     let tunnel = Tunnel::open(address, &config)?;
-                    expect_ok(Client::open(tunnel.address())?.status()).map(drop)
+                    Ok(expect_ok(Client::open(tunnel.address())?.status()).map(drop)?)
                 }
             }
         };
-        probe(Some(&valid)).map_err(|failure| {
-            Failure::Violation(format!("the {name} listener rejected a valid certificate: {failure}"))
-        })?;
+        probe(Some(&valid)).with_context(|| format!("the {name} listener rejected a valid certificate"))?;
         assert!(probe(revoked.get()).is_err(), "the {name} listener accepted a revoked certificate");
     }
-    Ok(format!("{} listeners enforce the CRL", listeners.len()))
+    Ok(())
 }

@@ -3,33 +3,28 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 
-use rustls::ClientConfig;
-
-use super::{Failure, Fixture, HANG_TIMEOUT, Targets, ensure, wait_until};
+use anyhow::Result;
 use kontiki_tests::harness::certificates::{self, CertificateAuthority};
 use kontiki_tests::harness::secure::HttpsConn;
 use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::tls_server::TlsServer;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
+use rustls::ClientConfig;
 
-/// The target for the time until new connections use the new files.
-const ROTATION_TARGET: Duration = Duration::from_secs(1);
+use crate::subject;
 
-/// Replaces the server certificate, its key and the trusted CA while `count` connections are open.
+tls_test!(certificates_are_replaced_without_a_restart: default);
+
+/// Replaces the server certificate, its key and the trusted CA while many connections are open.
 ///
-/// etcd reloads certificates and keys but not CAs, so the CA stays the same if `is_etcd` is set.
-pub(super) fn rotates_without_restart(
-    binary: &Binary,
-    count: usize,
-    is_etcd: bool,
-    targets: &mut Targets,
-) -> Result<String> {
-    let fixture = Fixture::start(binary, |dir, _| {
-        vec!["--client-cert-auth".to_owned(), format!("--trusted-ca-file={}", dir.join("ca.crt").display())]
-    })?;
+/// etcd reloads certificates and keys but not CAs, so the CA stays the same if the server is etcd.
+fn certificates_are_replaced_without_a_restart(binary: &Binary) -> Result<()> {
+    let is_etcd = !binary.is_kontiki()?;
+    let fixture = TlsServer::start_with_client_auth(binary)?;
     let before = certificates::client(&fixture.authority, Some(&fixture.client), &["http/1.1"]);
     let mut open = Vec::new();
-    for _ in 0..count {
+    for _ in 0..subject::size(100, 1000) {
         let mut secure = HttpsConn::open(fixture.tls_address, &before)?;
         // Send a request, because the server closes connections that never send one.
         secure.get("/health")?;
@@ -49,22 +44,15 @@ pub(super) fn rotates_without_restart(
             .and_then(|mut secure| secure.get("/health"))
             .is_ok_and(|(status, _)| status == 200)
     };
-    let elapsed = wait_until(HANG_TIMEOUT, || can_connect(&after)).ok_or_else(|| {
-        Failure::Violation(format!("the new certificates are not in use after {HANG_TIMEOUT:?}"))
-    })?;
-    targets.at_most("certificate rotation time", elapsed, ROTATION_TARGET);
+    assert!(
+        wait_until(HANG_TIMEOUT, || can_connect(&after)).is_some(),
+        "the new certificates are not in use"
+    );
     // This client trusts only the old CA, which did not sign the new server certificate.
     assert!(!can_connect(&before), "the server still presents the old certificate");
-    check_connections(&mut open)?;
-    let elapsed = elapsed.as_millis();
-    Ok(format!("certificates rotated in {elapsed} ms with {count} open connections"))
-}
-
-/// Checks that a request succeeds on each of the open connections.
-fn check_connections(open: &mut [HttpsConn]) -> Result<()> {
-    for secure in open {
+    for secure in &mut open {
         let (status, body) = secure.get("/health")?;
-        assert!(status == 200, "an existing connection got {status} {body}");
+        assert_eq!(status, 200, "an existing connection got {body}");
     }
     Ok(())
 }

@@ -33,6 +33,15 @@ pub fn mapped_bytes(process: u32) -> io::Result<u64> {
     status_bytes(process, "RssFile:")
 }
 
+/// Returns the number of resident bytes of `process` that the kernel cannot evict, because no file backs them.
+///
+/// # Errors
+///
+/// Fails if `/proc/PID/status` cannot be read or lacks the field.
+pub fn anonymous_bytes(process: u32) -> io::Result<u64> {
+    status_bytes(process, "RssAnon:")
+}
+
 /// Returns the peak resident size of `process` in bytes since the last [`reset_peak`].
 ///
 /// # Errors

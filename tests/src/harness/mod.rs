@@ -8,10 +8,13 @@
 //!   [`watch`] add typed calls on top of it, using the messages in [`proto`]. [`requests`] has short
 //!   constructors for KV requests.
 //! - TLS: [`certificates`] issues test certificates, [`secure`] is an HTTPS client, and [`tunnel`] lets the
-//!   plaintext clients reach a TLS port.
+//!   plaintext clients reach a TLS port. [`tls_server`] starts a server with such a port.
 //! - Workloads: [`random`] is a seeded random number generator, and [`remote_clients`] keeps load generators
 //!   from competing with the server for CPU time.
+//! - Simple clients: [`bulk`] fills a store, and [`background`] sends requests while a test does other work.
 
+pub mod background;
+pub mod bulk;
 pub mod certificates;
 pub mod client;
 pub mod cluster;
@@ -28,6 +31,7 @@ pub mod requests;
 pub mod scratch;
 pub mod secure;
 pub mod server;
+pub mod tls_server;
 pub mod tunnel;
 pub mod wait;
 pub mod watch;

@@ -1,7 +1,7 @@
 //! Decodes a large `Range` response incrementally, without holding all of it in memory.
 //!
 //! A client that first buffers tens of megabytes measures its own page faults, and makes the other threads of
-//! its process wait for them. The `lists` and `soak` checks use this reader to avoid that.
+//! its process wait for them. This reader avoids that.
 
 use prost::Message;
 

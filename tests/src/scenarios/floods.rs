@@ -1,7 +1,8 @@
-//! The traffic patterns of the `floods` check. Each one exercises one of the server's own limits.
+//! Traffic that exceeds Kontiki's own connection limits, and a well-behaved client to run next to it.
 //!
-//! A pattern runs on one thread and sends at most about 20 MB/s, so that the check measures the server and
-//! not the competition for CPUs.
+//! Each flood exceeds one limit of `docs/reference/limits.md`. It runs on one thread and sends at most about
+//! 20 MB/s, so that it loads the server without competing with it for CPUs. A flood can only be sent to a
+//! [`FloodedServer`], which is always a Kontiki process that this module has started.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,8 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use kontiki_tests::harness::client::Client;
-use kontiki_tests::harness::wire::{
+use anyhow::{Context, Result, ensure};
+
+use crate::harness::client::{Client, expect_ok};
+use crate::harness::requests::get;
+use crate::harness::server::{Binary, Server};
+use crate::harness::wire::{
     Frame, FrameKind, PREFACE, Request, compress, flag, frame_message, header_frames,
 };
 
@@ -22,7 +27,7 @@ pub struct Flood {
     /// one.
     pub reason: Option<&'static str>,
     /// Sends the traffic to the address until the flag is set.
-    pub run: fn(SocketAddr, &AtomicBool) -> io::Result<()>,
+    run: fn(SocketAddr, &AtomicBool) -> io::Result<()>,
 }
 
 /// All patterns, in the order in which they run.
@@ -56,10 +61,63 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// The time after which a blocked write is taken to mean that the server has stopped reading.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Writes the large value that some patterns read.
-pub fn prepare(address: SocketAddr) -> io::Result<()> {
-    let response = Client::open(address)?.put(LARGE_KEY.as_bytes(), &vec![b'v'; LARGE_VALUE_LEN])?;
-    response.map(drop).map_err(|status| io::Error::other(format!("{status:?}")))
+/// The number of connections that one Kubernetes API server opens.
+const IDLE_CONNECTIONS: usize = 71;
+
+/// A Kontiki server that is ready to receive floods.
+#[derive(Debug)]
+pub struct FloodedServer {
+    /// The process.
+    pub server: Server,
+    /// Well-behaved connections that send nothing during the floods.
+    pub idle_clients: Vec<Client>,
+}
+
+impl FloodedServer {
+    /// Starts the server, writes the large value that some floods read, and opens the idle connections.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `binary` is not Kontiki, or if the server does not start or serve.
+    pub fn start(binary: &Binary) -> Result<FloodedServer> {
+        ensure!(binary.is_kontiki()?, "floods are only sent to Kontiki, not to {}", binary.path.display());
+        let server = Server::start(binary, &[])?;
+        expect_ok(Client::open(server.client())?.put(LARGE_KEY.as_bytes(), &vec![b'v'; LARGE_VALUE_LEN]))?;
+        let idle_clients =
+            (0..IDLE_CONNECTIONS).map(|_| Client::open(server.client())).collect::<io::Result<_>>()?;
+        Ok(FloodedServer { server, idle_clients })
+    }
+
+    /// Sends `flood` to the server until `done` is set.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server does not accept a connection.
+    pub fn send(&self, flood: &Flood, done: &AtomicBool) -> Result<()> {
+        (flood.run)(self.server.client(), done).context("the flood could not be sent")
+    }
+
+    /// Connects a well-behaved client, and returns a function that makes its next call.
+    ///
+    /// The client alternates puts and gets. Like grpc-go, it sends a PING with every call and a WINDOW_UPDATE
+    /// for every response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection cannot be established. The returned function fails if its call does.
+    pub fn well_behaved_client(&self) -> Result<impl FnMut() -> Result<()> + Send + use<>> {
+        let (mut client, mut calls) = (Client::open(self.server.client())?, 0_u64);
+        Ok(move || {
+            client.conn().send(&Frame::new(FrameKind::Ping, 0, 0, *b"grpc-go!"))?;
+            if calls.is_multiple_of(2) {
+                expect_ok(client.put(b"key", &calls.to_be_bytes()))?;
+            } else {
+                expect_ok(client.range(&get("key")))?;
+            }
+            calls += 1;
+            Ok(())
+        })
+    }
 }
 
 /// A raw connection of a flooding client.

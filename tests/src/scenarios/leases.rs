@@ -1,124 +1,97 @@
-//! Checks the expiry of tens of thousands of leases while others are kept alive.
+//! Verifies the expiry of tens of thousands of leases while others are kept alive.
 //!
 //! Each lease has one key. Half of the leases are left to expire. The other half must survive while they are
 //! renewed, and must expire once the renewals stop. A watch reports when each key is deleted.
 //!
 //! All times are taken on the client. A lease must never expire before its TTL has passed since its grant, or
-//! its last renewal, was *sent*. How late leases expire, and the latency of concurrent puts, are timing
-//! targets. The target for expiry allows for the rate limit of 1,000 revocations per second, which is the
-//! same as etcd's.
+//! its last renewal, was *sent*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
 
-use kontiki_tests::harness::client::Client;
-use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::proto::mvccpb::event::EventType;
-use kontiki_tests::harness::random::Random;
-use kontiki_tests::harness::requests::range;
-use kontiki_tests::harness::server::{Binary, Server};
-use kontiki_tests::harness::watch::{Watch, watch_range};
-use kontiki_tests::harness::wire::StreamId;
-
-use super::targets::Targets;
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
-use kontiki_tests::harness::latency::LatencySummary;
+use crate::harness::background::{on_threads, put_until, run_during};
+use crate::harness::client::{Client, expect_ok};
+use crate::harness::latency::LatencySummary;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::event::EventType;
+use crate::harness::random::Random;
+use crate::harness::requests::range;
+use crate::harness::server::{Binary, Server};
+use crate::harness::wait::HANG_TIMEOUT;
+use crate::harness::watch::{Watch, watch_range};
+use crate::harness::wire::StreamId;
 
 /// The range of TTLs, in seconds, of leases that are not renewed. It starts above etcd's minimum of 2 s,
 /// because the grant and the put of the key are separate calls and the machine may pause between them.
-const EXPIRING_TTL: [i64; 2] = [3, 7];
+pub const EXPIRING_TTL: [i64; 2] = [3, 7];
 /// The range of TTLs, in seconds, of leases that are kept alive.
-const KEPT_TTL: [i64; 2] = [6, 12];
+pub const KEPT_TTL: [i64; 2] = [6, 12];
 /// The number of renewals per TTL, as in etcd's client.
 const RENEWALS_PER_TTL: u32 = 3;
 /// The number of clients that grant and renew leases.
 const WORKERS: u64 = 4;
 /// The number of requests that each client has in flight.
 const PIPELINE_DEPTH: usize = 50;
-/// The server's limit on revocations per second.
-const REVOCATIONS_PER_SECOND: u64 = 1000;
-/// The extra delay that the expiry target allows for a busy machine.
-const EXPIRY_SLACK: Duration = Duration::from_secs(20);
-/// The delay between the puts whose latency is measured.
+/// The delay between the concurrent puts.
 const PUT_INTERVAL: Duration = Duration::from_millis(5);
-/// The duration of the baseline measurement, before any lease is granted.
-const BASELINE_DURATION: Duration = Duration::from_secs(2);
-/// The target for the p99 put latency while leases expire. It allows for other load on the machine.
-const PUT_P99_MAX: Duration = Duration::from_millis(500);
+/// The time without any expiry after which the server is considered to hang. It is far above every TTL.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 const PREFIX: &str = "lease/";
 const PREFIX_END: &str = "lease0";
 
-/// Runs the check with `count` leases.
-pub fn run(binary: &Binary, count: u64, targets: &mut Targets) -> CheckResult {
+/// The times that one run took.
+#[derive(Clone, Copy, Debug)]
+pub struct ExpiryTimes {
+    /// The time from the first grant until the half that is not renewed had expired.
+    pub unrenewed: Duration,
+    /// The time from the last renewal until the other half had expired.
+    pub renewed: Duration,
+    /// The delays between the end of each lease's TTL and the deletion of its key.
+    pub delays: LatencySummary,
+    /// The latencies of the puts that another client sent throughout the run.
+    pub puts: LatencySummary,
+}
+
+/// Runs the scenario with `count` leases.
+///
+/// # Errors
+///
+/// Fails if a request fails, if a lease expires early, twice or never, or if a lease or a key is left over.
+pub fn run(binary: &Binary, count: u64) -> Result<ExpiryTimes> {
     let server = Server::start(binary, &[])?;
     let address = server.client();
-    let writer = Writer::start(address);
-    thread::sleep(BASELINE_DURATION);
-    let baseline = writer.stop()?;
-
     let deleted = watch_deletes(address)?;
-    let stop = Arc::new(AtomicBool::new(false));
-    let writer = Writer::start(address);
-    let workers = (0..WORKERS)
-        .map(|number| {
-            let stop = Arc::clone(&stop);
-            let lease_numbers = (number..count).step_by(WORKERS as usize);
-            thread::spawn(move || Worker::open(address, number)?.run(lease_numbers, &stop))
-        })
-        .collect::<Vec<_>>();
-
-    // Wait for the unrenewed half to expire. Then wait for the longest TTL, so that the other half can only
-    // have survived through renewals.
     let kept = (0..count).filter(|&number| is_kept(number)).count() as u64;
     let mut deletions = Deletions::default();
-    let expired = deletions.wait_for(&deleted, count - kept);
-    if expired.is_ok() {
-        deletions.record_for(&deleted, Duration::from_secs(KEPT_TTL[1] as u64 + 1));
-    }
-    let survivors = ServerState::read(address)?;
-    stop.store(true, Ordering::Relaxed);
-    // Report a worker's error first, because it would be the cause of missing expiries.
-    let leases = workers.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
-    let leases = leases.into_iter().flatten().collect::<BTreeMap<_, _>>();
-    let target = expiry_target(count - kept, EXPIRING_TTL) + GRANT_ALLOWANCE;
-    targets.at_most("expiry of the unrenewed leases", expired?, target);
-    survivors.check(leases.iter().filter(|(_, lease)| lease.kept))?;
-    let expiry_time = deletions.wait_for(&deleted, count)?;
-    targets.at_most("expiry after the last renewal", expiry_time, expiry_target(kept, KEPT_TTL));
-    let under_load = writer.stop()?;
+    let expire_all = || {
+        let worker = |number, stop: &AtomicBool| {
+            Worker::open(address, number)?.run((number..count).step_by(WORKERS as usize), stop)
+        };
+        let (leases, (unrenewed, survivors)) = run_during(
+            |stop| on_threads(WORKERS, |number| worker(number, stop)),
+            || {
+                let unrenewed = deletions.wait_for(&deleted, count - kept)?;
+                // After the longest TTL, the other half can only have survived through renewals.
+                deletions.record_for(&deleted, Duration::from_secs(KEPT_TTL[1] as u64 + 1));
+                Ok((unrenewed, ServerState::read(address)?))
+            },
+        )?;
+        let leases: BTreeMap<_, _> = leases.into_iter().flatten().collect();
+        survivors.check(leases.iter().filter(|(_, lease)| lease.kept))?;
+        Ok((leases, unrenewed, deletions.wait_for(&deleted, count)?))
+    };
+    let (puts, (leases, unrenewed, renewed)) =
+        run_during(|done| put_until(done, PUT_INTERVAL, address), expire_all)?;
     ServerState::read(address)?.check(std::iter::empty())?;
-
-    let late = deletions.check(&leases)?;
-    let summary = format!(
-        "{count} leases expired, {kept} of them after renewals; expiry delay median {:.1?}, max {:.1?}; \
-         puts before: {baseline}, during: {under_load}",
-        late[late.len() / 2],
-        late[late.len() - 1],
-    );
-    targets.at_most("put p99 during expiry", under_load.p99, PUT_P99_MAX);
-    Ok(summary)
-}
-
-/// The time without any expiry after which the server is considered to hang. It is far above every TTL.
-const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The time that the expiry target allows for granting all leases.
-const GRANT_ALLOWANCE: Duration = Duration::from_secs(30);
-
-/// Returns the target time for `count` leases with TTLs in the range `ttl` to expire.
-fn expiry_target(count: u64, ttl: [i64; 2]) -> Duration {
-    Duration::from_secs(ttl[1] as u64 + count / REVOCATIONS_PER_SECOND) + EXPIRY_SLACK
-}
-
-fn join<T>(worker: JoinHandle<Result<T>>) -> Result<T> {
-    worker.join().expect("a client thread panicked")
+    let delays = LatencySummary::from_samples(deletions.check(&leases)?);
+    Ok(ExpiryTimes { unrenewed, renewed, delays, puts })
 }
 
 fn key(number: u64) -> String {
@@ -201,8 +174,9 @@ impl Worker {
         }
         let mut puts = Vec::new();
         for (number, kept, ttl, sent, stream) in granted {
-            let response = expect_ok(self.client.finish::<pb::LeaseGrantResponse>(stream), "grant")?;
-            assert!(response.ttl == ttl, "requested a TTL of {ttl} s, got {response:?}");
+            let response =
+                expect_ok(self.client.finish::<pb::LeaseGrantResponse>(stream)).context("a grant failed")?;
+            ensure!(response.ttl == ttl, "requested a TTL of {ttl} s, got {response:?}");
             let (id, ttl) = (response.id, Duration::from_secs(ttl as u64));
             let lease = Lease { id, ttl, kept, sent, acknowledged: Instant::now() };
             self.track(number, lease);
@@ -210,7 +184,7 @@ impl Worker {
             puts.push(self.client.start("/etcdserverpb.KV/Put", &put)?);
         }
         for stream in puts {
-            expect_ok(self.client.finish::<pb::PutResponse>(stream), "put with a lease")?;
+            expect_ok(self.client.finish::<pb::PutResponse>(stream)).context("a put with a lease failed")?;
         }
         Ok(())
     }
@@ -248,29 +222,18 @@ impl Worker {
 
     fn receive_renewal(&mut self, number: u64, sent: Instant) -> Result<()> {
         let lease = self.leases[&number];
-        let message = self.keep_alive_client.conn().recv_message(self.renewals, RENEWAL_TIMEOUT)?;
-        let message = message.ok_or_else(|| {
-            Failure::Violation(format!("no keep-alive response within {RENEWAL_TIMEOUT:?}"))
-        })?;
+        let message = self.keep_alive_client.conn().recv_message(self.renewals, HANG_TIMEOUT)?;
+        let message = message.context("a keep-alive request got no response")?;
         let response = pb::LeaseKeepAliveResponse::decode(&message[..])?;
-        let renewed = response.id == lease.id && response.ttl == lease.ttl.as_secs() as i64;
-        assert!(renewed, "{}", {
-            let [sent_after, received_after] = [sent, Instant::now()].map(|at| at - lease.sent);
-            format!(
-                "renewal of {lease:?} failed (sent after {sent_after:.1?}, response after \
-                 {received_after:.1?}): {response:?}"
-            )
-        });
+        ensure!(
+            response.id == lease.id && response.ttl == lease.ttl.as_secs() as i64,
+            "renewal of {lease:?} failed (sent after {:.1?}, response after {:.1?}): {response:?}",
+            sent - lease.sent,
+            lease.sent.elapsed()
+        );
         self.track(number, Lease { sent, acknowledged: Instant::now(), ..lease });
         Ok(())
     }
-}
-
-/// The maximum wait for a keep-alive response.
-const RENEWAL_TIMEOUT: Duration = HANG_TIMEOUT;
-
-fn expect_ok<R>(reply: kontiki_tests::harness::client::Reply<R>, operation: &str) -> Result<R> {
-    reply?.map_err(|status| Failure::Violation(format!("{operation}: {status:?}")))
 }
 
 /// The number of a deleted key, and the time at which the watch reported it.
@@ -282,13 +245,13 @@ fn watch_deletes(address: SocketAddr) -> Result<Receiver<Deletion>> {
     let filters = vec![pb::watch_create_request::FilterType::Noput as i32];
     watch.create(pb::WatchCreateRequest { filters, ..watch_range(PREFIX, PREFIX_END) })?;
     let created = watch.recv(HANG_TIMEOUT)?;
-    assert!(
+    ensure!(
         created.as_ref().is_some_and(|response| response.created),
         "the watcher was not created: {created:?}"
     );
     let (sender, receiver) = channel();
     thread::spawn(move || {
-        // The connection closes when the check ends and drops the server.
+        // The connection closes when the scenario ends and drops the server.
         while let Ok(response) = watch.recv(Duration::from_millis(100)) {
             if response.is_none() && watch.has_ended() {
                 return;
@@ -327,11 +290,10 @@ impl Deletions {
             match deleted.recv_timeout(EXPIRY_TIMEOUT) {
                 Ok(deletion) => self.record(deletion),
                 Err(RecvTimeoutError::Timeout) => {
-                    let text = format!("expiry stopped after {} of {count} leases", self.deleted_at.len());
-                    return Err(Failure::Violation(text));
+                    bail!("expiry stopped after {} of {count} leases", self.deleted_at.len())
                 }
                 Err(RecvTimeoutError::Disconnected) => {
-                    return Err(Failure::Violation("the watch ended or reported an unexpected event".into()));
+                    bail!("the watch ended or reported an unexpected event")
                 }
             }
         }
@@ -352,23 +314,19 @@ impl Deletions {
         }
     }
 
-    /// Returns, in ascending order, how late each lease expired. Fails if one expired early, twice or never.
+    /// Returns how late each lease expired. Fails if one expired early, twice or never.
     fn check(&self, leases: &BTreeMap<u64, Lease>) -> Result<Vec<Duration>> {
-        assert!(self.duplicate.is_none(), "key {:?} was deleted twice", self.duplicate);
+        ensure!(self.duplicate.is_none(), "key {:?} was deleted twice", self.duplicate);
         let mut late = Vec::new();
         for (number, lease) in leases {
-            let at = self
-                .deleted_at
-                .get(number)
-                .ok_or_else(|| Failure::Violation(format!("lease {number} never expired")))?;
-            assert!(
+            let at = self.deleted_at.get(number).with_context(|| format!("lease {number} never expired"))?;
+            ensure!(
                 *at >= lease.sent + lease.ttl,
                 "lease {number} expired early, after {:?}: {lease:?}",
                 at.duration_since(lease.sent)
             );
             late.push(at.saturating_duration_since(lease.acknowledged + lease.ttl));
         }
-        late.sort_unstable();
         Ok(late)
     }
 }
@@ -385,9 +343,9 @@ impl ServerState {
         // Read the keys first. A key must never exist without its lease, and an expiry between the two reads
         // removes both.
         let request = pb::RangeRequest { keys_only: true, ..range(PREFIX, PREFIX_END) };
-        let range = expect_ok(client.range(&request), "range")?;
+        let range = expect_ok(client.range(&request))?;
         let leases = client.call("/etcdserverpb.Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
-        let leases = expect_ok::<pb::LeaseLeasesResponse>(leases, "list of leases")?;
+        let leases = expect_ok::<pb::LeaseLeasesResponse>(leases)?;
         Ok(ServerState {
             leases: leases.leases.iter().map(|lease| lease.id).collect(),
             keys: range.kvs.iter().filter_map(|kv| number_of(&kv.key)).collect(),
@@ -398,43 +356,14 @@ impl ServerState {
     fn check<'a>(&self, leases: impl Iterator<Item = (&'a u64, &'a Lease)>) -> Result<()> {
         let (keys, ids): (BTreeSet<_>, BTreeSet<_>) =
             leases.map(|(number, lease)| (*number, lease.id)).unzip();
-        assert!(self.keys == keys && self.leases == ids, "{}", {
-            let found = format!("found {} keys and {} leases", self.keys.len(), self.leases.len());
-            format!("{found}, expected {} of each", keys.len())
-        });
+        ensure!(
+            self.keys == keys && self.leases == ids,
+            "found {} keys and {} leases, expected {} of each",
+            self.keys.len(),
+            self.leases.len(),
+            keys.len()
+        );
         Ok(())
-    }
-}
-
-/// A background client that measures put latency.
-struct Writer {
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Vec<Duration>>>,
-}
-
-impl Writer {
-    fn start(address: SocketAddr) -> Writer {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let thread = thread::spawn(move || {
-            let mut client = Client::open(address)?;
-            let mut times = Vec::new();
-            while !stopped.load(Ordering::Relaxed) {
-                let started = Instant::now();
-                expect_ok(client.put(b"writer", b"value"), "put")?;
-                times.push(started.elapsed());
-                thread::sleep(PUT_INTERVAL);
-            }
-            Ok(times)
-        });
-        Writer { stop, thread }
-    }
-
-    fn stop(self) -> Result<LatencySummary> {
-        self.stop.store(true, Ordering::Relaxed);
-        let times = join(self.thread)?;
-        assert!(!times.is_empty(), "no put completed");
-        Ok(LatencySummary::from_samples(times))
     }
 }
 

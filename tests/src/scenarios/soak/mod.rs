@@ -1,4 +1,4 @@
-//! Runs a Kubernetes-like workload for hours, and checks that the server's resource usage does not grow.
+//! Runs a Kubernetes-like workload for hours, and verifies that the server's resource usage does not grow.
 //!
 //! The `workload` creates, updates and deletes objects at a constant rate that does not wait for responses.
 //! Events expire with their leases, lists are read whole and in pages, and the store is compacted every
@@ -6,8 +6,8 @@
 //! minutes.
 //!
 //! Each minute adds a row to a `table` with the server's resource usage and the request latencies from
-//! `latency_log`. At the end, the last quarter of the run is compared with the second. The timing target is
-//! that no request is slow while the `host` is otherwise idle.
+//! `latency_log`. At the end, the last quarter of the run is compared with the second. Stalls are counted
+//! if they occur while the `host` is otherwise idle.
 
 mod host;
 mod latency_log;
@@ -21,12 +21,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kontiki_tests::harness::client::Reply;
-use kontiki_tests::harness::scratch::scratch_root;
-use kontiki_tests::harness::server::{Binary, Server};
+use anyhow::{Context, Result, ensure};
 
-use super::targets::Targets;
-use super::{CheckResult, Failure, ensure};
+use crate::harness::client::{Reply, expect_ok};
+use crate::harness::server::{Binary, Server};
+
 use host::{Probe, is_idle};
 use latency_log::LatencyLog;
 use table::{Table, Usage};
@@ -48,19 +47,24 @@ pub struct Options {
     pub minutes: u64,
     /// The number of requests per second.
     pub rate: u64,
-    /// The file that receives a copy of the table. The default is `soak.md` in the test data directory.
-    pub table: Option<PathBuf>,
+    /// The file that receives a copy of the table.
+    pub table: PathBuf,
 }
 
-/// Runs the workload for `plan.minutes` minutes.
-pub fn run(binary: &Binary, plan: &Options, targets: &mut Targets) -> CheckResult {
+/// Runs the workload for `plan.minutes` minutes. Returns the number of occasions on which requests took more
+/// than 100 ms although the host was idle.
+///
+/// # Errors
+///
+/// Fails if a response or an event is wrong, or if the server exits. A run of eight minutes or more also fails
+/// if the usage of a resource grows.
+pub fn run(binary: &Binary, plan: &Options) -> Result<usize> {
     let mut server = Server::start(binary, &FLAGS)?;
     let address = server.client();
     let shared = Arc::new(Shared::new(plan));
-    let path = plan.table.clone().unwrap_or_else(|| scratch_root().join("soak.md"));
-    let mut table = Table::create(&path)?;
+    let mut table = Table::create(&plan.table)?;
     let probe = Probe::start(&server.site().data_dir().with_file_name("probe"), &shared)?;
-    let mut clients = watchers::start(address, &shared)?;
+    let mut clients = watchers::start(address, &shared);
     clients.extend((0..WORKERS).map(|worker| workload::worker(address, worker, &shared)));
     clients.extend([
         workload::periodic_client(address, &shared),
@@ -92,7 +96,7 @@ pub fn run(binary: &Binary, plan: &Options, targets: &mut Targets) -> CheckResul
     for line in log.iter().filter(|line| line.contains(r#""level":"warn""#)) {
         table.write_line(line)?;
     }
-    assert!(server.is_running(), "the server exited: {:?}", log.last());
+    ensure!(server.is_running(), "the server exited: {:?}", log.last());
     outcomes.into_iter().collect::<Result<(), _>>()?;
     let growth = table.growth();
     let summary = format!(
@@ -102,12 +106,11 @@ pub fn run(binary: &Binary, plan: &Options, targets: &mut Targets) -> CheckResul
         plan.rate,
         latency_log::SLOW,
         stalls.len(),
-        path.display()
+        plan.table.display()
     );
     table.write_line(&summary)?;
-    targets.at_most("stalls on an idle host", unexplained_stalls, 0);
-    assert!(growth.is_stable(), "{}", summary.clone());
-    Ok(summary)
+    ensure!(growth.is_stable(), "{summary}");
+    Ok(unexplained_stalls)
 }
 
 /// The handle of a client thread.
@@ -178,11 +181,11 @@ impl Shared {
     /// Makes a call and records its latency under the name `operation`.
     fn timed<R>(&self, operation: &'static str, call: impl FnOnce() -> Reply<R>) -> Result<R> {
         let sent = Instant::now();
-        let response = call()?;
+        let reply = call();
         if sent >= self.started {
             self.latencies.record(operation, sent - self.started, sent, sent.elapsed());
         }
-        response.map_err(|status| Failure::Violation(format!("{operation}: {status:?}")))
+        expect_ok(reply).context(operation)
     }
 }
 

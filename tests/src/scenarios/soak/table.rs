@@ -8,8 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::Failure;
-use kontiki_tests::harness::memory::{mapped_bytes, resident_bytes};
+use crate::harness::memory::{mapped_bytes, resident_bytes};
 
 use super::latency_log::Minute;
 
@@ -28,7 +27,7 @@ const RESOURCES: [Resource; 5] =
 
 impl Usage {
     /// Measures the server `process` and its data directory.
-    pub fn read(process: u32, data_dir: &Path) -> Result<Usage> {
+    pub fn read(process: u32, data_dir: &Path) -> io::Result<Usage> {
         let proc = Path::new("/proc").join(process.to_string());
         let mib = |bytes: u64| bytes >> 20;
         Ok(Usage([

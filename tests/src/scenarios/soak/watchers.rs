@@ -1,4 +1,4 @@
-//! The watchers of the soak check, modeled on the watch cache of an API server.
+//! The watchers of the soak run, modeled on the watch cache of an API server.
 //!
 //! Each resource has its own connection and one watcher. The watcher receives periodic progress notifications
 //! and also requests them. Every few minutes it reconnects and resumes from the last revision that it saw.
@@ -7,12 +7,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::{Failure, HANG_TIMEOUT, ensure};
-use kontiki_tests::harness::client::Client;
-use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::proto::mvccpb::event::EventType;
-use kontiki_tests::harness::requests::get;
-use kontiki_tests::harness::watch::{Watch, watch_key, watch_range};
+use anyhow::{Result, ensure};
+
+use crate::harness::client::{Client, expect_ok};
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::mvccpb::event::EventType;
+use crate::harness::requests::get;
+use crate::harness::wait::HANG_TIMEOUT;
+use crate::harness::watch::{Watch, watch_key, watch_range};
 use pb::watch_request::RequestUnion;
 
 use super::Shared;
@@ -37,7 +39,7 @@ const IDLE_TIMEOUT: Duration = HANG_TIMEOUT;
 const STREAM_LIFETIME: Duration = Duration::from_secs(180);
 
 /// Spawns all watchers.
-pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::ClientThread>> {
+pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Vec<super::ClientThread> {
     let active = ACTIVE_PREFIXES.iter().map(|prefix| watch_range(*prefix, end_of(prefix)));
     let idle = (0..IDLE_WATCHERS).map(|number| {
         let prefix = format!("/registry/example.com/kind-{number}/");
@@ -45,14 +47,13 @@ pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Result<Vec<super::Cli
     });
     let compaction = watch_key(COMPACT_REV_KEY);
     let watchers = active.chain(idle).chain([compaction]).enumerate();
-    Ok(watchers
+    watchers
         .map(|(number, create)| shared.spawn(move |shared| watch(address, number, &create, shared)))
-        .collect())
+        .collect()
 }
 
 fn watch(address: SocketAddr, number: usize, create: &pb::WatchCreateRequest, shared: &Shared) -> Result<()> {
-    let first = Client::open(address)?.range(&get("/registry/health"))?;
-    let header = first.map_err(|status| Failure::Violation(format!("get: {status:?}")))?.header;
+    let header = expect_ok(Client::open(address)?.range(&get("/registry/health")))?.header;
     let mut known = header.unwrap_or_default().revision;
     while !shared.is_stopped() {
         // Stagger the reconnects. Doing them all at once would model a restart of the API server.
@@ -80,7 +81,7 @@ fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -
             stream.send(&pb::WatchRequest { request_union: Some(request) })?;
         }
         let Some(response) = stream.recv(PROGRESS_INTERVAL / 2)? else {
-            assert!(
+            ensure!(
                 !stream.has_ended() && last_response.elapsed() < IDLE_TIMEOUT,
                 "a watcher received nothing for {:.0?} (stream ended: {})",
                 last_response.elapsed(),
@@ -89,20 +90,20 @@ fn follow(stream: &mut Watch, mut known: i64, until: Instant, shared: &Shared) -
             continue;
         };
         last_response = Instant::now();
-        assert!(!response.canceled, "a watcher was canceled at {known}: {response:?}");
+        ensure!(!response.canceled, "a watcher was canceled at {known}: {response:?}");
         let revisions: Vec<_> = response
             .events
             .iter()
             .map(|event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision))
             .collect();
-        assert!(
+        ensure!(
             revisions.first().is_none_or(|first| *first > known) && revisions.is_sorted(),
             "revisions {revisions:?} arrived out of order after {known}"
         );
         for event in &response.events {
             let created = event.kv.as_ref().is_some_and(|pair| pair.create_revision == pair.mod_revision);
             // An API server ends its watch if an update or delete lacks the previous value.
-            assert!(
+            ensure!(
                 created && event.r#type() == EventType::Put || event.prev_kv.is_some(),
                 "an event has no previous value: {event:?}"
             );

@@ -1,4 +1,4 @@
-//! The requests of the soak check, modeled on those that API servers send through
+//! The requests of the soak run, modeled on those that API servers send through
 //! `etcd/client/v3/kubernetes`.
 //!
 //! An object is created only if it is absent, and is updated or deleted only if its mod revision is
@@ -8,11 +8,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::{Failure, ensure, range_reader};
-use kontiki_tests::harness::client::Client;
-use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::random::Random;
-use kontiki_tests::harness::requests::{compact, compare, del, get, op, put, range, txn};
+use anyhow::{Result, ensure};
+
+use crate::harness::client::Client;
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::random::Random;
+use crate::harness::range_reader;
+use crate::harness::requests::{compact, compare, del, get, op, put, range, txn};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::response_op::Response;
 
@@ -127,7 +129,7 @@ impl Worker<'_> {
             Action::GetMissing => {
                 let request = pb::RangeRequest { limit: 1, ..get("/registry/pods") };
                 let reply = self.shared.timed("get of a missing key", || self.client.range(&request))?;
-                assert!(reply.kvs.is_empty(), "{reply:?}");
+                ensure!(reply.kvs.is_empty(), "{reply:?}");
                 Ok(())
             }
             Action::RenewNodeLease => self.update(&NODE_LEASES),
@@ -168,7 +170,7 @@ impl Worker<'_> {
         let Object { key, revision } = &self.objects[1].1[index];
         let request = pb::RangeRequest { limit: 1, ..get(key.as_str()) };
         let reply = self.shared.timed("get", || self.client.range(&request))?;
-        assert!(
+        ensure!(
             reply.kvs.first().is_some_and(|pair| pair.mod_revision == *revision),
             "{key} should be at {revision}, found {:?}",
             reply.kvs.first().map(|pair| pair.mod_revision)
@@ -221,7 +223,7 @@ impl Worker<'_> {
             Some(Response::ResponseRange(range)) => range.kvs.first().map(|pair| pair.mod_revision),
             _ => None,
         };
-        assert!(
+        ensure!(
             !reply.succeeded && returned == Some(*revision),
             "stale update of {key} at {revision} returned {returned:?}"
         );
@@ -232,7 +234,7 @@ impl Worker<'_> {
         let from = format!("{}namespace-{}/", PODS.prefix, self.random.below(super::WORKERS));
         let request = pb::RangeRequest { limit: 500, ..range(from, end_of(PODS.prefix)) };
         let reply = self.shared.timed("page of 500", || self.client.range(&request))?;
-        assert!(
+        ensure!(
             reply.count >= reply.kvs.len() as i64 && reply.more == (reply.count > 500),
             "inconsistent page: {} pods, count {}, more: {}",
             reply.kvs.len(),
@@ -245,7 +247,7 @@ impl Worker<'_> {
     /// Sends a transaction whose compare must succeed, and returns its revision.
     fn commit(&mut self, operation: &'static str, request: &pb::TxnRequest) -> Result<i64> {
         let reply = self.shared.timed(operation, || self.client.txn(request))?;
-        assert!(reply.succeeded, "{operation}: {request:?} got {reply:?}");
+        ensure!(reply.succeeded, "{operation}: {request:?} got {reply:?}");
         Ok(reply.header.unwrap_or_default().revision)
     }
 }
@@ -357,7 +359,7 @@ pub fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThre
             let request =
                 txn([unchanged], [op(put(COMPACT_REV_KEY, last.to_string()))], [op(get(COMPACT_REV_KEY))]);
             let claim = shared.timed("claim compaction", || client.txn(&request))?;
-            assert!(claim.succeeded, "another client changed the compaction key: {claim:?}");
+            ensure!(claim.succeeded, "another client changed the compaction key: {claim:?}");
             version += 1;
             if last > 0 {
                 shared
