@@ -4,8 +4,8 @@
 use std::error::Error;
 use std::thread;
 
-use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::disk::Disk;
+use kontiki_tests::harness::scratch::Scratch;
 use load::{Method, Plan, Summary, run};
 
 use super::cluster;

@@ -1,8 +1,8 @@
 //! Measures a three-member cluster whose peer messages are delayed by 0.5 ms in each direction.
 //!
-//! The timing targets cover put latency, leader transfer, and the time from killing the leader to the next
-//! successful put. The put target is relative to the network round trip and the disk sync time, which the
-//! check measures first.
+//! The targets cover put latency, leader transfer, and the time from killing the leader to the next
+//! successful put. The put target is relative to the network round trip and the disk sync time, which are
+//! measured first.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -14,16 +14,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::harness::client::Client;
+use anyhow::{Result, ensure};
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::latency::LatencySummary;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::relay;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
 
-use super::targets::Targets;
-use super::{CheckResult, Failure, ensure};
-use kontiki_tests::harness::latency::LatencySummary;
+use crate::report::Report;
 
 const MEMBERS: usize = 3;
 /// The nominal round-trip time between members. The real one is longer, because the relay threads wake up
@@ -40,41 +40,27 @@ const FAILOVER_TARGETS: [Duration; 2] = [Duration::from_millis(1200), Duration::
 /// The time after which a write is considered to hang.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of samples to take.
-#[derive(Clone, Copy, Debug)]
-pub struct Size {
-    writes: usize,
-    /// The number of leader transfers, and also of leader kills.
-    leader_changes: usize,
-}
-
-impl Size {
-    /// A quick run with few samples.
-    pub const DEFAULT: Size = Size { writes: 300, leader_changes: 2 };
-    /// Enough samples for meaningful percentiles.
-    pub const FULL: Size = Size { writes: 3000, leader_changes: 20 };
-}
-
-/// Takes the measurements and reports them to `targets`.
-pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
+/// Takes the measurements. Only a `full` run has enough leader changes for meaningful percentiles.
+pub fn run(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+    let (writes, leader_changes) = if full { (3000, 20) } else { (300, 2) };
     let scratch = Scratch::new("peer-latency")?;
     let block = Block::create(&scratch.path().join("alone"))?;
-    let disk = repeat(size.writes, || Ok(block.write()?))?;
-    let round_trip = echo(delayed_echo(None)?, size.writes)?;
-    let minimal = echo(minimal_cluster(scratch.path())?, size.writes)?;
+    let disk = repeat(writes, || Ok(block.write()?))?;
+    let round_trip = echo(delayed_echo(None)?, writes)?;
+    let minimal = echo(minimal_cluster(scratch.path())?, writes)?;
     let mut cluster = Cluster::start(binary, Network::Delayed(ROUND_TRIP / 2), scratch.path(), MEMBERS)?;
     let mut leader = cluster.wait_leader()?;
     let mut client = Client::open(cluster.clients()[leader])?;
-    let puts = repeat(size.writes, || put(&mut client))?;
+    let puts = repeat(writes, || put(&mut client))?;
 
     let (mut transfers, mut failovers) = (Vec::new(), Vec::new());
-    for _ in 0..size.leader_changes {
+    for _ in 0..leader_changes {
         let next = (leader + 1) % MEMBERS;
         transfers.push(timed(|| Ok(cluster.move_leader(leader, next)?))?);
         leader = cluster.wait_leader()?;
-        assert!(leader == next, "leadership moved to member {leader} instead of {next}");
+        ensure!(leader == next, "leadership moved to member {leader} instead of {next}");
     }
-    for _ in 0..size.leader_changes {
+    for _ in 0..leader_changes {
         cluster.kill(leader)?;
         let others = (0..MEMBERS).filter(|index| *index != leader).map(|index| cluster.clients()[index]);
         let others = others.collect::<Vec<_>>();
@@ -85,16 +71,13 @@ pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
     }
     let (transfers, failovers) =
         (LatencySummary::from_samples(transfers), LatencySummary::from_samples(failovers));
-    let summary = format!(
-        "round trip: {round_trip}; disk sync: {disk}; minimal cluster: {minimal}; puts: {puts}; \
-         MoveLeader: {transfers}; failover: {failovers}; {} leader changes of each kind",
-        size.leader_changes
-    );
-    targets.at_most("put p50", puts.p50, round_trip.p50 + disk.p50 + PUT_OVERHEAD_TARGET);
-    targets.at_most("MoveLeader p50", transfers.p50, TRANSFER_TARGET);
-    targets.at_most("failover p50", failovers.p50, FAILOVER_TARGETS[0]);
-    targets.at_most("failover p99", failovers.p99, FAILOVER_TARGETS[1]);
-    Ok(summary)
+    println!("  round trip: {round_trip}\n  disk sync: {disk}\n  minimal cluster: {minimal}");
+    println!("  puts: {puts}\n  MoveLeader: {transfers}\n  failover: {failovers}");
+    report.at_most("put p50", puts.p50, round_trip.p50 + disk.p50 + PUT_OVERHEAD_TARGET);
+    report.at_most("MoveLeader p50", transfers.p50, TRANSFER_TARGET);
+    report.at_most("failover p50", failovers.p50, FAILOVER_TARGETS[0]);
+    report.at_most("failover p99", failovers.p99, FAILOVER_TARGETS[1]);
+    Ok(())
 }
 
 fn timed(work: impl FnOnce() -> Result<()>) -> Result<Duration> {
@@ -107,21 +90,18 @@ fn repeat(count: usize, mut work: impl FnMut() -> Result<()>) -> Result<LatencyS
 }
 
 fn put(client: &mut Client) -> Result<()> {
-    match client.put(b"key", b"value")? {
-        Ok(_) => Ok(()),
-        Err(status) => Err(Failure::Violation(format!("put: {status:?}"))),
-    }
+    Ok(expect_ok(client.put(b"key", b"value")).map(drop)?)
 }
 
 /// Tries the members in rotation until a put succeeds.
 fn put_anywhere(members: &[SocketAddr]) -> Result<()> {
     let started = Instant::now();
     for address in members.iter().cycle() {
-        let outcome = Client::open(*address).map_err(Failure::from).and_then(|mut client| put(&mut client));
+        let outcome = Client::open(*address).map_err(Into::into).and_then(|mut client| put(&mut client));
         if outcome.is_ok() {
             break;
         }
-        assert!(started.elapsed() < WRITE_TIMEOUT, "no put succeeded within {WRITE_TIMEOUT:?}: {outcome:?}");
+        ensure!(started.elapsed() < WRITE_TIMEOUT, "no put succeeded within {WRITE_TIMEOUT:?}: {outcome:?}");
         thread::sleep(Duration::from_millis(1));
     }
     Ok(())

@@ -27,8 +27,8 @@ pub fn measure(binary: &Binary, backend: &str, request: Request) -> Result<f64, 
     let binary = Binary { launcher: launcher.map(str::to_owned).to_vec(), ..binary.clone() };
     let server = Server::start(&binary, &["--kontiki-threads=1", &format!("--kontiki-io-backend={backend}")])
         .map_err(|error| {
-        format!("cannot start the server under strace (Debian: apt-get install strace): {error}")
-    })?;
+            format!("cannot start the server under strace (Debian: apt-get install strace): {error}")
+        })?;
     fill(&server)?;
 
     let mut conn = Conn::open(server.client())?;

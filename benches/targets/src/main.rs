@@ -1,0 +1,155 @@
+//! The program `targets`, which measures the latencies and elapsed times for which Kontiki has a fixed target.
+//!
+//! Timings depend on the machine and on its other load, so no test may depend on them. This program starts real
+//! servers with the harness of the tests, prints each figure next to its target, and fails if one is missed.
+//! `benches/README.md` lists the targets.
+
+mod interference;
+mod lifecycle;
+mod peer_latency;
+mod report;
+mod scenarios;
+mod switch_outage;
+mod tls;
+mod write_gap;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::thread;
+
+use anyhow::{Result, anyhow};
+use clap::{Parser, ValueEnum};
+use kontiki_tests::harness::scratch::scratch_root;
+use kontiki_tests::harness::server::Binary;
+use kontiki_tests::scenarios::soak;
+
+use report::Report;
+
+/// Measures latencies and elapsed times, and fails if one of them misses its target.
+///
+/// The server is $KONTIKI_BIN, or the newer of target/release/kontiki and target/debug/kontiki. Use an optimized
+/// build on an idle machine.
+#[derive(Debug, Parser)]
+#[command(name = "targets")]
+struct Args {
+    /// The measurements to take [default: all except partitions, soak and switch-outage]
+    measurements: Vec<Measurement>,
+
+    /// Use large stores and many samples, and remove the allowances for noise from the targets
+    #[arg(long)]
+    full: bool,
+
+    /// For soak: the duration
+    #[arg(long, value_name = "N", default_value_t = 120)]
+    minutes: u64,
+
+    /// For soak: the number of requests per second
+    #[arg(long, value_name = "N", default_value_t = 500)]
+    rate: u64,
+
+    /// For soak: the file for a copy of the table [default: soak.md in the test data directory]
+    #[arg(long, value_name = "FILE")]
+    table: Option<PathBuf>,
+
+    /// For switch-outage: the size of etcd's database. The disk needs space for 15 times as much
+    #[arg(long, value_name = "N", default_value_t = 1024)]
+    database_mib: u64,
+
+    /// Flags for the server, such as --kontiki-io-backend=epoll
+    #[arg(last = true, value_name = "SERVER_FLAG")]
+    server_flags: Vec<String>,
+
+    /// Act as the listing clients of the measurement `lists`, against this server
+    #[arg(long, hide = true)]
+    list_from: Option<SocketAddr>,
+}
+
+/// The available measurements. The comment on each variant is its description in `--help`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Measurement {
+    /// The time from a first start to a healthy server
+    Start,
+    /// The latency of kubeadm's probes, and the time from SIGTERM to the exit
+    Lifecycle,
+    /// The delivery of watch events from disk
+    Watch,
+    /// Certificate rotation, the handshake timeout, and puts during handshakes
+    Tls,
+    /// The expiry of thousands of leases, and puts in the meantime
+    Leases,
+    /// The time that reclaim takes after deletes and a compaction
+    Reclaim,
+    /// Puts during 100 concurrent full lists
+    Lists,
+    /// A well-behaved client while others exceed the connection limits (Kontiki only)
+    Floods,
+    /// Requests for cached keys while disk reads are stalled (Kontiki with test-only flags)
+    Stall,
+    /// Puts, leader transfers and failover with a 1 ms round trip between members
+    PeerLatency,
+    /// The gaps between writes while members are killed, paused, restarted and replaced
+    Cluster,
+    /// The gaps between writes during network partitions (needs root)
+    Partitions,
+    /// Slow requests during hours of Kubernetes-like load
+    Soak,
+    /// The pause in writes during a switch from etcd, which has no target (needs etcd)
+    SwitchOutage,
+}
+
+impl Measurement {
+    /// Returns whether the measurement runs when none is named.
+    fn is_default(&self) -> bool {
+        !matches!(self, Measurement::Partitions | Measurement::Soak | Measurement::SwitchOutage)
+    }
+
+    fn take(self, binary: &Binary, args: &Args, report: &mut Report) -> Result<()> {
+        match self {
+            Measurement::Start => lifecycle::first_start(binary, report),
+            Measurement::Lifecycle => lifecycle::probes_and_shutdown(binary, report),
+            Measurement::Watch => lifecycle::watch_after_restart(binary, report),
+            Measurement::Tls => tls::run(binary, args.full, report),
+            Measurement::Leases => scenarios::leases(binary, args.full, report),
+            Measurement::Reclaim => scenarios::reclaim(binary, args.full, report),
+            Measurement::Lists => interference::lists(binary, args.full, report),
+            Measurement::Floods => interference::floods(binary, args.full, report),
+            Measurement::Stall => interference::stalled_reads(binary, report),
+            Measurement::PeerLatency => peer_latency::run(binary, args.full, report),
+            Measurement::Cluster => write_gap::member_faults(binary, args.full, report),
+            Measurement::Partitions => write_gap::partitions(binary, report),
+            Measurement::Soak => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("soak.md"));
+                scenarios::soak(
+                    binary,
+                    &soak::Options { minutes: args.minutes, rate: args.rate, table },
+                    report,
+                )
+            }
+            Measurement::SwitchOutage => switch_outage::run(binary, args.database_mib),
+        }
+    }
+}
+
+fn main() -> Result<ExitCode> {
+    let mut args = Args::parse();
+    if let Some(address) = args.list_from {
+        return interference::run_listing_clients(address).map(|()| ExitCode::SUCCESS);
+    }
+    if args.measurements.is_empty() {
+        args.measurements
+            .extend(Measurement::value_variants().iter().copied().filter(Measurement::is_default));
+    }
+    let binary = Binary { flags: args.server_flags.clone(), ..Binary::subject()? };
+    let mut report = Report::default();
+    for measurement in &args.measurements {
+        report.begin(measurement.to_possible_value().expect("no variant is skipped").get_name());
+        // Each measurement has its own thread, so that the next one does not inherit its namespaces.
+        let outcome =
+            thread::scope(|scope| scope.spawn(|| measurement.take(&binary, &args, &mut report)).join());
+        if let Err(error) = outcome.unwrap_or_else(|_| Err(anyhow!("a thread panicked"))) {
+            report.fail(&error);
+        }
+    }
+    Ok(if report.finish() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,65 @@
+//! Prints each figure next to its target, and remembers the misses and the measurements that failed.
+
+use std::fmt::Debug;
+
+/// The outcome of the measurements so far.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The name of the current measurement.
+    measurement: String,
+    /// One line for each missed target and each failed measurement.
+    problems: Vec<String>,
+}
+
+impl Report {
+    /// Announces the measurement to which the following figures belong.
+    pub fn begin(&mut self, measurement: &str) {
+        println!("{measurement}");
+        self.measurement = measurement.to_owned();
+    }
+
+    /// Prints the figure called `name` next to its target, and records a miss if it is above the target.
+    pub fn at_most<T: PartialOrd + Debug>(&mut self, name: &str, measured: T, target: T) {
+        let figure = format!("{name}: {measured:.2?} (target: at most {target:.2?})");
+        if measured <= target {
+            println!("  met     {figure}");
+        } else {
+            println!("  MISSED  {figure}");
+            self.problems.push(format!("{}: {figure}", self.measurement));
+        }
+    }
+
+    /// Records that the current measurement could not be completed.
+    pub fn fail(&mut self, error: &anyhow::Error) {
+        println!("  FAILED  {error:#}");
+        self.problems.push(format!("{}: {error}", self.measurement));
+    }
+
+    /// Prints a summary, and returns whether every measurement was completed and met its targets.
+    pub fn finish(&self) -> bool {
+        if self.problems.is_empty() {
+            println!("\nAll targets were met.");
+        } else {
+            println!("\nMissed targets and failed measurements:\n  {}", self.problems.join("\n  "));
+        }
+        self.problems.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_figures_above_their_target_are_misses() {
+        let mut report = Report::default();
+        report.begin("numbers");
+        report.at_most("below", 1, 2);
+        report.at_most("equal", 2, 2);
+        assert!(report.finish());
+
+        report.at_most("above", 3, 2);
+        assert!(!report.finish());
+        assert_eq!(report.problems, ["numbers: above: 3 (target: at most 2)"]);
+    }
+}
