@@ -1,8 +1,8 @@
 //! Checks that the server's connection limits protect well-behaved clients from abusive ones.
 //!
-//! While a flood exceeds one limit, a well-behaved client puts and gets continuously, and other connections stay
-//! open and idle. No well-behaved connection may be closed, memory growth must stay within `GROWTH_BYTES_MAX`,
-//! and the log must name each limit at most once a minute.
+//! While a flood exceeds one limit, a well-behaved client puts and gets continuously, and other connections
+//! stay open and idle. No well-behaved connection may be closed, memory growth must stay within
+//! `GROWTH_BYTES_MAX`, and the log must name each limit at most once a minute.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

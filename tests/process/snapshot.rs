@@ -38,8 +38,9 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of keys per request when two stores are compared.
 const PAGE_LIMIT: i64 = 1000;
 
-/// `etcdctl` saves a snapshot while clients write, which may use only little of the server's memory. An etcd that
-/// is restored from the file has the same data, and so has a Kontiki that is restored from a snapshot of that etcd.
+/// `etcdctl` saves a snapshot while clients write, which may use only little of the server's memory. An etcd
+/// that is restored from the file has the same data, and so has a Kontiki that is restored from a snapshot of
+/// that etcd.
 #[test]
 fn snapshot_taken_under_load_moves_the_data_to_etcd_and_back() -> Result<()> {
     let (binary, tools) = (&subject::kontiki()?, EtcdTools::find()?);
@@ -75,8 +76,8 @@ fn snapshot_taken_under_load_moves_the_data_to_etcd_and_back() -> Result<()> {
     Ok(())
 }
 
-/// Both servers restore a snapshot of etcd with a bumped revision, and have the same hash after a write. The same
-/// holds for a snapshot of the bumped Kontiki server.
+/// Both servers restore a snapshot of etcd with a bumped revision, and have the same hash after a write. The
+/// same holds for a snapshot of the bumped Kontiki server.
 #[test]
 fn restore_with_a_bumped_revision_gives_the_same_hash_as_etcd() -> Result<()> {
     let (binary, tools) = (&subject::kontiki()?, EtcdTools::find()?);
@@ -103,8 +104,8 @@ fn restore_with_a_bumped_revision_gives_the_same_hash_as_etcd() -> Result<()> {
     Ok(())
 }
 
-/// The directory of a killed server passes `verify`, and its export gives etcd the same hash. Both tools leave the
-/// directory unchanged, and fail once it is damaged.
+/// The directory of a killed server passes `verify`, and its export gives etcd the same hash. Both tools
+/// leave the directory unchanged, and fail once it is damaged.
 #[test]
 fn directory_of_a_killed_server_is_verified_and_exported_unless_it_is_damaged() -> Result<()> {
     let (binary, tools) = (&subject::kontiki()?, EtcdTools::find()?);

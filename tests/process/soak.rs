@@ -1,4 +1,4 @@
-//! Checks the server under the load of Kubernetes API servers. The scenario and its assertions are in [`soak`].
+//! Checks the server under a Kubernetes-like load. The scenario and its assertions are in [`soak`].
 
 use anyhow::Result;
 use kontiki_tests::harness::scratch::Scratch;
@@ -6,8 +6,8 @@ use kontiki_tests::scenarios::soak::{self, Options};
 
 use crate::subject;
 
-/// The usual size includes compactions, expired events and resumed watchers. Only the large size, which takes two
-/// hours, also verifies that the server's resource usage does not grow.
+/// The usual size includes compactions, expired events and resumed watchers. Only the large size, which takes
+/// two hours, also verifies that the server's resource usage does not grow.
 #[test]
 #[ignore = "runs for four minutes"]
 fn load_of_api_servers_gets_correct_responses_and_events() -> Result<()> {

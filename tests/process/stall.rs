@@ -7,14 +7,14 @@ use kontiki_tests::scenarios::stall::{self, COLD_READS, PUT_LEN, cold_key, resid
 
 use crate::subject;
 
-/// The number of gets, and of puts, that must overtake a cold read. It is enough for a checkpoint, and far more
-/// than the number of disk reads that the cold keys need.
+/// The number of gets, and of puts, that must overtake a cold read. It is enough for a checkpoint, and far
+/// more than the number of disk reads that the cold keys need.
 const OVERTAKING_REQUESTS: u64 = 500;
 /// The number of attempts. On a slow machine, the cold reads may finish first although they block nothing.
 const ATTEMPTS: u64 = 5;
 
-/// All requests share one connection, so the server receives the cold reads first. If it waited for the disk, it
-/// would therefore finish all of them before it had responded to the later requests.
+/// All requests share one connection, so the server receives the cold reads first. If it waited for the disk,
+/// it would therefore finish all of them before it had responded to the later requests.
 #[test]
 #[ignore = "waits for reads that are stalled for seconds"]
 fn cached_keys_are_served_while_cold_reads_are_stalled() -> Result<()> {

@@ -1,8 +1,8 @@
-//! The program `targets`, which measures the latencies and elapsed times for which Kontiki has a fixed target.
+//! The program `targets`, which measures the latencies and elapsed times that have a fixed target.
 //!
-//! Timings depend on the machine and on its other load, so no test may depend on them. This program starts real
-//! servers with the harness of the tests, prints each figure next to its target, and fails if one is missed.
-//! `benches/README.md` lists the targets.
+//! Timings depend on the machine and on its other load, so no test may depend on them. This program starts
+//! real servers with the harness of the tests, prints each figure next to its target, and fails if one is
+//! missed. `benches/README.md` lists the targets.
 
 mod interference;
 mod lifecycle;
@@ -28,8 +28,8 @@ use report::Report;
 
 /// Measures latencies and elapsed times, and fails if one of them misses its target.
 ///
-/// The server is $KONTIKI_BIN, or the newer of target/release/kontiki and target/debug/kontiki. Use an optimized
-/// build on an idle machine.
+/// The server is $KONTIKI_BIN, or the newer of target/release/kontiki and target/debug/kontiki. Use an
+/// optimized build on an idle machine.
 #[derive(Debug, Parser)]
 #[command(name = "targets")]
 struct Args {

@@ -1,9 +1,10 @@
 //! Measures how long writes pause when a cluster of three is switched from etcd, for both procedures of
-//! `docs/guides/migrate-from-etcd.md`. For comparison, it also measures one restart of etcd on the same store.
+//! `docs/guides/migrate-from-etcd.md`. For comparison, it also measures one restart of etcd on the same
+//! store.
 //!
-//! Clients that know all endpoints write all the time, and the pause is the longest time in which none of them had
-//! a write acknowledged. The members share one host, so imports that run together compete for its disk and
-//! processors. These figures have no target.
+//! Clients that know all endpoints write all the time, and the pause is the longest time in which none of
+//! them had a write acknowledged. The members share one host, so imports that run together compete for its
+//! disk and processors. These figures have no target.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,8 +32,8 @@ const VALUE_BYTES: usize = 2048;
 const BATCH_KEYS: u64 = 8;
 /// The number of clients that fill the store.
 const FILL_CLIENTS: u64 = 8;
-/// The time after which a client gives up a write and sends another. A member that has lost its leader holds a
-/// write for several seconds, which would lengthen the measured pause.
+/// The time after which a client gives up a write and sends another. A member that has lost its leader holds
+/// a write for several seconds, which would lengthen the measured pause.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after which a step is considered to hang. It allows for the import of a large store.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);

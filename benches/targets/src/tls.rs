@@ -1,4 +1,4 @@
-//! Measures the rotation of certificates, the handshake timeout, and the effect of handshakes on other clients.
+//! Measures certificate rotation, the handshake timeout, and the effect of handshakes on other clients.
 
 use std::io::Read;
 use std::time::{Duration, Instant};
@@ -43,8 +43,9 @@ pub fn run(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the server's certificate and the trusted CA while `count` connections are open, and returns the time
-/// until a client of the new CA is served. etcd does not reload its CA, so it keeps its clients' old one.
+/// Replaces the server's certificate and the trusted CA while `count` connections are open, and returns the
+/// time until a client of the new CA is served. etcd does not reload its CA, so for etcd only the server's
+/// certificate changes.
 fn time_rotation(binary: &Binary, count: usize) -> Result<Duration> {
     let tls = TlsServer::start_with_client_auth(binary)?;
     let connect = |config| -> Result<HttpsConn> {

@@ -28,7 +28,8 @@ const GAP_TARGET: Duration = Duration::from_secs(10);
 /// The target for the median gap after the leader was killed, which is 1.5 default election timeouts.
 const FAILOVER_TARGET: Duration = Duration::from_millis(1_500);
 
-/// Injects a fault and repairs it. The second argument holds the indexes of the members, with the leader first.
+/// Injects a fault and repairs it. The second argument holds the indexes of the members, with the leader
+/// first.
 type Fault = fn(&mut Cluster, [usize; MEMBERS]) -> Result<()>;
 
 /// Measures the faults that affect the members' processes.

@@ -35,7 +35,8 @@ pub fn run_during<B: Send, T>(
     })
 }
 
-/// Calls `work` with each number below `count`, each on its own thread, and returns the results in that order.
+/// Calls `work` with each number below `count`, each on its own thread, and returns the results in that
+/// order.
 ///
 /// # Errors
 ///

@@ -33,7 +33,8 @@ pub fn mapped_bytes(process: u32) -> io::Result<u64> {
     status_bytes(process, "RssFile:")
 }
 
-/// Returns the number of resident bytes of `process` that the kernel cannot evict, because no file backs them.
+/// Returns the number of resident bytes of `process` that the kernel cannot evict, because no file backs
+/// them.
 ///
 /// # Errors
 ///

@@ -24,7 +24,8 @@ pub struct TlsServer {
 }
 
 impl TlsServer {
-    /// Starts the server. `flags` receives the certificate directory and the CA, and returns additional flags.
+    /// Starts the server. `flags` receives the certificate directory and the CA, and returns additional
+    /// flags.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! Verifies that the space freed by deletes and a compaction is reclaimed in the background.
 //!
-//! The scenario fills a server, deletes four keys out of five, and compacts while a client writes. The database
-//! size must then shrink to little more than that of a new server with only the remaining keys. A `Defragment`
-//! call, sent right after the compaction, must return when reclaim is done.
+//! The scenario fills a server, deletes four keys out of five, and compacts while a client writes. The
+//! database size must then shrink to little more than that of a new server with only the remaining keys. A
+//! `Defragment` call, sent right after the compaction, must return when reclaim is done.
 
 use std::net::SocketAddr;
 use std::thread;

@@ -56,8 +56,8 @@ pub struct Options {
 ///
 /// # Errors
 ///
-/// Fails if a response or an event is wrong, or if the server exits. A run of eight minutes or more also fails
-/// if the usage of a resource grows.
+/// Fails if a response or an event is wrong, or if the server exits. A run of eight minutes or more also
+/// fails if the usage of a resource grows.
 pub fn run(binary: &Binary, plan: &Options) -> Result<usize> {
     let mut server = Server::start(binary, &FLAGS)?;
     let address = server.client();

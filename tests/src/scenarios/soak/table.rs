@@ -104,8 +104,8 @@ impl Table {
         let resources = usage.0.map(|resource| resource.to_string()).join(" | ");
         self.rows.push(usage);
         self.write_line(&format!(
-            "| {minute} | {} | {p50:.1?} | {p99:.1?} | {slowest:.1?} | {operation} | {:.0?} | {resources} | {:.1?} \
-             | {wakeup_delay:.1?} | {sync_time:.1?} |",
+            "| {minute} | {} | {p50:.1?} | {p99:.1?} | {slowest:.1?} | {operation} | {:.0?} | \
+             {resources} | {:.1?} | {wakeup_delay:.1?} | {sync_time:.1?} |",
             requests.count(),
             requests.list,
             requests.send_delay,
