@@ -6,12 +6,13 @@
 //!   delays or records traffic.
 //! - Clients: [`wire`] is a minimal HTTP/2 and gRPC client that can also send malformed input. [`client`] and
 //!   [`watch`] add typed calls on top of it, using the messages in [`proto`]. [`requests`] has short
-//!   constructors for KV requests.
+//!   constructors for KV requests, and [`auth`] creates users and logs in.
 //! - TLS: [`certificates`] issues test certificates, [`secure`] is an HTTPS client, and [`tunnel`] lets the
 //!   plaintext clients reach a TLS port.
 //! - Workloads: [`random`] is a seeded random number generator, and [`remote_clients`] keeps load generators
 //!   from competing with the server for CPU time.
 
+pub mod auth;
 pub mod certificates;
 pub mod client;
 pub mod cluster;
