@@ -485,6 +485,16 @@ impl Cluster {
     }
 }
 
+impl Drop for Cluster {
+    /// Saves the log of each member next to its directory if a test has failed.
+    fn drop(&mut self) {
+        for member in self.members.iter().filter(|_| thread::panicking()) {
+            // An error is ignored, so that it does not hide the failure of the test.
+            let _ = std::fs::write(member.dir.with_extension("log"), member.log().join("\n"));
+        }
+    }
+}
+
 /// Returns the member list. Unless `linearizable` is set, it is the contacted member's local view.
 fn list(client: &mut Client, linearizable: bool) -> Option<Vec<pb::Member>> {
     let request = pb::MemberListRequest { linearizable };

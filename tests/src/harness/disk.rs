@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+use rustix::thread::gettid;
 
 use crate::harness::network::run;
 
@@ -56,7 +57,7 @@ impl Disk {
 
     /// Creates a cgroup that can throttle this disk, if the kernel supports one.
     fn create_cgroup(&self) -> io::Result<Option<(PathBuf, &'static str, String)>> {
-        let mounts = fs::read_to_string("/proc/self/mounts")?;
+        let mounts = fs::read_to_string("/proc/thread-self/mounts")?;
         let at = self.dir.display().to_string();
         let device = mounts.lines().find_map(|line| {
             let (device, rest) = line.split_once(' ')?;
@@ -65,7 +66,7 @@ impl Disk {
         let Some(device) = device else { return Ok(None) };
         let number = fs::read_to_string(format!("/sys/block/{device}/dev"))?.trim().to_owned();
         for (root, file, unit) in CGROUPS {
-            let group = Path::new(root).join(format!("kontiki-disk-{}", std::process::id()));
+            let group = Path::new(root).join(format!("kontiki-disk-{}", gettid().as_raw_nonzero()));
             if !group.exists() && fs::create_dir(&group).is_err() {
                 continue;
             }

@@ -11,6 +11,8 @@
 //!   plaintext clients reach a TLS port.
 //! - Workloads: [`random`] is a seeded random number generator, and [`remote_clients`] keeps load generators
 //!   from competing with the server for CPU time.
+//! - Verification: [`workload`] sends a random mix of operations and records every call, [`watcher`] collects
+//!   the resulting events, and [`model`] says what the calls and events should have been.
 
 pub mod auth;
 pub mod certificates;
@@ -19,6 +21,7 @@ pub mod cluster;
 pub mod disk;
 pub mod latency;
 pub mod memory;
+pub mod model;
 pub mod network;
 pub mod proto;
 pub mod random;
@@ -32,5 +35,7 @@ pub mod server;
 pub mod tunnel;
 pub mod wait;
 pub mod watch;
+pub mod watcher;
 pub mod websocket;
 pub mod wire;
+pub mod workload;

@@ -1,17 +1,18 @@
 //! Assigns addresses to cluster members and injects network faults between them.
 //!
 //! With [`Network::Bridge`], each member runs in its own network namespace and all are connected by a bridge,
-//! so that traffic between any two members can be blocked in either direction. Without the privilege to
-//! create namespaces, members use ports on 127.0.0.1 and cannot be partitioned.
+//! so that traffic between any two members can be blocked in either direction. On the other networks,
+//! members use ports on 127.0.0.1 and cannot be partitioned.
 //!
-//! The bridge is built inside a private namespace, which the test program enters by re-executing itself (see
-//! [`enter`]). The host's network is never changed, and nothing is left behind.
+//! The bridge is built inside a private namespace (see [`enter`]). The host's network is never changed, and
+//! nothing is left behind.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
+
+use rustix::thread::UnshareFlags;
 
 use crate::harness::relay::{self, TrafficLog};
 use crate::harness::scratch::free_ports;
@@ -23,19 +24,25 @@ const BLACKHOLE_MAC: &str = "02:00:00:00:00:fe";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// Re-executes this program with `args` in new network and mount namespaces.
+/// Moves the calling thread into new network and mount namespaces, which have only a loopback interface. The
+/// threads and processes that it starts from then on inherit them.
 ///
-/// This function returns only on failure, with the reason.
-pub fn enter(args: &[String]) -> io::Error {
-    let executable = match std::env::current_exe() {
-        Ok(executable) => executable,
-        Err(error) => return error,
-    };
-    // Try a harmless command first. After `exec`, a failure of `unshare` would end this process.
-    match run("unshare", &["--net", "--mount", "ip", "link", "set", "lo", "up"]) {
-        Ok(()) => Command::new("unshare").args(["--net", "--mount"]).arg(executable).args(args).exec(),
-        Err(error) => error,
-    }
+/// # Errors
+///
+/// Fails without root privileges, or if `mount` or `ip` is not installed.
+pub fn enter() -> io::Result<()> {
+    #[expect(
+        deprecated,
+        reason = "only unsharing the file descriptor table is unsound, and it stays shared"
+    )]
+    rustix::thread::unshare(UnshareFlags::NEWNET | UnshareFlags::NEWNS).map_err(|error| {
+        io::Error::other(format!(
+            "cannot create network and mount namespaces: {error}. Run the test as root."
+        ))
+    })?;
+    // A new mount namespace would otherwise propagate its mounts to the host.
+    run("mount", &["--make-rprivate", "/"])?;
+    run("ip", &["link", "set", "lo", "up"])
 }
 
 /// The network that connects the members of a cluster.
@@ -64,25 +71,20 @@ pub struct MemberAddrs {
 }
 
 impl Network {
-    /// Creates the bridge. The program must already run in the namespaces created by [`enter`].
+    /// Moves the calling thread into new namespaces with [`enter`], and creates the bridge in them.
     ///
     /// # Errors
     ///
-    /// Fails if a `mount` or `ip` command fails.
+    /// Fails without root privileges, or if a `mount` or `ip` command fails.
     pub fn bridge() -> io::Result<Network> {
+        enter()?;
         // Named namespaces are files below /run. A private tmpfs keeps them apart from those of other
         // programs.
         run("mount", &["-t", "tmpfs", "none", "/run"])?;
-        run("ip", &["link", "set", "lo", "up"])?;
         run("ip", &["link", "add", "hub", "type", "bridge"])?;
         run("ip", &["address", "add", &format!("{}/24", host(BRIDGE_HOST)), "dev", "hub"])?;
         run("ip", &["link", "set", "hub", "up"])?;
         Ok(Network::Bridge)
-    }
-
-    /// Returns whether this network supports partitions.
-    pub fn can_cut(&self) -> bool {
-        matches!(self, Network::Bridge)
     }
 
     /// Allocates the addresses of a new member. `number` must be unique within the cluster.

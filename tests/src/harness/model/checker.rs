@@ -12,24 +12,23 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 
-use crate::model::{Change, apply};
-use kontiki_tests::harness::proto::mvccpb::event::EventType;
-use kontiki_tests::harness::proto::mvccpb::{Event, KeyValue};
-
-use super::load::{Call, Operation, Outcome};
-
-/// The watch events of each revision that changed a checked key.
-pub type History = BTreeMap<i64, Vec<Event>>;
+use super::{State, apply};
+use crate::harness::client::{Client, expect_ok};
+use crate::harness::cluster::Cluster;
+use crate::harness::proto::mvccpb::{Event, KeyValue};
+use crate::harness::watcher::{History, Watcher};
+use crate::harness::workload::{Call, Operation, Outcome};
 
 /// The linearizability checker, with the state that it carries from one round to the next.
 #[derive(Clone, Debug)]
 pub struct Checker {
     /// The newest revision that has been verified.
-    pub revision: i64,
+    revision: i64,
     /// The key-value pairs at `revision`.
-    state: BTreeMap<Bytes, KeyValue>,
+    state: State,
     /// The indeterminate writes that have not appeared in the history so far.
     pending: Vec<Call>,
 }
@@ -40,67 +39,77 @@ impl Default for Checker {
     }
 }
 
-/// Counts of the calls that were verified.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct CallStats {
-    /// The number of calls that got a response.
-    pub completed: usize,
-    /// The number of writes that got no response. A write that stays pending is counted in every round.
-    pub indeterminate: usize,
-    /// The number of indeterminate writes that took effect.
-    pub applied: usize,
-}
-
-impl std::ops::AddAssign for CallStats {
-    fn add_assign(&mut self, more: CallStats) {
-        self.completed += more.completed;
-        self.indeterminate += more.indeterminate;
-        self.applied += more.applied;
-    }
-}
-
 impl Checker {
+    /// Returns the newest revision that has been verified.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
     /// Returns the key-value pairs at the newest verified revision.
-    pub fn state(&self) -> &BTreeMap<Bytes, KeyValue> {
+    pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Verifies `calls` against `history`, which covers the revisions after `self.revision` up to `newest`.
+    /// Verifies one round of `calls` on a cluster, and returns the history of that round.
     ///
-    /// `bulk_revisions` changed only keys outside the checked prefix, and therefore have no events.
-    pub fn verify(
+    /// The round covers the revisions after [`Checker::revision`] up to `newest`. All members must have the
+    /// same history and hash, the `watchers` must have received exactly that history, and the calls must be
+    /// linearizable. `bulk_revisions` changed only keys outside the workload, and therefore have no events.
+    ///
+    /// # Errors
+    ///
+    /// Fails if any of these does not hold, or if a member does not reach `newest`.
+    pub fn verify_round(
+        &mut self,
+        cluster: &Cluster,
+        watchers: Vec<Watcher>,
+        calls: &[Call],
+        newest: i64,
+        bulk_revisions: &BTreeSet<i64>,
+    ) -> Result<History> {
+        cluster.wait_applied(newest)?;
+        let members = cluster.clients();
+        let read_history =
+            |index| Watcher::resuming(&members[index..=index], 0, self.revision).history(newest);
+        let (history, mut hashes) = (read_history(cluster.wait_leader()?)?, Vec::new());
+        for (index, &member) in members.iter().enumerate() {
+            compare(&read_history(index)?, &history)
+                .with_context(|| format!("the history of member {index} differs from the leader's"))?;
+            let hash = expect_ok(Client::open(member)?.hash_kv(newest))?;
+            hashes.push((hash.hash, hash.compact_revision, hash.hash_revision));
+        }
+        ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "hashes differ at {newest}: {hashes:?}");
+        for (index, watcher) in watchers.into_iter().enumerate() {
+            compare(&watcher.history(newest)?, &history)
+                .with_context(|| format!("the events of watcher {index} differ from the history"))?;
+        }
+        self.verify(&history, newest, bulk_revisions, calls)?;
+        Ok(history)
+    }
+
+    /// Verifies `calls` against `history`. Returns the number of indeterminate writes that took effect.
+    fn verify(
         &mut self,
         history: &History,
         newest: i64,
         bulk_revisions: &BTreeSet<i64>,
         calls: &[Call],
-    ) -> Result<CallStats, String> {
+    ) -> Result<usize> {
         let first = self.revision;
         let mut calls: Vec<Call> = self.pending.drain(..).chain(calls.iter().cloned()).collect();
         calls.sort_by_key(|call| call.started);
-        let is_write = |call: &&Call| call.outcome.is_none() && !call.operation.changes().is_empty();
-        let mut stats = CallStats {
-            completed: calls.iter().filter(|call| call.outcome.is_some()).count(),
-            indeterminate: calls.iter().filter(is_write).count(),
-            ..CallStats::default()
-        };
-
         let mut effects = self.replay(history, newest, bulk_revisions, &calls)?;
         for (index, call) in calls.iter().enumerate() {
             let Some(outcome) = &call.outcome else { continue };
-            let wrote = outcome.succeeded && !call.operation.changes().is_empty();
             let found = effects.get(&index).copied();
-            if wrote && found != Some(outcome.revision) || !wrote && found.is_some() {
-                return Err(format!("{call:?} is in the history at {found:?}"));
-            }
+            ensure!(found == call.written_revision(), "{call:?} is in the history at {found:?}");
             // A serializable read from a lagging member may return a revision of an earlier round.
             let may_be_old = matches!(call.operation, Operation::Read { serializable: true, .. });
             if outcome.revision > newest || outcome.revision < first && !may_be_old {
-                return Err(format!("{call:?} got a revision outside {first}..={newest}"));
+                bail!("{call:?} got a revision outside {first}..={newest}");
             }
         }
         effects.retain(|index, _| calls[*index].outcome.is_none());
-        stats.applied = effects.len();
         check_real_time(&calls, &effects)?;
         check_connections(&calls)?;
         let mut index = 0..;
@@ -109,7 +118,7 @@ impl Checker {
             call.outcome.is_none() && !call.operation.changes().is_empty() && !effects.contains_key(&index)
         });
         self.pending = calls;
-        Ok(stats)
+        Ok(effects.len())
     }
 
     /// Replays the history, comparing each revision with the call that wrote it and each read with the state
@@ -120,7 +129,7 @@ impl Checker {
         newest: i64,
         bulk_revisions: &BTreeSet<i64>,
         calls: &[Call],
-    ) -> Result<HashMap<usize, i64>, String> {
+    ) -> Result<HashMap<usize, i64>> {
         let value = |call: &Call| call.operation.changes().first().and_then(|change| change.value.clone());
         let writers: HashMap<Bytes, usize> =
             calls.iter().enumerate().filter_map(|(index, call)| Some((value(call)?, index))).collect();
@@ -138,15 +147,15 @@ impl Checker {
                     let put = events.iter().find_map(|event| event.kv.as_ref().filter(|kv| kv.version > 0));
                     let writer = put.and_then(|kv| writers.get(&kv.value)).copied();
                     let index =
-                        writer.ok_or_else(|| format!("revision {revision} matches no call: {events:?}"))?;
+                        writer.with_context(|| format!("revision {revision} matches no call: {events:?}"))?;
                     if let Some(before) = effects.insert(index, revision) {
                         let call = &calls[index];
-                        return Err(format!("{call:?} took effect at {before} and again at {revision}"));
+                        bail!("{call:?} took effect at {before} and again at {revision}");
                     }
                     self.apply_call(revision, events, &calls[index])?;
                 }
                 None if bulk_revisions.contains(&revision) => {}
-                None => return Err(format!("revision {revision} has no events")),
+                None => bail!("revision {revision} has no events"),
             }
             self.revision = revision;
             check_reads(&self.state, reads.get(&revision))?;
@@ -155,48 +164,35 @@ impl Checker {
     }
 
     /// Applies `call` to the state, and compares the resulting events with the stored `events`.
-    fn apply_call(&mut self, revision: i64, events: &[Event], call: &Call) -> Result<(), String> {
+    fn apply_call(&mut self, revision: i64, events: &[Event], call: &Call) -> Result<()> {
         if let Operation::CompareAndSwap(change, from) = &call.operation {
             let found = self.state.get(&change.key).map_or(0, |kv| kv.mod_revision);
             if found != *from {
-                return Err(format!("{call:?} took effect at {revision}, but the mod revision was {found}"));
+                bail!("{call:?} took effect at {revision}, but the mod revision was {found}");
             }
         }
-        let mut expected = Vec::new();
-        for change in call.operation.changes() {
-            let before = self.state.get(&change.key).cloned();
-            apply(&mut self.state, revision, change);
-            expected.extend(event(change, revision, before, &self.state));
-        }
-        let stored: Vec<Event> = events.to_vec();
-        if stored != expected {
-            return Err(format!("revision {revision} holds {stored:?}, but {call:?} implies {expected:?}"));
-        }
+        let changes = call.operation.changes().iter();
+        let expected: Vec<Event> =
+            changes.filter_map(|change| apply(&mut self.state, revision, change)).collect();
+        ensure!(
+            events == expected,
+            "revision {revision} holds {events:?}, but {call:?} implies {expected:?}"
+        );
         Ok(())
     }
 }
 
-/// Returns the watch event for `change`, given the state after it. Deleting a missing key produces no event.
-fn event(
-    change: &Change,
-    revision: i64,
-    before: Option<KeyValue>,
-    state: &BTreeMap<Bytes, KeyValue>,
-) -> Option<Event> {
-    let (kind, kv) = match state.get(&change.key) {
-        Some(kv) => (EventType::Put, kv.clone()),
-        None => {
-            before.as_ref()?;
-            let tombstone =
-                KeyValue { key: change.key.clone(), mod_revision: revision, ..KeyValue::default() };
-            (EventType::Delete, tombstone)
-        }
-    };
-    Some(Event { r#type: kind as i32, kv: Some(kv), prev_kv: before })
+/// Fails with the first revision at which two histories differ.
+fn compare(found: &History, expected: &History) -> Result<()> {
+    for revision in found.keys().chain(expected.keys()).collect::<BTreeSet<_>>() {
+        let (found, expected) = (found.get(revision), expected.get(revision));
+        ensure!(found == expected, "revision {revision} is {found:?}, should be {expected:?}");
+    }
+    Ok(())
 }
 
 /// Compares the results of `reads` with `state`, which is the state at the revision that they reported.
-fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) -> Result<(), String> {
+fn check_reads(state: &State, reads: Option<&Vec<&Call>>) -> Result<()> {
     for call in reads.into_iter().flatten() {
         let Some(Outcome { kvs, succeeded, .. }) = &call.outcome else { continue };
         let expected: Vec<KeyValue> = match &call.operation {
@@ -205,14 +201,14 @@ fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) ->
             Operation::CompareAndSwap(change, from) if !succeeded => {
                 let found = state.get(&change.key).cloned();
                 if found.as_ref().map_or(0, |kv| kv.mod_revision) == *from {
-                    return Err(format!("{call:?} failed although the condition held"));
+                    bail!("{call:?} failed although the condition held");
                 }
                 found.into_iter().collect()
             }
-            Operation::CompareAndSwap(..) | Operation::Write(_) => continue,
+            _ => continue,
         };
         if *kvs != expected {
-            return Err(format!("{call:?} should have read {expected:?}"));
+            bail!("{call:?} should have read {expected:?}");
         }
     }
     Ok(())
@@ -223,7 +219,7 @@ fn check_reads(state: &BTreeMap<Bytes, KeyValue>, reads: Option<&Vec<&Call>>) ->
 ///
 /// `calls` must be sorted by start time. `effects` holds the revisions of the indeterminate writes that took
 /// effect.
-fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<(), String> {
+fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<()> {
     let mut ends: Vec<(u64, i64, usize)> = Vec::new();
     for (index, call) in calls.iter().enumerate() {
         ends.extend(call.outcome.as_ref().map(|outcome| (call.ended, outcome.revision, index)));
@@ -247,22 +243,20 @@ fn check_real_time(calls: &[Call], effects: &HashMap<usize, i64>) -> Result<(), 
         };
         if revision < min_revision {
             let before = &calls[seen.1];
-            return Err(format!(
-                "{call:?} has revision {revision}, but before it began {before:?} had ended"
-            ));
+            bail!("{call:?} has revision {revision}, but before it began {before:?} had ended");
         }
     }
     Ok(())
 }
 
 /// Checks that the revisions returned on each connection never decrease, even for serializable reads.
-fn check_connections(calls: &[Call]) -> Result<(), String> {
+fn check_connections(calls: &[Call]) -> Result<()> {
     let mut newest: HashMap<u64, i64> = HashMap::new();
     for call in calls {
         let Some(outcome) = &call.outcome else { continue };
         let seen = newest.entry(call.connection).or_default();
         if outcome.revision < *seen {
-            return Err(format!("{call:?} went back from revision {seen} on the same connection"));
+            bail!("{call:?} went back from revision {seen} on the same connection");
         }
         *seen = outcome.revision;
     }
@@ -272,6 +266,7 @@ fn check_connections(calls: &[Call]) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::harness::workload::Change;
 
     fn key() -> Bytes {
         Bytes::from_static(b"a")
@@ -304,7 +299,7 @@ mod tests {
 
     /// Verifies the two writes of [`history`] together with `more`. If `indeterminate` is set, the second
     /// write has no response.
-    fn verify(indeterminate: bool, more: Vec<Call>) -> Result<CallStats, String> {
+    fn verify(indeterminate: bool, more: Vec<Call>) -> Result<usize> {
         let second = (!indeterminate).then(|| (3, Vec::new()));
         let calls = [
             call((10, 20), Operation::Write(vec![put("1")]), Some((2, Vec::new()))),
@@ -317,7 +312,7 @@ mod tests {
     #[test]
     fn linearizable_calls_are_accepted() {
         for indeterminate in [false, true] {
-            let stats = verify(
+            let applied = verify(
                 indeterminate,
                 vec![
                     read((15, 35), 3, vec![pair("2", 3, 2)]),
@@ -325,14 +320,14 @@ mod tests {
                     read((5, 12), 1, vec![]),
                 ],
             );
-            assert_eq!(stats.unwrap().applied, usize::from(indeterminate));
+            assert_eq!(applied.unwrap(), usize::from(indeterminate));
         }
     }
 
     #[test]
     fn each_kind_of_violation_is_detected() {
         let check = |indeterminate: bool, call: Call, expected: &str| {
-            let found = verify(indeterminate, vec![call]).unwrap_err();
+            let found = verify(indeterminate, vec![call]).unwrap_err().to_string();
             assert!(found.contains(expected), "{found}");
         };
         let swap = |from, revision, succeeded| {
@@ -357,8 +352,8 @@ mod tests {
     fn history_with_a_gap_or_an_unknown_write_is_rejected() {
         let calls = [call((10, 20), Operation::Write(vec![put("1")]), Some((2, Vec::new())))];
         let verify = |history, newest| Checker::default().verify(&history, newest, &BTreeSet::new(), &calls);
-        assert!(verify(history(), 3).unwrap_err().contains("matches no call"));
-        assert!(verify(history().split_off(&3), 3).unwrap_err().contains("no events"));
+        assert!(verify(history(), 3).unwrap_err().to_string().contains("matches no call"));
+        assert!(verify(history().split_off(&3), 3).unwrap_err().to_string().contains("no events"));
     }
 
     #[test]
@@ -369,9 +364,9 @@ mod tests {
             call((30, 40), Operation::Write(vec![put("2")]), None),
         ];
         let early = history().into_iter().take(1).collect();
-        assert_eq!(checker.verify(&early, 2, &BTreeSet::new(), &calls).unwrap().applied, 0);
+        assert_eq!(checker.verify(&early, 2, &BTreeSet::new(), &calls).unwrap(), 0);
         let late = history().split_off(&3);
-        assert_eq!(checker.verify(&late, 3, &BTreeSet::new(), &[]).unwrap().applied, 1);
+        assert_eq!(checker.verify(&late, 3, &BTreeSet::new(), &[]).unwrap(), 1);
         assert_eq!(checker.state()[&key()], pair("2", 3, 2));
     }
 }
