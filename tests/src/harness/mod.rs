@@ -6,13 +6,16 @@
 //!   delays or records traffic.
 //! - Clients: [`wire`] is a minimal HTTP/2 and gRPC client that can also send malformed input. [`client`] and
 //!   [`watch`] add typed calls on top of it, using the messages in [`proto`]. [`requests`] has short
-//!   constructors for KV requests.
+//!   constructors for KV requests, and [`auth`] creates users and logs in.
 //! - TLS: [`certificates`] issues test certificates, [`secure`] is an HTTPS client, and [`tunnel`] lets the
 //!   plaintext clients reach a TLS port. [`tls_server`] starts a server with such a port.
 //! - Workloads: [`random`] is a seeded random number generator, and [`remote_clients`] keeps load generators
 //!   from competing with the server for CPU time.
 //! - Simple clients: [`bulk`] fills a store, and [`background`] sends requests while a test does other work.
+//! - Verification: [`workload`] sends a random mix of operations and records every call, [`watcher`] collects
+//!   the resulting events, and [`model`] says what the calls and events should have been.
 
+pub mod auth;
 pub mod background;
 pub mod bulk;
 pub mod certificates;
@@ -21,6 +24,7 @@ pub mod cluster;
 pub mod disk;
 pub mod latency;
 pub mod memory;
+pub mod model;
 pub mod network;
 pub mod proto;
 pub mod random;
@@ -35,5 +39,7 @@ pub mod tls_server;
 pub mod tunnel;
 pub mod wait;
 pub mod watch;
+pub mod watcher;
 pub mod websocket;
 pub mod wire;
+pub mod workload;
