@@ -48,8 +48,11 @@ fn certificates_are_replaced_without_a_restart(binary: &Binary) -> Result<()> {
         wait_until(HANG_TIMEOUT, || can_connect(&after)).is_some(),
         "the new certificates are not in use"
     );
-    // This client trusts only the old CA, which did not sign the new server certificate.
-    assert!(!can_connect(&before), "the server still presents the old certificate");
+    // These clients trust only the old CA, which did not sign the new server certificate. The second one can
+    // resume an earlier TLS session, which etcd allows without presenting a certificate.
+    let unresumed = certificates::client(&fixture.authority, Some(&fixture.client), &["http/1.1"]);
+    assert!(!can_connect(&unresumed), "the server still presents the old certificate");
+    assert!(is_etcd || !can_connect(&before), "the server resumed a session from before the rotation");
     for secure in &mut open {
         let (status, body) = secure.get("/health")?;
         assert_eq!(status, 200, "an existing connection got {body}");
