@@ -59,4 +59,13 @@ mod top;
 
 // (separator)
 
-// LOAD
+mod delayed_peers;
+mod floods;
+mod leases;
+mod lists;
+mod reclaim;
+mod snapshot;
+mod soak;
+mod stall;
+mod start;
+mod tls;
