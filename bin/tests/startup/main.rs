@@ -1,8 +1,10 @@
 //! Starts real server processes with extreme flag values and under the limits of unusual hosts.
 //!
 //! In every case the server must either serve or refuse with a message. It must never panic or hang.
-//! `shutdown` uses the same harness to check how a server stops, and `version` checks `--version`.
+//! `shutdown` uses the same harness to check how a server stops, and `version` checks `--version`. `cluster`
+//! starts three members and kills the leader.
 
+mod cluster;
 mod flags;
 mod hosts;
 mod process;
