@@ -1,32 +1,52 @@
 //! Checks what operators do to the directory `member`, and that etcd does not start on it.
+//!
+//! Each test moves, links and deletes `member`, with the WAL in a different place. In between, it starts etcd
+//! on the complete directory, and on those that an interrupted first start leaves. etcd must exit with an
+//! error and change no file.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use kontiki_tests::harness::client::Client;
+use anyhow::Result;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
-use super::power::disk_model::read_tree;
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok};
+use crate::file_tree::read_tree;
+use crate::subject;
 
-/// The values of `--wal-dir` that are tried, relative to the data directory.
-const WAL_DIRS: [Option<&str>; 6] =
-    [None, Some("../wal"), Some("wal"), Some("."), Some("member"), Some("member/wal")];
+/// Defines a test with each release of etcd for each value of `--wal-dir`, relative to the data directory.
+macro_rules! test_wal_dirs {
+    ($($name:ident: $wal_dir:expr,)+) => {$(
+        mod $name {
+            use super::*;
 
-/// Runs every scenario with each location of the WAL, against etcd 3.7 and, if it is built, etcd 3.6.
-pub fn run(binary: &Binary) -> CheckResult {
-    let mut etcds = vec![Binary::etcd()?];
-    etcds.extend(Binary::etcd_3_6().ok());
-    for wal_dir in WAL_DIRS {
-        check_location(binary, &etcds, wal_dir)
-            .inspect_err(|_| println!("data-dir: failed with the WAL in {wal_dir:?}"))?;
-    }
-    Ok(format!("{} WAL locations; {} versions of etcd exited", WAL_DIRS.len(), etcds.len()))
+            #[test]
+            fn etcd_3_7() -> Result<()> {
+                check_location(&subject::kontiki()?, &Binary::etcd()?, $wal_dir)
+            }
+
+            #[test]
+            #[ignore = "needs etcd 3.6"]
+            fn etcd_3_6() -> Result<()> {
+                check_location(&subject::kontiki()?, &Binary::etcd_3_6()?, $wal_dir)
+            }
+        }
+    )+};
 }
 
-fn check_location(binary: &Binary, etcds: &[Binary], wal_dir: Option<&str>) -> Result<()> {
+test_wal_dirs! {
+    wal_in_the_default_place: None,
+    wal_beside_the_data_dir: Some("../wal"),
+    wal_below_the_data_dir: Some("wal"),
+    wal_in_the_data_dir: Some("."),
+    wal_in_the_member_dir: Some("member"),
+    wal_below_the_member_dir: Some("member/wal"),
+}
+
+fn check_location(binary: &Binary, etcd: &Binary, wal_dir: Option<&str>) -> Result<()> {
     let site = Site::new("data-dir")?;
     let (data, member) = (site.data_dir(), site.member_dir());
     fs::create_dir_all(&member)?;
@@ -35,7 +55,7 @@ fn check_location(binary: &Binary, etcds: &[Binary], wal_dir: Option<&str>) -> R
     let flags: Vec<&str> = flag.as_deref().into_iter().collect();
     let all_flags: Vec<String> = site.flags().into_iter().chain(flag.clone()).collect();
     let all_flags: Vec<&str> = all_flags.iter().map(String::as_str).collect();
-    let check_etcd = || etcds.iter().try_for_each(|etcd| etcd_exits(etcd, &all_flags, &data));
+    let check_etcd = || etcd_exits(etcd, &all_flags, &data);
 
     let site = serve(binary, site, &flags, false)?;
     check_etcd()?;
@@ -83,7 +103,7 @@ fn serve(binary: &Binary, site: Site, flags: &[&str], expects_key: bool) -> Resu
     let server = Server::start_at(binary, site, flags).map_err(|(error, _)| error)?;
     let mut client = Client::open(server.client())?;
     let has_key = !expect_ok(client.range(&get("key")))?.kvs.is_empty();
-    assert!(has_key == expects_key, "key present: {has_key}, expected: {expects_key}");
+    assert_eq!(has_key, expects_key, "whether the key of the earlier start exists");
     expect_ok(client.put(b"key", b"value"))?;
     drop(client);
     let mut warnings = server.log();

@@ -27,7 +27,18 @@ macro_rules! test_with {
 
 mod subject;
 
-// DURABILITY AND CLUSTERS
+mod backup;
+mod cluster;
+mod copies;
+mod data_dir;
+mod file_tree;
+mod import;
+mod kill9;
+mod nospace;
+mod power;
+mod rounds;
+mod upgrade;
+mod watch;
 
 // (separator)
 

@@ -1,108 +1,94 @@
 //! Upgrades a cluster from an earlier release of Kontiki and rolls it back, member by member and under load.
 //!
-//! The procedure is that of `docs/guides/upgrade.md`. The clients, watchers and checkers are those of the
-//! parent module, so no step may lose an acknowledged write or an event, or leave members with different
-//! hashes.
+//! The procedure is that of `docs/guides/upgrade.md`. Each step is one of the [`rounds`](crate::rounds), so
+//! none may lose an acknowledged write or an event, or leave members with different hashes.
+//!
+//! `KONTIKI_PREVIOUS_BIN` names the server of the earlier release. `tests/upgrade/run.sh` builds that server
+//! and runs the test.
 
 use std::path::Path;
-use std::thread;
+use std::{env, thread};
 
-use crate::{CheckResult, Failure, ensure, require_kontiki};
+use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::workload::RetryPolicy;
 
-use super::faults::{Fault, FaultTools, make_leader, restart};
-use super::load::Load;
-use super::watchers::Watchers;
-use super::{Check, FLAGS, LOAD_AFTER_FAULT, LOAD_BEFORE_FAULT, MEMBERS, add_context, collect_calls};
+use crate::rounds::{Porcupine, QUIET_PERIOD, Rounds, SHORT_LOG, make_leader, restart};
+use crate::subject;
 
+const MEMBERS: usize = 3;
 /// The message that a member logs when the cluster version changes.
 const VERSION_RAISED: &str = "raised the Kontiki cluster version";
 
-/// Upgrades a majority from the server at `from` to `subject` and rolls it back, and then does the same with
-/// all members. The second rollback is left out if the upgrade has raised the cluster version, which forbids
-/// it.
-pub fn run(subject: &Binary, from: &Path, seed: u64) -> CheckResult {
-    let mut new = subject.clone();
-    new.flags.extend(FLAGS.map(str::to_owned));
-    let old =
-        Binary { flags: new.flags.clone(), ..Binary::at("previous", from, "check the value of --from")? };
-    require_kontiki(&old, "upgrade")?;
+/// Upgrades a majority and rolls it back, and then does the same with all members. The second rollback is
+/// left out if the upgrade has raised the cluster version, which forbids it.
+#[test]
+#[ignore = "needs Go and the previous release, which tests/upgrade/run.sh builds"]
+fn rolling_upgrade_and_rollback_lose_nothing() -> Result<()> {
+    let hint = "run tests/upgrade/run.sh, which sets KONTIKI_PREVIOUS_BIN";
+    let path = env::var_os("KONTIKI_PREVIOUS_BIN").context(hint)?;
+    let old = Binary::at("previous", Path::new(&path), hint)?.with_flags(&SHORT_LOG);
+    ensure!(old.is_kontiki()?, "{} is not Kontiki", old.path.display());
+    let new = subject::kontiki()?.with_flags(&SHORT_LOG);
 
-    let mut scratch = Scratch::new("upgrade")?;
+    let (porcupine, scratch) = (Porcupine::build()?, Scratch::new("upgrade")?);
     let cluster = Cluster::start(&old, Network::Loopback, scratch.path(), MEMBERS)?;
-    let check = Check::new(cluster, FaultTools { disk: None, clocks: None })?;
-    let mut upgrade = Upgrade { check, seed: seed << 32 };
-    let result = upgrade.run(&old, &new);
-    if result.is_err() {
-        upgrade.check.keep_logs("upgrade", &mut scratch)?;
-    }
-    result
+    let mut upgrade = Upgrade { rounds: Rounds::new(cluster, porcupine), seed: subject::seed()? << 32 };
+    upgrade.run(&old, &new).expect("every step should pass");
+    Ok(())
 }
 
 struct Upgrade {
-    check: Check,
+    rounds: Rounds,
     /// The seed of the most recent load.
     seed: u64,
 }
 
 impl Upgrade {
-    fn run(&mut self, old: &Binary, new: &Binary) -> CheckResult {
+    fn run(&mut self, old: &Binary, new: &Binary) -> Result<()> {
         let followers = &self.followers_first()?[..MEMBERS - 1];
         self.step("upgrade of the followers", new, followers)?;
         // The member that was left on the old release now follows the new one.
-        make_leader(&self.check.cluster, followers[0])?;
+        make_leader(&self.rounds.cluster, followers[0])?;
         self.step("restart of a follower in a mixed cluster", new, &followers[1..])?;
         self.step("rollback of two members", old, &[followers[1], followers[0]])?;
 
         let version = self.cluster_version();
         self.step("upgrade of all members", new, &self.followers_first()?)?;
-        let outcome = if self.cluster_version() == version {
+        if self.cluster_version() == version {
             self.step("rollback of all members", old, &self.followers_first()?)?;
-            "two rollbacks"
-        } else {
-            "one rollback before the cluster version was raised"
-        };
-        let Check { stats, events, resumed, .. } = &self.check;
-        Ok(format!(
-            "two upgrades and {outcome}; {} completed calls, all linearizable; {events} events on every \
-             watcher, {resumed} streams resumed; equal hashes after each step",
-            stats.completed
-        ))
+        }
+        Ok(())
     }
 
     /// Restarts `members` one at a time with `binary` under load, and verifies the results.
     fn step(&mut self, name: &str, binary: &Binary, members: &[usize]) -> Result<()> {
+        println!("{name}");
         self.seed += 1;
-        let cluster = &mut self.check.cluster;
-        let watchers = Watchers::start(&cluster.clients(), self.check.checker.revision);
-        let load = Load::start(cluster.clients(), &Fault::RollingRestart.retry_policies(), self.seed);
-        thread::sleep(LOAD_BEFORE_FAULT);
-        cluster.use_binary(binary.clone());
-        let restarted = members.iter().try_for_each(|&index| {
-            restart(cluster, index, &[])?;
-            thread::sleep(LOAD_AFTER_FAULT);
-            expect_program(cluster, index, binary)
-        });
-        let records = load.stop();
-        restarted
-            .and_then(|()| self.check.verify(watchers, collect_calls(records, false)?))
-            .map_err(|failure| add_context(failure, name))?;
-        println!("upgrade: passed the {name} at revision {}", self.check.checker.revision);
-        Ok(())
+        self.rounds.cluster.use_binary(binary.clone());
+        let watchers = self.rounds.watch();
+        let record = self.rounds.under_load(&[RetryPolicy::Failover; 8], self.seed, |rounds, _| {
+            members.iter().try_for_each(|&index| {
+                restart(&mut rounds.cluster, index, &[])?;
+                thread::sleep(QUIET_PERIOD);
+                expect_program(&mut rounds.cluster, index, binary)
+            })
+        })?;
+        self.rounds.verify(watchers, &record.calls)
     }
 
     /// Returns the indexes of all members, with the leader last.
     fn followers_first(&self) -> Result<Vec<usize>> {
-        let leader = self.check.cluster.wait_leader()?;
+        let leader = self.rounds.cluster.wait_leader()?;
         Ok((1..=MEMBERS).map(|offset| (leader + offset) % MEMBERS).collect())
     }
 
     /// Returns the highest cluster version that any member has logged.
     fn cluster_version(&mut self) -> Option<u64> {
-        let lines = self.check.cluster.members().iter().flat_map(|member| member.log());
+        let lines = self.rounds.cluster.members().iter().flat_map(|member| member.log());
         let version = |line: String| serde_json::from_str::<serde_json::Value>(&line).ok()?["to"].as_u64();
         lines.filter(|line| line.contains(VERSION_RAISED)).filter_map(version).max()
     }
@@ -112,10 +98,6 @@ impl Upgrade {
 fn expect_program(cluster: &mut Cluster, index: usize, binary: &Binary) -> Result<()> {
     let id = cluster.members()[index].process().expect("the member has been started").id();
     let program = std::fs::read_link(format!("/proc/{id}/exe")).ok();
-    assert!(
-        program == Some(binary.path.canonicalize()?),
-        "member {index} runs {program:?} instead of {}",
-        binary.path.display()
-    );
+    assert_eq!(program, Some(binary.path.canonicalize()?), "the program of member {index}");
     Ok(())
 }

@@ -1,28 +1,34 @@
-//! Checks thousands of watchers under write load, with concurrent compactions and clients that stop reading.
-//!
-//! No event may be lost, duplicated or reordered, and no revision may be split across responses. A client
-//! that has stopped reading must cost the server very little memory. Finally, a watcher must receive events
-//! from before a restart, which the server has to read from disk.
+//! Checks that watchers receive every event, also in great numbers, when they stop reading, and from disk.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
-use kontiki_tests::harness::client::Client;
+use anyhow::{Context, Result};
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::server::{Binary, Server};
-use kontiki_tests::harness::watch::{Watch, watch_key, watch_range};
+use kontiki_tests::harness::watch::{watch_key, watch_range};
+use kontiki_tests::harness::watcher::{Watcher, event_revision};
+use kontiki_tests::harness::workload::{
+    Call, ExpectedErrors, Kind, Mix, PREFIX, PREFIX_END, RetryPolicy, Workload, current_revision, shared_key,
+};
 
-use super::targets::Targets;
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure};
+use crate::subject;
 
 /// The number of distinct keys that are written.
 const KEYS: u64 = 1000;
-const WRITERS: u64 = 4;
-const WRITES_PER_SECOND: u64 = 1000;
+const WRITERS: [RetryPolicy; 4] = [RetryPolicy::Never; 4];
+/// Puts at a rate of up to 1,000 per second from all writers together.
+const MIX: Mix = Mix {
+    weights: &[(Kind::Put, 1)],
+    keys: KEYS,
+    padding_bytes_max: 0,
+    pipeline_depth: 1,
+    interval: Duration::from_millis(4),
+    expected_errors: ExpectedErrors::Unavailable,
+};
 const STREAMS: u64 = 20;
 /// The number of clients that stop reading for a while.
 const STALLED_CLIENTS: u64 = 8;
@@ -32,119 +38,88 @@ const STALLED_WATCHERS: u64 = 20;
 const KEPT_REVISIONS: i64 = 500;
 /// The maximum server memory, in bytes, that one stalled client may cost.
 const STALLED_BYTES_MAX: i64 = 1 << 20;
-/// Once the writers have stopped, a stream that is silent for this long is taken to be complete.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of events that a watcher requests from before a restart.
 const COLD_EVENTS: i64 = 200;
 /// The size of their values in bytes. It is large enough that each one needs its own disk read.
 const COLD_VALUE_LEN: usize = 20 << 10;
-/// The target for the time to deliver all of those events.
-const COLD_DELIVERY_TARGET: Duration = Duration::from_secs(4);
 
-/// The number of watchers and the length of the stall.
-#[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// The total number of watchers on the clients that keep reading.
-    pub watchers: u64,
-    /// The time for which the stalled clients do not read.
-    pub stall: Duration,
-}
+test_with!(
+    thousands_of_watchers_receive_every_event:
+    #[ignore = "is slow, and compares the growth of memory between periods of time"] io_uring,
+    #[ignore = "is slow, and compares the growth of memory between periods of time"] epoll,
+    #[ignore = "is slow, and compares the growth of memory between periods of time"] frontend_thread,
+);
 
-impl Size {
-    /// 2,000 watchers and a stall of 6 s.
-    pub const DEFAULT: Size = Size { watchers: 2000, stall: Duration::from_secs(6) };
-    /// 10,000 watchers and a stall of 60 s.
-    pub const FULL: Size = Size { watchers: 10_000, stall: Duration::from_secs(60) };
-}
-
-/// Runs the check.
-pub fn run(binary: &Binary, size: Size, targets: &mut Targets) -> CheckResult {
+/// Under writes and compactions, no event is lost, duplicated or reordered, and no revision is split across
+/// responses. A client that has stopped reading costs the server very little memory.
+fn thousands_of_watchers_receive_every_event(binary: &Binary) -> Result<()> {
+    let (watchers, stall_seconds) = subject::size((2000, 6), (10_000, 60));
     let server = Server::start(binary, &[])?;
-    let address = server.client();
-    let shared = Arc::new(Shared::default());
-    let streams: Vec<_> = (0..STREAMS)
-        .map(|n| Stream::open(address, keys_of(n, size.watchers / STREAMS), &shared, false))
-        .collect::<Result<_, _>>()?;
-    let stalled: Vec<_> = (0..STALLED_CLIENTS)
-        .map(|_| Stream::open(address, vec![WatchedKeys::All; STALLED_WATCHERS as usize], &shared, true))
-        .collect::<Result<_, _>>()?;
-    let writers: Vec<_> = (0..WRITERS).map(|n| spawn_writer(address, n, &shared)).collect();
-    let compactor = spawn_compactor(address, &shared);
-    // Measure how much memory grows in half of the stall time without a stall. Twice that amount is later
-    // subtracted from the growth during the stall.
-    let half_stall = size.stall / 2;
-    thread::sleep(half_stall);
-    let before = resident(server.id());
-    thread::sleep(half_stall);
-    let baseline_growth = resident(server.id()) - before;
-    shared.stalled.store(true, Ordering::Relaxed);
-    let before = resident(server.id());
-    thread::sleep(size.stall);
-    let stalled_growth = resident(server.id()) - before;
-    shared.stalled.store(false, Ordering::Relaxed);
-    thread::sleep(half_stall);
-    shared.stop.store(true, Ordering::Relaxed);
-    let mut written = BTreeMap::new();
-    for writer in writers {
-        written.extend(join(writer)?);
+    let mut streams = Vec::new();
+    let reading = (0..STREAMS).map(|stream| keys_of(stream, watchers / STREAMS));
+    for keys in reading.chain((0..STALLED_CLIENTS).map(|_| vec![WatchedKeys::All; STALLED_WATCHERS as usize]))
+    {
+        let watches = keys.iter().map(|keys| keys.create());
+        streams.push((Watcher::open(server.client(), watches, |event| event_revision(&event))?, keys));
     }
-    join(compactor)?;
-    let (mut received, mut count) = (0, 0);
-    for stream in streams.into_iter().chain(stalled) {
-        count += stream.watchers;
-        received += stream.check(&written).map_err(|failure| {
-            Failure::Violation(format!(
-                "{failure}; the server's last warning: {:?}",
-                server.log().iter().rfind(|line| line.contains("warn"))
-            ))
-        })?;
+    let workload = Workload::start(&[server.client()], MIX, WRITERS, subject::seed()?);
+    let (client, (stop_compactor, stopped)) = (Client::open(server.client())?, mpsc::channel());
+    let compactor = thread::spawn(move || compact_every_second(client, &stopped));
+
+    let half_stall = Duration::from_secs(stall_seconds) / 2;
+    let growth_in = |period| {
+        let before = resident(server.id());
+        thread::sleep(period);
+        resident(server.id()) - before
+    };
+    let set_stalled = |is_stalled| {
+        streams[STREAMS as usize..].iter().for_each(|(watcher, _)| watcher.set_stalled(is_stalled));
+    };
+    thread::sleep(half_stall);
+    let baseline_growth = 2 * growth_in(half_stall);
+    set_stalled(true);
+    let stalled_growth = growth_in(2 * half_stall);
+    set_stalled(false);
+    thread::sleep(half_stall);
+
+    let written = written_keys(&workload.stop()?.calls);
+    drop(stop_compactor);
+    compactor.join().expect("the compactor panicked")?;
+    let last = *written.keys().next_back().context("nothing was written")?;
+    for (watcher, keys) in streams {
+        let warning = || server.log().into_iter().rfind(|line| line.contains("warn"));
+        let received = watcher.stop(last).with_context(|| format!("the last warning is {:?}", warning()))?;
+        for (keys, received) in keys.iter().zip(received) {
+            let expected = written.iter().filter(|(_, key)| keys.contain(**key));
+            let expected: Vec<i64> = expected.map(|(revision, _)| *revision).collect();
+            let at = received.iter().zip(&expected).take_while(|(one, other)| one == other).count();
+            let counts = (received.len(), expected.len());
+            assert!(
+                received == expected,
+                "{keys:?} differs at event {at}; received and expected: {counts:?}"
+            );
+        }
     }
-    let bytes_per_client = (stalled_growth - 2 * baseline_growth).max(0) / STALLED_CLIENTS as i64;
-    let summary = format!(
-        "{count} watchers received {received} events for {} writes; a stall of {:?} cost {} KiB \
-         per client",
-        written.len(),
-        size.stall,
-        bytes_per_client >> 10
-    );
-    assert!(bytes_per_client < STALLED_BYTES_MAX, "stalled clients cost too much memory: {summary}");
-    let cold = time_cold_events(binary)?;
-    targets.at_most("delivery of events from disk", cold, COLD_DELIVERY_TARGET);
-    Ok(format!("{summary}; {COLD_EVENTS} events from before a restart took {} ms", cold.as_millis()))
+    let bytes_per_client = (stalled_growth - baseline_growth) / STALLED_CLIENTS as i64;
+    assert!(bytes_per_client < STALLED_BYTES_MAX, "each stalled client costs {bytes_per_client} bytes");
+    Ok(())
 }
 
-/// Returns how long a watcher takes to receive events that were written before a restart.
-fn time_cold_events(binary: &Binary) -> Result<Duration> {
+test_with!(events_from_before_a_restart_are_delivered: io_uring, epoll, frontend_thread);
+
+/// The server has to read these events from disk.
+fn events_from_before_a_restart_are_delivered(binary: &Binary) -> Result<()> {
     let mut server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
-    for n in 0..COLD_EVENTS {
-        let response = client.put(&key_name(n as u64), &[b'c'; COLD_VALUE_LEN])?;
-        response.map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
+    for number in 0..COLD_EVENTS {
+        expect_ok(client.put(&shared_key(number as u64), &[b'c'; COLD_VALUE_LEN]))?;
     }
+    drop(client);
     server.restart(binary)?;
-    let started = Instant::now();
-    let mut watch = Watch::open(server.client())?;
-    watch.create(pb::WatchCreateRequest { start_revision: 2, ..WatchedKeys::All.create() })?;
-    let mut received = 0;
-    while received < COLD_EVENTS {
-        let response = watch.recv(HANG_TIMEOUT)?;
-        assert!(
-            response.is_some(),
-            "after a restart, a watcher received only {received} of {COLD_EVENTS} old events"
-        );
-        received += response.map_or(0, |response| response.events.len() as i64);
-    }
-    Ok(started.elapsed())
-}
-
-/// The state shared by all client threads.
-#[derive(Debug, Default)]
-struct Shared {
-    stop: AtomicBool,
-    /// Whether the stalling clients have currently stopped reading.
-    stalled: AtomicBool,
-    /// The newest acknowledged revision.
-    revision: AtomicI64,
+    let watch = pb::WatchCreateRequest { start_revision: 2, ..WatchedKeys::All.create() };
+    let watcher = Watcher::open(server.client(), [watch], |event| event_revision(&event))?;
+    assert_eq!(watcher.stop(COLD_EVENTS + 1)?, [Vec::from_iter(2..=COLD_EVENTS + 1)]);
+    Ok(())
 }
 
 /// The keys that a watcher watches: one key, a group of ten consecutive keys, or all keys.
@@ -166,11 +141,11 @@ impl WatchedKeys {
 
     fn create(self) -> pb::WatchCreateRequest {
         match self {
-            WatchedKeys::One(one) => watch_key(key_name(one)),
+            WatchedKeys::One(one) => watch_key(shared_key(one)),
             WatchedKeys::Ten(ten) => {
-                watch_range(key_name(ten * 10), [key_name(ten * 10 + 9), vec![0]].concat())
+                watch_range(shared_key(ten * 10), [&shared_key(ten * 10 + 9)[..], &[0]].concat())
             }
-            WatchedKeys::All => watch_range("watched/", "watched0"),
+            WatchedKeys::All => watch_range(PREFIX, PREFIX_END),
         }
     }
 }
@@ -186,137 +161,26 @@ fn keys_of(stream: u64, count: u64) -> Vec<WatchedKeys> {
     (0..count).map(keys).collect()
 }
 
-fn key_name(key: u64) -> Vec<u8> {
-    format!("watched/{key:04}").into_bytes()
+/// Returns the number of the key that was written at each revision. Every call must have succeeded.
+fn written_keys(calls: &[Call]) -> BTreeMap<i64, u64> {
+    let numbers: HashMap<_, _> = (0..KEYS).map(|number| (shared_key(number), number)).collect();
+    let written = |call: &Call| {
+        let revision = call.written_revision().unwrap_or_else(|| panic!("{call:?} failed"));
+        (revision, numbers[&call.operation.changes()[0].key])
+    };
+    calls.iter().map(written).collect()
 }
 
-/// The number of the key that was written at each revision.
-type Written = BTreeMap<i64, u64>;
-
-fn spawn_writer(address: SocketAddr, writer: u64, shared: &Arc<Shared>) -> JoinHandle<Result<Written>> {
-    let shared = Arc::clone(shared);
-    thread::spawn(move || {
-        let mut client = Client::open(address)?;
-        let (mut written, started) = (Written::new(), Instant::now());
-        for n in 0u64.. {
-            if shared.stop.load(Ordering::Relaxed) {
-                break;
-            }
-            let due = Duration::from_secs(1) * n as u32 * WRITERS as u32 / WRITES_PER_SECOND as u32;
-            thread::sleep(due.saturating_sub(started.elapsed()));
-            let key = (n * WRITERS + writer) * 7 % KEYS;
-            let response = client.put(&key_name(key), format!("value {n} of {writer}").as_bytes())?;
-            let response = response.map_err(|status| Failure::Violation(format!("put: {status:?}")))?;
-            let revision = response.header.unwrap_or_default().revision;
-            written.insert(revision, key);
-            shared.revision.fetch_max(revision, Ordering::Relaxed);
+/// Compacts until the sender of `stopped` is dropped.
+fn compact_every_second(mut client: Client, stopped: &Receiver<()>) -> Result<()> {
+    while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+        let revision = current_revision(&mut client)? - KEPT_REVISIONS;
+        if revision > 0 {
+            // Compacting twice at the same revision fails, which is harmless.
+            let _ = client.compact(revision, false)?;
         }
-        Ok(written)
-    })
-}
-
-fn spawn_compactor(address: SocketAddr, shared: &Arc<Shared>) -> JoinHandle<Result<()>> {
-    let shared = Arc::clone(shared);
-    thread::spawn(move || {
-        let mut client = Client::open(address)?;
-        while !shared.stop.load(Ordering::Relaxed) {
-            thread::sleep(Duration::from_secs(1));
-            let revision = shared.revision.load(Ordering::Relaxed) - KEPT_REVISIONS;
-            if revision > 0 {
-                // Compacting twice at the same revision fails, which is harmless.
-                let _ = client.compact(revision, false)?;
-            }
-        }
-        Ok(())
-    })
-}
-
-fn join<T>(worker: JoinHandle<Result<T>>) -> Result<T> {
-    worker.join().expect("a client thread panicked")
-}
-
-/// A client with one watch stream, which a background thread reads.
-struct Stream {
-    watchers: u64,
-    keys: Vec<WatchedKeys>,
-    reader: JoinHandle<Result<Vec<Vec<i64>>>>,
-}
-
-impl Stream {
-    fn open(
-        address: SocketAddr,
-        keys: Vec<WatchedKeys>,
-        shared: &Arc<Shared>,
-        stalls: bool,
-    ) -> Result<Stream> {
-        let mut watch = Watch::open(address)?;
-        for keys in &keys {
-            watch.create(keys.create())?;
-        }
-        for n in 0..keys.len() {
-            let created = watch.recv(HANG_TIMEOUT)?.filter(|response| response.created);
-            assert!(
-                created.is_some_and(|response| response.watch_id == n as i64),
-                "watcher {n} was not created"
-            );
-        }
-        let (shared, count) = (Arc::clone(shared), keys.len());
-        let reader = thread::spawn(move || read(watch, count, &shared, stalls));
-        Ok(Stream { watchers: keys.len() as u64, keys, reader })
     }
-
-    /// Compares each watcher's events with the writes, and returns the total number of events.
-    fn check(self, written: &Written) -> Result<usize> {
-        let received = join(self.reader)?;
-        for (keys, received) in self.keys.iter().zip(&received) {
-            let expected: Vec<i64> = written
-                .iter()
-                .filter(|(_, key)| keys.contain(**key))
-                .map(|(revision, _)| *revision)
-                .collect();
-            assert!(*received == expected, "{}", {
-                let at = received
-                    .iter()
-                    .zip(&expected)
-                    .take_while(|(received, expected)| received == expected)
-                    .count();
-                format!(
-                    "{keys:?} received {} of {} events; first difference at {at}",
-                    received.len(),
-                    expected.len()
-                )
-            });
-        }
-        Ok(received.iter().map(Vec::len).sum())
-    }
-}
-
-/// Reads the stream until it is complete, and returns the event revisions that each watcher received.
-fn read(mut watch: Watch, count: usize, shared: &Shared, stalls: bool) -> Result<Vec<Vec<i64>>> {
-    let mut received = vec![Vec::new(); count];
-    loop {
-        if stalls && shared.stalled.load(Ordering::Relaxed) {
-            thread::sleep(Duration::from_millis(10));
-            continue;
-        }
-        let done = shared.stop.load(Ordering::Relaxed);
-        let limit = if done { DRAIN_TIMEOUT } else { Duration::from_millis(50) };
-        let Some(response) = watch.recv(limit)? else {
-            if done {
-                return Ok(received);
-            }
-            continue;
-        };
-        assert!(!response.canceled, "a watcher was canceled: {response:?}");
-        let revisions = &mut received[response.watch_id as usize];
-        let last = revisions.last().copied().unwrap_or(0);
-        for event in &response.events {
-            revisions.push(event.kv.as_ref().map_or(0, |kv| kv.mod_revision));
-        }
-        let first =
-            response.events.first().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
-        assert!(first > last, "a response starts at revision {first} after {last} was sent");
-    }
+    Ok(())
 }
 
 /// Returns the resident size of a process in bytes.

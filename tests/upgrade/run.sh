@@ -3,8 +3,7 @@
 #
 #   run.sh SERVER
 #
-# The previous release is the newest tag vX.Y.Z before the current commit. The program `process` must have been
-# built, as `cargo xtask nightly` does.
+# The previous release is the newest tag vX.Y.Z before the current commit. The test needs Go.
 set -euo pipefail
 server=$(realpath "${1:?usage: run.sh SERVER}")
 cd "$(dirname "$0")/../.."
@@ -27,4 +26,4 @@ if [ ! -x "$old" ]; then
   mv "$dir/source/target/debug/kontiki" "$old"
   rm -rf "$dir/source"
 fi
-exec target/debug/process upgrade --from "$old" --subject "$server"
+KONTIKI_BIN=$server KONTIKI_PREVIOUS_BIN=$old exec cargo xtask process --run-ignored all upgrade::

@@ -1,6 +1,6 @@
 // Command porcupine checks whether a history of calls is linearizable, using the Porcupine library.
 //
-// It is an independent second opinion for `process cluster`, whose own checker orders calls by revision.
+// It is an independent second opinion for the cluster tests, whose own checker orders calls by revision.
 // Porcupine ignores revisions and searches for a valid order instead.
 //
 // The history is read from standard input, as one JSON object per call. Each call touches one key.

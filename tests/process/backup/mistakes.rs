@@ -1,13 +1,14 @@
 //! Checks that `kontiki backup run` exits at its start if no retry could succeed.
 
-use super::PROGRESS_TIMEOUT;
-use super::storage::Storage;
-use crate::reopen::call_auth;
-use crate::{Failure, ensure};
+use anyhow::Result;
+use kontiki_tests::harness::auth::call_auth;
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::authpb::Permission;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::server::{Binary, Server};
+
+use super::PROGRESS_TIMEOUT;
+use super::storage::Storage;
 
 /// Runs `tool` with one wrong setting after another, against a member of `source` that has authentication.
 pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Storage) -> Result<()> {
@@ -15,7 +16,7 @@ pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Stor
     enable_auth(&mut Client::open(server.client())?)?;
     let (url, endpoint) = (storage.url(), server.client().to_string());
     let args = ["backup", "run", "--endpoints", &endpoint, "--command-timeout=30s"];
-    let expect_exit = |tool: &Binary, user: &str, url: &str, text: &str| {
+    let expect_exit = |tool: &Binary, user: &str, url: &str, text: &str| -> Result<()> {
         let result = tool.run(&[&args[..], &["--user", user, "--to", url]].concat(), PROGRESS_TIMEOUT)?;
         let output = result.output.join("\n");
         assert!(
@@ -56,7 +57,8 @@ pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Stor
     Ok(())
 }
 
-/// Enables authentication with the users `root` and `reader`. The latter may read keys but not take a snapshot.
+/// Enables authentication with the users `root` and `reader`. The latter may read keys but not take a
+/// snapshot.
 fn enable_auth(client: &mut Client) -> Result<()> {
     call_auth(client, "RoleAdd", &pb::AuthRoleAddRequest { name: "reader".into() })?;
     let all = Permission { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
@@ -72,5 +74,5 @@ fn enable_auth(client: &mut Client) -> Result<()> {
             &pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() },
         )?;
     }
-    call_auth(client, "AuthEnable", &pb::AuthEnableRequest {})
+    Ok(call_auth(client, "AuthEnable", &pb::AuthEnableRequest {})?)
 }

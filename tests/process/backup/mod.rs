@@ -1,33 +1,39 @@
-//! Checks `kontiki backup` against a running cluster, with faults of the target, the cluster and the backup process.
+//! Checks `kontiki backup` against a running cluster, with faults of the target, the cluster and the backup
+//! process.
 //!
-//! The workload records the source's `HashKV` at random revisions. After each fault, the backup must catch up and
-//! pass `backup verify`. At the end, members are restored at some of those revisions, and must have the same hashes.
+//! The tests record the source's `HashKV` at random revisions. After each fault, the backup must catch up and
+//! pass `backup verify`. At the end, members are restored at some of those revisions, and must have the same
+//! hashes.
 
 mod mistakes;
+mod source;
 mod storage;
-mod workload;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
-use self::storage::Storage;
-use self::workload::{LEASE_TTL, Sample, Workload};
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, http_get, wait_until};
-use kontiki_tests::harness::client::Client;
+use anyhow::{Result, ensure};
+use kontiki_tests::harness::auth::call_auth;
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
-use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::{del_range, op, put, range, txn};
 use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, Process, Server, Site};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
+use kontiki_tests::harness::workload::LEASE_TTL;
+use serde_json::Value;
 
-/// The time after which a backup that should have made progress is considered to hang. It exceeds the time for
-/// which a process waits before it takes over from another one.
+use self::source::{Sample, Source};
+use self::storage::Storage;
+use crate::subject;
+
+/// The time after which a backup that should have made progress is considered to hang. It exceeds the time
+/// for which a process waits before it takes over from another one.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The flag for frequent snapshots, so that restores start from many different ones.
@@ -36,73 +42,122 @@ const FREQUENT: &str = "--snapshot-interval=3s";
 /// A part of the warning about a restore that gives the cluster its old ID.
 const SAME_ID: &str = "which the cluster in the backup has too";
 
-/// The variant of the check.
-#[derive(Clone, Copy, Debug)]
-pub struct Options {
-    /// Whether to use three members and all faults. This needs private network and mount namespaces.
-    pub is_large: bool,
-    /// Whether the target is a MinIO server instead of a directory.
-    pub uses_s3: bool,
-    /// Whether the cluster that is backed up runs etcd.
-    pub is_source_etcd: bool,
-    /// The seed of the workload.
-    pub seed: u64,
+/// The source and the target of a test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Variant {
+    /// One member is backed up to a directory.
+    OneMember,
+    /// Three members are backed up to a directory on a file system of its own.
+    ThreeMembers,
+    /// Three members are backed up to a MinIO server.
+    S3,
+    /// Three members of etcd are backed up to a directory on a file system of its own.
+    FromEtcd,
 }
 
-/// Runs the check.
-pub fn run(subject: &Binary, options: Options) -> CheckResult {
-    if options.is_large {
-        storage::run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
+impl Variant {
+    /// Returns whether the variant has three members, and runs in private network and mount namespaces.
+    fn is_large(self) -> bool {
+        self != Variant::OneMember
     }
-    let scratch = Scratch::new("backup")?;
-    let source = if options.is_source_etcd { Binary::etcd()? } else { subject.clone() };
-    let cluster =
-        Cluster::start(&source, Network::Loopback, scratch.path(), if options.is_large { 3 } else { 1 })?;
-    let storage = Storage::start(scratch.path().join("storage"), options.is_large, options.uses_s3)?;
-    let workload = Workload::new(cluster.clients()[cluster.wait_leader()?], options.seed)?;
-    let mut check = Check {
-        options,
-        tool: storage.connect(subject),
-        server: subject.clone(),
-        cluster,
-        storage,
-        workload,
-    };
+}
 
-    mistakes::end_the_first_start(&check.tool, &source, &check.storage)?;
+/// Defines a test of `scenario` for each large [`Variant`], and for the small one too if it is named.
+macro_rules! test_variants {
+    ($scenario:ident $(, also $small:ident)?) => {
+        mod $scenario {
+            use super::{Check, Result, Variant};
+
+            $(
+                #[test]
+                fn $small() -> Result<()> {
+                    super::$scenario(&mut Check::start(Variant::OneMember)?)
+                }
+            )?
+
+            #[test]
+            #[ignore = "needs root"]
+            fn three_members() -> Result<()> {
+                super::$scenario(&mut Check::start(Variant::ThreeMembers)?)
+            }
+
+            #[test]
+            #[ignore = "needs root and MinIO"]
+            fn s3() -> Result<()> {
+                super::$scenario(&mut Check::start(Variant::S3)?)
+            }
+
+            #[test]
+            #[ignore = "needs root"]
+            fn from_etcd() -> Result<()> {
+                super::$scenario(&mut Check::start(Variant::FromEtcd)?)
+            }
+        }
+    };
+}
+
+test_variants!(wrong_settings_end_the_first_start, also one_member);
+
+/// None of the failed starts may leave a backup in the target.
+fn wrong_settings_end_the_first_start(check: &mut Check) -> Result<()> {
+    mistakes::end_the_first_start(&check.tool, &check.source_binary, &check.storage)?;
     let (succeeded, output) = check.try_command("list", &[])?;
     assert!(!succeeded && output.contains("holds no backup"), "the list of an empty target: {output}");
+    Ok(())
+}
 
-    let mut backup = check.start_backup(&[FREQUENT])?;
-    backup.wait_for_revision(1)?;
-    check.write_and_verify(&backup)?;
-    backup = check.kill_the_backup(backup)?;
-    check.interrupt_the_target(&backup, "cannot write", |storage, is_faulty| {
-        storage.set_reachable(!is_faulty)
-    })?;
-    if options.is_large {
-        let text = if options.uses_s3 { "XMinioStorageFull" } else { "No space left on device" };
-        check.interrupt_the_target(&backup, text, |storage, is_faulty| storage.set_full(is_faulty))?;
-        check.kill_each_leader(&backup)?;
-        backup = check.compete(backup)?;
-    }
-    check.stop(backup)?;
-    assert!(check.ranges()?.len() == 1, "a fault has left a gap: {:?}", check.ranges());
+test_variants!(killed_backup_continues_its_chain, also one_member);
+
+fn killed_backup_continues_its_chain(check: &mut Check) -> Result<()> {
+    check.expect_no_gap_after(Check::kill_the_backup)
+}
+
+test_variants!(unreachable_target_leaves_no_gap, also one_member);
+
+fn unreachable_target_leaves_no_gap(check: &mut Check) -> Result<()> {
+    check.expect_no_gap_after(|check, backup| {
+        check.interrupt_the_target(backup, "cannot write", |storage, is_faulty| {
+            storage.set_reachable(!is_faulty)
+        })
+    })
+}
+
+test_variants!(full_target_leaves_no_gap);
+
+fn full_target_leaves_no_gap(check: &mut Check) -> Result<()> {
+    let text = if check.variant == Variant::S3 { "XMinioStorageFull" } else { "No space left on device" };
+    check.expect_no_gap_after(|check, backup| {
+        check.interrupt_the_target(backup, text, |storage, is_faulty| storage.set_full(is_faulty))
+    })
+}
+
+test_variants!(killed_leaders_leave_no_gap);
+
+fn killed_leaders_leave_no_gap(check: &mut Check) -> Result<()> {
+    check.expect_no_gap_after(Check::kill_each_leader)
+}
+
+test_variants!(second_process_yields_and_takes_over);
+
+fn second_process_yields_and_takes_over(check: &mut Check) -> Result<()> {
+    check.expect_no_gap_after(Check::compete)
+}
+
+test_variants!(each_chain_restores_its_own_history, also one_member);
+
+/// A compaction that overtakes the backup begins a second chain, and a restore of the source begins a third.
+/// Each step relies on the chains of the earlier ones.
+fn each_chain_restores_its_own_history(check: &mut Check) -> Result<()> {
+    check.expect_no_gap_after(|_, backup| Ok(backup))?;
     check.overtake_with_a_compaction()?;
-    let restores = if options.is_large { 20 } else { 3 };
-    for _ in 0..restores {
-        let sample = *check.workload.random.pick(&check.workload.samples);
-        check.restore_and_compare(sample, &format!("--to-revision={}", sample.revision))?;
-    }
+    check.restore_at_random_revisions()?;
     check.change_users_and_restore_to_a_time()?;
     check.restore_the_source()?;
     check.inspect_the_files()?;
-    let mut summary = format!("{restores} restores at random revisions had the source's hash");
-    if options.is_large {
-        let lag = check.kill_during_a_snapshot()?;
-        summary += &format!("; the backup lagged by at most {lag:.1} s during large snapshots");
+    if check.variant.is_large() {
+        check.kill_during_a_snapshot()?;
     }
-    Ok(summary)
+    Ok(())
 }
 
 /// A process of `kontiki backup run`.
@@ -140,18 +195,61 @@ impl Backup {
     }
 }
 
+/// The state of a test. The order of the fields ends the processes before their directory is deleted.
 struct Check {
-    options: Options,
+    variant: Variant,
     /// The program under test, with access to the storage.
     tool: Binary,
     /// The program that serves restored data directories.
     server: Binary,
+    /// The program that the cluster runs.
+    source_binary: Binary,
     cluster: Cluster,
     storage: Storage,
-    workload: Workload,
+    source: Source,
+    _scratch: Scratch,
 }
 
 impl Check {
+    fn start(variant: Variant) -> Result<Check> {
+        if variant.is_large() {
+            network::enter()?;
+        }
+        let (server, scratch) = (subject::kontiki()?, Scratch::new("backup")?);
+        let source_binary = if variant == Variant::FromEtcd { Binary::etcd()? } else { server.clone() };
+        let members = if variant.is_large() { 3 } else { 1 };
+        let cluster = Cluster::start(&source_binary, Network::Loopback, scratch.path(), members)?;
+        let storage =
+            Storage::start(scratch.path().join("storage"), variant.is_large(), variant == Variant::S3)?;
+        let source = Source::new(cluster.clients()[cluster.wait_leader()?], subject::seed()?)?;
+        let tool = storage.connect(&server);
+        Ok(Check { variant, tool, server, source_binary, cluster, storage, source, _scratch: scratch })
+    }
+
+    /// Starts the first backup, and passes it to `fault`, which returns the process that runs afterwards. The
+    /// backup must then cover every revision.
+    fn expect_no_gap_after(
+        &mut self,
+        fault: impl FnOnce(&mut Check, Backup) -> Result<Backup>,
+    ) -> Result<()> {
+        let backup = self.start_backup(&[FREQUENT])?;
+        backup.wait_for_revision(1)?;
+        self.write_and_verify(&backup)?;
+        let backup = fault(self, backup)?;
+        self.stop(backup)?;
+        let ranges = self.ranges()?;
+        assert_eq!(ranges.len(), 1, "the backup has a gap: {ranges:?}");
+        self.restore_at_random_revisions()
+    }
+
+    fn restore_at_random_revisions(&mut self) -> Result<()> {
+        for _ in 0..if self.variant.is_large() { 5 } else { 2 } {
+            let sample = *self.source.random.pick(&self.source.samples);
+            self.restore_and_compare(sample, &format!("--to-revision={}", sample.revision))?;
+        }
+        Ok(())
+    }
+
     fn start_backup(&self, flags: &[&str]) -> Result<Backup> {
         let metrics = SocketAddr::from(([127, 0, 0, 1], free_ports::<1>()?[0]));
         let endpoints: Vec<String> = self.cluster.clients().iter().map(SocketAddr::to_string).collect();
@@ -171,7 +269,7 @@ impl Check {
 
     fn command(&self, name: &str, flags: &[&str]) -> Result<String> {
         let (succeeded, output) = self.try_command(name, flags)?;
-        assert!(succeeded, "backup {name} {flags:?} failed: {output}");
+        ensure!(succeeded, "backup {name} {flags:?} failed: {output}");
         Ok(output)
     }
 
@@ -190,35 +288,28 @@ impl Check {
 
     /// Writes, waits for the backup, verifies it, and compacts a part of what it holds.
     fn write_and_verify(&mut self, backup: &Backup) -> Result<()> {
-        self.workload.write(60)?;
-        backup.wait_for_revision(self.workload.revision)?;
+        self.source.write(60)?;
+        backup.wait_for_revision(self.source.revision)?;
         self.command("verify", &[])?;
-        let revision = self.workload.revision - self.workload.random.between(0, 20);
-        self.workload.compact(revision)
+        let revision = self.source.revision - self.source.random.between(0, 20);
+        self.source.compact(revision)
     }
 
     /// Stops the backup with SIGTERM right after a write, which must then be in the target.
     fn stop(&mut self, mut backup: Backup) -> Result<()> {
-        self.workload.sample()?;
+        self.source.sample()?;
         let status = backup.process.terminate()?;
         let last = self.ranges()?.last().map(|range| range[1]);
-        assert!(
-            status.is_some_and(|status| status.success()) && last == Some(self.workload.revision),
-            "{}",
-            {
-                let (revision, log) = (self.workload.revision, backup.process.lines().join("\n"));
-                format!(
-                    "after SIGTERM, the status is {status:?} and the backup ends at {last:?}, not {revision}:\n{log}"
-                )
-            }
-        );
+        let log = backup.process.lines().join("\n");
+        assert!(status.is_some_and(|status| status.success()), "SIGTERM gave the status {status:?}:\n{log}");
+        assert_eq!(last, Some(self.source.revision), "the end of the backup after SIGTERM:\n{log}");
         self.command("verify", &[]).map(drop)
     }
 
     fn kill_the_backup(&mut self, mut backup: Backup) -> Result<Backup> {
-        self.workload.write(30)?;
+        self.source.write(30)?;
         backup.process.kill()?;
-        self.workload.write(30)?;
+        self.source.write(30)?;
         self.command("verify", &[])?;
         let backup = self.start_backup(&[FREQUENT])?;
         backup.wait_for_line("continuing chain 1")?;
@@ -229,21 +320,22 @@ impl Check {
     /// Gives the target a fault until the backup has logged `text`.
     fn interrupt_the_target(
         &mut self,
-        backup: &Backup,
+        backup: Backup,
         text: &str,
         set_faulty: impl Fn(&mut Storage, bool) -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<Backup> {
         set_faulty(&mut self.storage, true)?;
-        self.workload.write(30)?;
+        self.source.write(30)?;
         backup.wait_for_line(text)?;
         assert!(backup.metric("errors_total") > Some(0.0), "the failure was not counted");
-        self.workload.write(30)?;
+        self.source.write(30)?;
         set_faulty(&mut self.storage, false)?;
-        self.write_and_verify(backup)
+        self.write_and_verify(&backup)?;
+        Ok(backup)
     }
 
     /// Makes each member the leader and kills it, so that the one that the backup watches is among them.
-    fn kill_each_leader(&mut self, backup: &Backup) -> Result<()> {
+    fn kill_each_leader(&mut self, backup: Backup) -> Result<Backup> {
         for index in 0..3 {
             backup.wait("a leader transfer", || {
                 self.cluster.leader().is_some_and(|leader| {
@@ -251,21 +343,22 @@ impl Check {
                     leader == index
                 })
             })?;
-            self.workload.write(20)?;
+            self.source.write(20)?;
             self.cluster.kill(index)?;
-            self.workload.client = Client::open(self.cluster.clients()[self.cluster.wait_leader()?])?;
-            self.write_and_verify(backup)?;
+            self.source.client = Client::open(self.cluster.clients()[self.cluster.wait_leader()?])?;
+            self.write_and_verify(&backup)?;
             self.cluster.launch(index)?;
             self.cluster.wait_ready(index)?;
         }
-        backup.wait_for_line("following the cluster works again")
+        backup.wait_for_line("following the cluster works again")?;
+        Ok(backup)
     }
 
     /// Starts a second process. One of the two must yield, and take over when the other is killed.
     fn compete(&mut self, first: Backup) -> Result<Backup> {
         let mut both = vec![first, self.start_backup(&[FREQUENT])?];
         both[1].wait_for_line("continuing chain 1")?;
-        self.workload.write(30)?;
+        self.source.write(30)?;
         let has_yielded = |backup: &Backup| backup.count_lines("another backup process") > 0;
         both[1].wait("one process to yield", || both.iter().any(has_yielded))?;
         let waiting = both.remove(usize::from(!has_yielded(&both[0])));
@@ -276,14 +369,14 @@ impl Check {
     }
 
     fn overtake_with_a_compaction(&mut self) -> Result<()> {
-        let (end, samples) = (self.workload.revision, self.workload.samples.len());
-        self.workload.write(30)?;
-        self.workload.samples.truncate(samples);
-        self.workload.compact(self.workload.revision)?;
+        let (end, samples) = (self.source.revision, self.source.samples.len());
+        self.source.write(30)?;
+        self.source.samples.truncate(samples);
+        self.source.compact(self.source.revision)?;
         let backup = self.start_backup(&[FREQUENT])?;
         backup.wait_for_line(&format!("but the chain ends at revision {end}"))?;
-        backup.wait_for_revision(self.workload.revision)?;
-        self.workload.write(60)?;
+        backup.wait_for_revision(self.source.revision)?;
+        self.source.write(60)?;
         self.stop(backup)?;
         let (succeeded, output) = self.try_command("restore", &[&format!("--to-revision={}", end + 1)])?;
         assert!(!succeeded && output.contains("is not in the backup"), "a restore into the gap: {output}");
@@ -302,52 +395,45 @@ impl Check {
             expect_ok(client.compact(sample.compact_revision, true))?;
         }
         let found = expect_ok(client.hash_kv(sample.revision))?;
-        assert!(
-            (found.hash, found.compact_revision) == (sample.hash, sample.compact_revision),
-            "the source had {sample:?}, but a restore with {flag} has {found:?}"
-        );
+        let (found, expected) =
+            ((found.hash, found.compact_revision), (sample.hash, sample.compact_revision));
+        assert_eq!(found, expected, "the hash and the compaction of {sample:?} after a restore with {flag}");
         Ok(server)
-    }
-
-    fn auth(&mut self, method: &str, request: &impl prost::Message) -> Result<()> {
-        // The responses of these methods have only a header.
-        let reply = self.workload.client.call(&format!("/etcdserverpb.Auth/{method}"), request);
-        expect_ok::<pb::AuthEnableResponse>(reply).map(drop)
     }
 
     /// Adds a user and a leased key, deletes all keys, and restores to the time before the deletion.
     fn change_users_and_restore_to_a_time(&mut self) -> Result<()> {
-        self.auth(
+        call_auth(
+            &mut self.source.client,
             "UserAdd",
             &pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() },
         )?;
         let backup = self.start_backup(&[])?;
         backup.wait_for_line("saved a snapshot")?;
-        let lease = self.workload.grant()?;
-        expect_ok(self.workload.client.txn(&txn(
-            [],
-            [op(pb::PutRequest { lease, ..put("leased", "") })],
-            [],
-        )))?;
-        self.workload.put("last", b"")?;
-        let sample = self.workload.sample()?;
-        backup.wait_for_revision(self.workload.revision)?;
+        let grant = pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 };
+        let granted = self.source.client.call("/etcdserverpb.Lease/LeaseGrant", &grant);
+        let lease = expect_ok::<pb::LeaseGrantResponse>(granted)?.id;
+        expect_ok(self.source.client.txn(&txn([], [op(pb::PutRequest { lease, ..put("leased", "") })], [])))?;
+        self.source.put("last", b"")?;
+        let sample = self.source.sample()?;
+        backup.wait_for_revision(self.source.revision)?;
         let date = Command::new("date").arg("+--to-time=%F %T.%N").output()?;
-        expect_ok(self.workload.client.delete(&del_range("\0", "\0")))?;
-        if self.options.is_large {
-            self.auth(
+        expect_ok(self.source.client.delete(&del_range("\0", "\0")))?;
+        if self.variant.is_large() {
+            call_auth(
+                &mut self.source.client,
                 "UserGrantRole",
                 &pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() },
             )?;
-            self.auth("AuthEnable", &pb::AuthEnableRequest {})?;
+            call_auth(&mut self.source.client, "AuthEnable", &pb::AuthEnableRequest {})?;
             backup.wait_for_line("-on.db")?;
             let without_auth = backup.count_lines("-off.db");
             let request = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
-            let reply = self.workload.client.call("/etcdserverpb.Auth/Authenticate", &request);
-            self.workload.client.token = Some(expect_ok::<pb::AuthenticateResponse>(reply)?.token);
+            let reply = self.source.client.call("/etcdserverpb.Auth/Authenticate", &request);
+            self.source.client.token = Some(expect_ok::<pb::AuthenticateResponse>(reply)?.token);
             self.write_and_verify(&backup)?;
-            self.auth("AuthDisable", &pb::AuthDisableRequest {})?;
-            self.workload.client.token = None;
+            call_auth(&mut self.source.client, "AuthDisable", &pb::AuthDisableRequest {})?;
+            self.source.client.token = None;
             backup
                 .wait("a snapshot without authentication", || backup.count_lines("-off.db") > without_auth)?;
         }
@@ -363,21 +449,18 @@ impl Check {
             expect_ok(client.call("/etcdserverpb.Lease/LeaseTimeToLive", &request))?;
         let found = (revision, users.users.len(), lease.granted_ttl, lease.keys.len());
         let expected = (sample.revision + 1, 1, LEASE_TTL, 1);
-        assert!(
-            found == expected,
-            "the revision, users, TTL and leased keys are {found:?}, not {expected:?}"
-        );
+        assert_eq!(found, expected, "the revision, users, TTL and leased keys");
         Ok(())
     }
 
-    /// Restores all members in place with their old cluster ID, and lets the cluster pass its old revision and Raft
-    /// index. Only the contents of the revisions then show that the history is another one. In the large variant, a
-    /// backup runs all the time instead, and must notice the restore when it reconnects.
+    /// Restores all members in place with their old cluster ID, and lets the cluster pass its old revision
+    /// and Raft index. Only the contents of the revisions then show that the history is another one. In a
+    /// large variant, a backup runs all the time instead, and must notice the restore when it reconnects.
     fn restore_the_source(&mut self) -> Result<()> {
         let (old, [first, end]) =
-            (*self.workload.samples.last().expect("there are samples"), self.ranges()?[1]);
-        let old_index = expect_ok(self.workload.client.status())?.raft_index;
-        let running = self.options.is_large.then(|| self.start_backup(&[])).transpose()?;
+            (*self.source.samples.last().expect("there are samples"), self.ranges()?[1]);
+        let old_index = expect_ok(self.source.client.status())?.raft_index;
+        let running = self.variant.is_large().then(|| self.start_backup(&[])).transpose()?;
         running.iter().try_for_each(|backup| backup.wait_for_revision(end))?;
         let count = self.cluster.clients().len();
         (0..count).try_for_each(|index| self.cluster.kill(index))?;
@@ -399,7 +482,7 @@ impl Check {
                 format!("--initial-cluster={peers}"),
             ];
             let flags = flags.each_ref().map(String::as_str);
-            if self.options.is_source_etcd {
+            if self.variant == Variant::FromEtcd {
                 self.command("restore", &[&point, "--snapshot-file", &file])?;
                 etcdutl(&[&["snapshot", "restore", &file], &flags[..]].concat())?;
             } else {
@@ -409,12 +492,9 @@ impl Check {
         }
         (0..count).try_for_each(|index| self.cluster.launch(index))?;
         (0..count).try_for_each(|index| self.cluster.wait_ready(index))?;
-        self.workload =
-            Workload::new(self.cluster.clients()[self.cluster.wait_leader()?], self.options.seed + 1)?;
-        while self.workload.revision <= end
-            || expect_ok(self.workload.client.status())?.raft_index <= old_index
-        {
-            self.workload.write(20)?;
+        self.source = Source::new(self.cluster.clients()[self.cluster.wait_leader()?], subject::seed()? + 1)?;
+        while self.source.revision <= end || expect_ok(self.source.client.status())?.raft_index <= old_index {
+            self.source.write(20)?;
         }
 
         let backup = running.map_or_else(|| self.start_backup(&[]), Ok)?;
@@ -422,7 +502,7 @@ impl Check {
         backup.wait_for_line("/chain-000003/snapshot-")?;
         self.stop(backup)?;
         self.restore_and_compare(old, "--chain=2")?;
-        self.restore_and_compare(*self.workload.samples.last().expect("there are samples"), "--chain=3")
+        self.restore_and_compare(*self.source.samples.last().expect("there are samples"), "--chain=3")
             .map(drop)
     }
 
@@ -453,20 +533,19 @@ impl Check {
         Ok(())
     }
 
-    /// Kills the backup while it uploads a snapshot of several parts. The next process must remove what is left, and
-    /// apply a short retention. Returns the highest lag in seconds while it takes one snapshot after another.
-    fn kill_during_a_snapshot(&mut self) -> Result<f64> {
+    /// Kills the backup while it uploads a snapshot of several parts. The next process must remove what is
+    /// left, and apply a short retention while it takes one snapshot after another.
+    fn kill_during_a_snapshot(&mut self) -> Result<()> {
         for number in 0..24 {
-            let value: Vec<u8> =
-                (0..1 << 17).flat_map(|_| self.workload.random.bits().to_le_bytes()).collect();
-            self.workload.put(&format!("large/{number}"), &value)?;
+            let value: Vec<u8> = (0..1 << 17).flat_map(|_| self.source.random.bits().to_le_bytes()).collect();
+            self.source.put(&format!("large/{number}"), &value)?;
         }
         let started = Instant::now();
         let partial = loop {
             assert!(started.elapsed() < 3 * PROGRESS_TIMEOUT, "no kill hit an upload");
             let mut backup = self.start_backup(&["--snapshot-interval=1s"])?;
             backup.wait_for_line("saved a snapshot")?;
-            let has_begun = || match self.options.uses_s3 {
+            let has_begun = || match self.variant == Variant::S3 {
                 true => self.storage.partial_snapshots().iter().any(|file| file.ends_with("part.1")),
                 false => !self.storage.partial_snapshots().is_empty(),
             };
@@ -479,21 +558,19 @@ impl Check {
         self.command("verify", &[])?;
 
         let backup = self.start_backup(&["--snapshot-interval=1s", "--retain=1s"])?;
-        backup.wait_for_revision(self.workload.revision)?;
+        backup.wait_for_revision(self.source.revision)?;
         backup.wait("the removal of the partial snapshot", || !partial.iter().any(|file| file.exists()))?;
-        let (mut lag, started) = (0f64, Instant::now());
+        let started = Instant::now();
         while backup.count_lines("saved a snapshot") < 4 {
             assert!(started.elapsed() < 3 * PROGRESS_TIMEOUT, "the snapshots do not finish");
-            self.workload.put("busy", b"")?;
-            let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
-            lag = lag.max(now - backup.metric("last_success_timestamp_seconds").unwrap_or(now));
+            self.source.put("busy", b"")?;
             std::thread::sleep(Duration::from_millis(50));
         }
         backup
             .wait("the removal of the old chains", || self.ranges().is_ok_and(|ranges| ranges.len() == 1))?;
         self.stop(backup)?;
-        self.restore_and_compare(*self.workload.samples.last().expect("there are samples"), "--chain=3")?;
-        Ok(lag)
+        self.restore_and_compare(*self.source.samples.last().expect("there are samples"), "--chain=3")?;
+        Ok(())
     }
 }
 

@@ -1,13 +1,15 @@
-//! The place to which the `backup` check writes, and the faults that it can have.
+//! The place to which the tests write their backups, and the faults that it can have.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Failure, HANG_TIMEOUT, ensure, http_get, wait_until};
+use anyhow::{Result, ensure};
+use kontiki_tests::harness::client::http_get;
 use kontiki_tests::harness::scratch::free_ports;
 use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
 const ACCESS_KEY: &str = "backup-test";
 const SECRET_KEY: &str = "backup-test-secret";
@@ -29,8 +31,8 @@ struct Minio {
 }
 
 impl Storage {
-    /// Creates a storage in `dir`. `is_mounted` gives it a file system of its own, which needs a private mount
-    /// namespace.
+    /// Creates a storage in `dir`. `is_mounted` gives it a file system of its own, which needs a private
+    /// mount namespace.
     pub fn start(dir: PathBuf, is_mounted: bool, uses_s3: bool) -> Result<Storage> {
         fs::create_dir(&dir)?;
         if is_mounted {
@@ -152,9 +154,9 @@ impl Minio {
     }
 }
 
-pub(super) fn run(command: &mut Command) -> Result<()> {
+fn run(command: &mut Command) -> Result<()> {
     let output = command.output()?;
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
 

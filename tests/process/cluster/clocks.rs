@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use anyhow::{Context, Result};
+
 /// The paths at which Linux distributions install libfaketime.
 const LIBRARIES: [&str; 4] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
@@ -20,10 +22,12 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Locates libfaketime, or returns `None` if it is not installed. The offset file is created in `dir`.
-    pub fn find(dir: &Path) -> Option<Clocks> {
-        let library = LIBRARIES.into_iter().find(|library| Path::new(library).exists())?;
-        Some(Clocks { library, file: dir.join("date") })
+    /// Locates libfaketime. The offset file is created in `dir`.
+    pub fn find(dir: &Path) -> Result<Clocks> {
+        let library = LIBRARIES.into_iter().find(|library| Path::new(library).exists());
+        let library = library
+            .context("libfaketime is missing. Install it, on Debian with `apt install libfaketime`")?;
+        Ok(Clocks { library, file: dir.join("date") })
     }
 
     /// Returns a launcher under which all clocks run at `rate` times the real speed.

@@ -1,18 +1,20 @@
-//! The faults of the cluster check. Each one is injected into a healthy cluster under load, and repaired
+//! The faults of the cluster tests. Each one is injected into a healthy cluster under load, and repaired
 //! before the next.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
-use kontiki_tests::harness::client::Client;
+use anyhow::{Result, ensure};
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::disk::Disk;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::server::Process;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
+use kontiki_tests::harness::workload::{RetryPolicy, Workload};
 
 use super::clocks::Clocks;
-use super::disk::Disk;
-use super::load::{Load, RetryPolicy};
+use crate::rounds::{BULK_PREFIX, make_leader, restart};
 
 /// The duration of most faults. It is longer than two election timeouts.
 const FAULT_DURATION: Duration = Duration::from_millis(2_500);
@@ -32,8 +34,6 @@ const BULK_LEN: usize = 1 << 20;
 const BULK_COUNT: usize = 160;
 /// The time after which no more bulk values are written.
 const BULK_DURATION_MAX: Duration = Duration::from_secs(20);
-/// The key prefix of the bulk values. It lies outside the keys that the checker verifies.
-pub const BULK_PREFIX: &str = "bulk/";
 
 /// The name of the member that has the dedicated disk.
 pub const DISK_OWNER: &str = "m0";
@@ -41,9 +41,9 @@ pub const DISK_OWNER: &str = "m0";
 /// The optional host facilities that some faults need.
 #[derive(Debug)]
 pub struct FaultTools {
-    /// The dedicated disk of [`DISK_OWNER`], if one could be mounted.
+    /// The dedicated disk of [`DISK_OWNER`], if a fault needs it.
     pub disk: Option<Disk>,
-    /// The clock manipulation, if libfaketime is installed.
+    /// The clock manipulation, if a fault needs it.
     pub clocks: Option<Clocks>,
 }
 
@@ -93,55 +93,7 @@ pub enum Fault {
     FailingLeaderDisk,
 }
 
-/// All faults, in the order in which they first run.
-pub const FAULTS: [Fault; 19] = [
-    Fault::KillLeader,
-    Fault::PartitionFollowers,
-    Fault::PauseLeader,
-    Fault::DropFromLeader,
-    Fault::RollingRestart,
-    Fault::DropToLeader,
-    Fault::SlowLeaderDisk,
-    Fault::KillFollower,
-    Fault::PartitionLeader,
-    Fault::FullDisk,
-    Fault::FullLeaderDisk,
-    Fault::FailingLeaderDisk,
-    Fault::FlappingLinks,
-    Fault::WrongClocks,
-    Fault::ReplaceMember,
-    Fault::KillAll,
-    Fault::GrowAndShrink,
-    Fault::PromoteLearner,
-    Fault::FreezeLeader,
-];
-
 impl Fault {
-    /// Returns the name that appears in reports and that `--only` matches.
-    pub fn name(self) -> &'static str {
-        match self {
-            Fault::KillLeader => "leader killed",
-            Fault::KillFollower => "follower killed",
-            Fault::KillAll => "all killed",
-            Fault::PauseLeader => "leader paused",
-            Fault::FreezeLeader => "leader frozen for 30 s",
-            Fault::WrongClocks => "clocks wrong",
-            Fault::FlappingLinks => "packets and connections lost",
-            Fault::PromoteLearner => "learner promoted during kills",
-            Fault::FailingLeaderDisk => "leader's disk failing",
-            Fault::PartitionLeader => "leader partitioned",
-            Fault::DropFromLeader => "leader cannot send",
-            Fault::DropToLeader => "leader cannot receive",
-            Fault::PartitionFollowers => "one-way follower partition",
-            Fault::RollingRestart => "rolling restart",
-            Fault::ReplaceMember => "member replaced",
-            Fault::GrowAndShrink => "3 to 5 to 3 members",
-            Fault::FullDisk => "disk full",
-            Fault::FullLeaderDisk => "leader's disk full",
-            Fault::SlowLeaderDisk => "leader's disk slow",
-        }
-    }
-
     /// Returns whether the fault needs a network whose links can be cut.
     pub fn needs_partitions(self) -> bool {
         matches!(
@@ -171,12 +123,6 @@ impl Fault {
         )
     }
 
-    /// Returns whether the fault is too slow for a default run. A membership change, for example, waits until
-    /// all members have been connected for five seconds.
-    pub fn is_long(self) -> bool {
-        matches!(self, Fault::GrowAndShrink | Fault::PromoteLearner | Fault::FreezeLeader)
-    }
-
     /// Returns the retry policy of each client during this fault.
     pub fn retry_policies(self) -> Vec<RetryPolicy> {
         use RetryPolicy::{Failover, FastFailover, Sticky};
@@ -187,7 +133,7 @@ impl Fault {
     }
 
     /// Injects the fault and then repairs it.
-    pub fn inject(self, cluster: &mut Cluster, tools: &mut FaultTools, load: &Load) -> Result<()> {
+    pub fn inject(self, cluster: &mut Cluster, tools: &mut FaultTools, workload: &Workload) -> Result<()> {
         let disk = tools.disk.as_mut();
         match self {
             Fault::KillLeader | Fault::KillFollower => {
@@ -224,17 +170,17 @@ impl Fault {
                 let leader = cluster.wait_leader()?;
                 let index = follower(cluster, leader);
                 let member = cluster.remove(index)?;
-                load.set_endpoints(cluster.clients());
+                workload.set_endpoints(cluster.clients());
                 cluster.add(Some(member))?;
-                load.set_endpoints(cluster.clients());
+                workload.set_endpoints(cluster.clients());
                 Ok(())
             }
             Fault::GrowAndShrink => {
                 for _ in 0..2 {
                     cluster.add(None)?;
-                    load.set_endpoints(cluster.clients());
+                    workload.set_endpoints(cluster.clients());
                 }
-                (0..2).try_for_each(|_| remove_oldest(cluster, load))
+                (0..2).try_for_each(|_| remove_oldest(cluster, workload))
             }
             Fault::PromoteLearner => {
                 let learner = cluster.add_without_waiting(None, true)?;
@@ -244,7 +190,7 @@ impl Fault {
                 kill_and_start(cluster, cluster.wait_leader()?)?;
                 cluster.promote(learner)?;
                 kill_and_start(cluster, cluster.wait_leader()?)?;
-                remove_oldest(cluster, load)
+                remove_oldest(cluster, workload)
             }
             Fault::FailingLeaderDisk => fail_disk(cluster, disk.expect("the fault needs a dedicated disk")),
             Fault::FullDisk | Fault::FullLeaderDisk => {
@@ -263,13 +209,12 @@ impl Fault {
                 }
                 let alarms = cluster.clear_alarms()?;
                 let reaction = if kept_running { "kept running" } else { "exited" };
-                println!(
-                    "cluster: {DISK_OWNER} {reaction} on a full disk; alarms that blocked writes: {alarms}"
-                );
+                println!("{DISK_OWNER} {reaction} on a full disk; alarms that blocked writes: {alarms}");
                 Ok(())
             }
             Fault::SlowLeaderDisk => {
                 let disk = disk.expect("the fault needs a dedicated disk");
+                ensure!(disk.can_slow(), "throttling a disk needs the cgroup controller `io` or `blkio`");
                 let index = disk_owner(cluster);
                 make_leader(cluster, index)?;
                 let id = cluster.members()[index].process().expect("the member is running").id();
@@ -326,16 +271,8 @@ fn kill_and_start(cluster: &mut Cluster, index: usize) -> Result<()> {
     start(cluster, index)
 }
 
-/// Stops a member with SIGTERM, starts it through `launcher`, and waits until it has caught up.
-pub fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<()> {
-    cluster.stop(index)?;
-    cluster.launch_with_wrapper(index, launcher)?;
-    cluster.wait_ready(index)?;
-    Ok(cluster.wait_applied(0)?)
-}
-
 /// Removes the oldest member other than the one with the dedicated disk.
-fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<()> {
+fn remove_oldest(cluster: &mut Cluster, workload: &Workload) -> Result<()> {
     let old = cluster
         .members()
         .iter()
@@ -344,7 +281,7 @@ fn remove_oldest(cluster: &mut Cluster, load: &Load) -> Result<()> {
     // Take the member out of the clients' endpoints first, as an operator would.
     let mut remaining = cluster.clients();
     remaining.remove(old);
-    load.set_endpoints(remaining);
+    workload.set_endpoints(remaining);
     Ok(cluster.remove(old).map(drop)?)
 }
 
@@ -412,21 +349,6 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<()> {
     });
     repaired?;
     start(cluster, index)
-}
-
-/// Transfers leadership to the member with the given index.
-pub fn make_leader(cluster: &Cluster, index: usize) -> Result<()> {
-    let deadline = Instant::now() + HANG_TIMEOUT;
-    loop {
-        let leader = cluster.wait_leader()?;
-        if leader == index {
-            return Ok(());
-        }
-        if Instant::now() > deadline {
-            return Err(Failure::Violation("the leader transfer did not succeed".to_owned()));
-        }
-        cluster.move_leader(leader, index)?;
-    }
 }
 
 /// Writes bulk values until all are written, the disk owner exits, or `BULK_DURATION_MAX` has passed.

@@ -1,22 +1,60 @@
 //! Checks that Kontiki starts on the data directory of real etcd, and serves what etcd would have served.
 //!
 //! Each round loads a single etcd member, stops it, and copies its directory. etcd is then restarted on the
-//! copy and Kontiki on the original, and the two must agree. `clusters` switches whole clusters.
+//! copy and Kontiki on the original. Every acknowledged write must be present, and the two must agree on the
+//! hash, leases, users, roles and members. `clusters` and `switch` import whole clusters.
+
+/// Defines a test of `scenario` for each release of etcd, in a module of the same name. The attributes apply
+/// to the test with etcd 3.7.
+macro_rules! test_each_release {
+    ($(#[$attribute:meta])* $scenario:ident) => {
+        mod $scenario {
+            use kontiki_tests::harness::server::Binary;
+
+            #[test]
+            $(#[$attribute])*
+            fn etcd_3_7() -> anyhow::Result<()> {
+                super::$scenario(&Binary::etcd()?)
+            }
+
+            #[test]
+            #[ignore = "needs etcd 3.6"]
+            fn etcd_3_6() -> anyhow::Result<()> {
+                super::$scenario(&Binary::etcd_3_6()?)
+            }
+
+            #[test]
+            #[ignore = "needs etcd 3.5"]
+            fn etcd_3_5() -> anyhow::Result<()> {
+                super::$scenario(&Binary::etcd_3_5()?)
+            }
+        }
+    };
+}
 
 mod clusters;
-mod load;
+mod state;
+mod switch;
 
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use anyhow::Result;
+use kontiki_tests::harness::model::verify_inserted;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::server::{Binary, Server, Site, StartError};
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
+use kontiki_tests::harness::workload::{Call, ClientOptions, RetryPolicy, Session, Workload};
 
-use super::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
+use crate::subject;
+
+/// Part of the message that an imported member logs while it has no quorum.
+const WAITING: &str = "waiting for more members to be switched";
+/// Part of the message that an imported member logs if its store differs from a verified one.
+const MISMATCH: &str = "the data imported from etcd differs";
 
 /// Flags for both servers that shorten the elections and the hashing of passwords.
 const FLAGS: [&str; 4] =
@@ -48,31 +86,61 @@ struct Round {
     seed: u64,
 }
 
-/// Imports `imports` killed members, which are divided among the releases `etcds`. Half of them have their
-/// first import killed as well. For each release, it also imports a stopped member and a restored one, and
-/// switches three clusters.
-pub fn run(binary: &Binary, etcds: &[Binary], imports: u64, seed: u64) -> CheckResult {
-    let mut random = Random::new(seed);
-    let (mut kills, mut etcd_runs) = (0, 0);
-    for (position, etcd) in etcds.iter().enumerate() {
-        let (share, path) = ((position as u64..imports).step_by(etcds.len()).count(), etcd.path.display());
-        let killed = (0..share).map(|number| [Ending::KilledFarBehind, Ending::Killed][number / 2 % 2]);
-        for (number, ending) in killed.chain([Ending::Stopped, Ending::Restored]).enumerate() {
-            let is_interrupted = number < share && number % 2 == 0;
-            let round =
-                Round { ending, has_wal_dir: number % 3 == 1, is_interrupted, seed: random.bits() >> 8 };
-            let has_etcd_run = run_round(binary, etcd, round)
-                .inspect_err(|_| println!("import: failed in {round:?} with {path}"))?;
-            (kills, etcd_runs) = (kills + u64::from(is_interrupted), etcd_runs + u64::from(has_etcd_run));
-        }
-        clusters::run(binary, etcd).inspect_err(|_| println!("import: failed with a cluster of {path}"))?;
+impl Round {
+    /// Returns a round without `--wal-dir` and without an interruption.
+    fn new(ending: Ending) -> Result<Round> {
+        let seed = Random::new(subject::seed()? << 8 | ending as u64).bits() >> 8;
+        Ok(Round { ending, has_wal_dir: false, is_interrupted: false, seed })
     }
-    let releases = etcds.len();
-    Ok(format!(
-        "{imports} killed members, {releases} stopped, {releases} restored and {} clusters; etcd ran again after \
-         {etcd_runs} of {kills} killed imports, and exited after the others",
-        3 * releases
-    ))
+}
+
+test_each_release!(killed_member_is_imported);
+
+fn killed_member_is_imported(etcd: &Binary) -> Result<()> {
+    run_round(etcd, Round::new(Ending::Killed)?)
+}
+
+test_each_release!(unapplied_entries_are_imported);
+
+fn unapplied_entries_are_imported(etcd: &Binary) -> Result<()> {
+    run_round(etcd, Round { has_wal_dir: true, ..Round::new(Ending::KilledFarBehind)? })
+}
+
+test_each_release!(killed_import_can_be_repeated);
+
+/// After the kill, etcd must either run on its files or exit.
+fn killed_import_can_be_repeated(etcd: &Binary) -> Result<()> {
+    run_round(etcd, Round { is_interrupted: true, ..Round::new(Ending::KilledFarBehind)? })?;
+    run_round(etcd, Round { is_interrupted: true, ..Round::new(Ending::Killed)? })
+}
+
+test_each_release!(stopped_member_is_imported);
+
+fn stopped_member_is_imported(etcd: &Binary) -> Result<()> {
+    let round = Round::new(Ending::Stopped)?;
+    [false, true].into_iter().try_for_each(|has_wal_dir| run_round(etcd, Round { has_wal_dir, ..round }))
+}
+
+test_each_release!(restored_member_is_imported);
+
+fn restored_member_is_imported(etcd: &Binary) -> Result<()> {
+    let round = Round::new(Ending::Restored)?;
+    [false, true].into_iter().try_for_each(|has_wal_dir| run_round(etcd, Round { has_wal_dir, ..round }))
+}
+
+test_each_release!(
+    #[ignore = "is slow"]
+    many_killed_members_are_imported
+);
+
+/// Any twelve consecutive rounds have every combination of the options.
+fn many_killed_members_are_imported(etcd: &Binary) -> Result<()> {
+    let mut random = Random::new(subject::seed()?);
+    (0..subject::size(24, 67)).try_for_each(|number| {
+        let ending = [Ending::KilledFarBehind, Ending::Killed][number / 2 % 2];
+        let (has_wal_dir, is_interrupted) = (number % 3 == 1, number % 2 == 0);
+        run_round(etcd, Round { ending, has_wal_dir, is_interrupted, seed: random.bits() >> 8 })
+    })
 }
 
 fn flags(site: &Site, round: Round) -> Vec<String> {
@@ -100,7 +168,7 @@ fn start(binary: &Binary, site: Site, round: Round) -> Result<Server> {
 /// Runs a command, and checks its exit code.
 fn run_tool(tool: &Binary, args: &[String], code: i32) -> Result<()> {
     let exit = tool.run(&as_strs(args), HANG_TIMEOUT)?;
-    assert!(exit.status.code() == Some(code), "{} {args:?} ended with {exit:?}", tool.name);
+    assert_eq!(exit.status.code(), Some(code), "{} {args:?} ended with {exit:?}", tool.name);
     Ok(())
 }
 
@@ -114,58 +182,60 @@ fn save_snapshot(etcd: &Binary, address: SocketAddr, path: &Path) -> Result<()> 
     run_tool(&etcd_tool(etcd, "etcdctl")?, &args, 0)
 }
 
-/// Replaces the database of a stopped etcd member with a `snapshot` that was saved from that member. All later
-/// entries in its WAL are then unapplied.
+/// Replaces the database of a stopped etcd member with a `snapshot` that was saved from that member. All
+/// later entries in its WAL are then unapplied.
 fn rewind_database(data_dir: &Path, snapshot: &Path) -> Result<()> {
     let file = fs::read(snapshot)?;
     Ok(fs::write(data_dir.join("member/snap/db"), &file[..file.len() - SNAPSHOT_HASH_BYTES])?)
 }
 
-/// Returns whether etcd ran again after a killed import.
-fn run_round(binary: &Binary, etcd: &Binary, round: Round) -> Result<bool> {
-    let (mut site, mut acknowledged) = prepare_directory(etcd, round)?;
+fn run_round(etcd: &Binary, round: Round) -> Result<()> {
+    println!("{round:?}");
+    let binary = &subject::kontiki()?;
+    let (mut site, mut calls) = prepare_directory(etcd, round)?;
     let mut copy = Site::new("import-copy")?;
     let mut cp = Command::new("cp");
     cp.args(["-a", "--sparse=always"]).arg(site.scratch().path().join(".")).arg(copy.scratch().path());
     assert!(cp.status()?.success(), "cannot copy etcd's directory");
     let reference = start(etcd, copy, round)?;
-    let mut reference_client = load::connect(reference.client(), "root")?;
+    let mut reference_client = state::connect(reference.client())?;
 
-    let mut has_etcd_run = false;
     if round.is_interrupted {
         site = match try_start(etcd, interrupt_import(binary, site, round)?, round) {
             Ok(server) => {
                 // etcd changes its files, so the next import must not reuse the first one's work.
-                let mut client = load::connect(server.client(), "root")?;
-                load::check_acknowledged(&mut client, &acknowledged)?;
-                acknowledged.push(expect_ok(load::put_recorded(&mut client, "late"))?);
-                expect_ok(load::put_recorded(&mut reference_client, "late"))?;
-                has_etcd_run = true;
+                let mut client = state::connect(server.client())?;
+                verify_inserted(&mut client, &calls)?;
+                calls.extend(state::insert(&mut client, round.seed + 2)?);
+                state::insert(&mut reference_client, round.seed + 2)?;
                 server.kill()?
             }
-            Err((error, site)) => check_etcd_was_stopped(error).map(|()| site)?,
+            Err((error, site)) => {
+                check_etcd_was_stopped(&error);
+                site
+            }
         };
     }
 
     let server = start(binary, site, round)?;
-    let mut client = load::connect(server.client(), "root")?;
-    load::check_acknowledged(&mut client, &acknowledged)?;
+    let mut client = state::connect(server.client())?;
+    verify_inserted(&mut client, &calls)?;
     let (found, expected) =
-        (load::describe_state(&mut client)?, load::describe_state(&mut reference_client)?);
-    assert!(found == expected, "Kontiki has {found:#?}, but etcd has {expected:#?}");
+        (state::describe_state(&mut client)?, state::describe_state(&mut reference_client)?);
+    assert_eq!(found, expected, "Kontiki's state differs from etcd's");
     if !round.is_interrupted {
-        check_after_import(binary, etcd, server.kill()?, round, &acknowledged)?;
+        check_after_import(binary, etcd, server.kill()?, round, &calls)?;
     }
-    Ok(has_etcd_run)
+    Ok(())
 }
 
-/// Runs etcd under load and ends it. Returns its site and the recorded keys that it must have.
-fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>)> {
+/// Runs etcd under load and ends it. Returns its site and the calls that it received.
+fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<Call>)> {
     let mut random = Random::new(round.seed);
     let server = start(etcd, Site::new("import")?, round)?;
-    let (address, sent) = (server.client(), AtomicU64::new(0));
-    let mut client = load::connect(address, "root")?;
-    let mut acknowledged = load::run(&mut client, round.seed, 30, &AtomicU64::new(0));
+    let address = server.client();
+    let mut client = state::connect(address)?;
+    let mut calls = Session::new(state::MIX, round.seed).run(&mut client, 60)?;
     let snapshot = server.site().data_dir().with_file_name("snapshot.db");
     save_snapshot(etcd, address, &snapshot)?;
     if round.ending == Ending::Restored {
@@ -176,33 +246,24 @@ fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<String>)>
         );
         args.extend(round.has_wal_dir.then(|| wal_flag(&site)));
         run_tool(&etcd_tool(etcd, "etcdutl")?, &args, 0)?;
-        return Ok((site, acknowledged));
+        return Ok((site, calls));
     }
-    load::change_members(&mut client)?;
-    if round.ending != Ending::Killed || random.percent(50) {
-        load::enable_auth(&mut client)?;
+    state::change_members(&mut client)?;
+    let has_auth = round.ending != Ending::Killed || random.percent(50);
+    if has_auth {
+        state::enable_auth(&mut client)?;
     }
     drop(client);
-    let (mut clients, target) = (Vec::new(), 100 + random.below(200));
-    for user in ["root", "root", "root", "limited"] {
-        clients.push(load::connect(address, user)?);
-    }
-    let site = std::thread::scope(|scope| {
-        let (sent, seeds) = (&sent, round.seed + 1..);
-        let writer = |(mut client, seed)| scope.spawn(move || load::run(&mut client, seed, 10_000, sent));
-        let writers: Vec<_> = clients.into_iter().zip(seeds).map(writer).collect();
-        wait_until(HANG_TIMEOUT, || sent.load(Ordering::Relaxed) >= target);
-        let site = match round.ending {
-            Ending::Stopped => server.terminate().map(|(_, site)| site),
-            _ => server.kill(),
-        };
-        acknowledged.extend(writers.into_iter().flat_map(|writer| writer.join().expect("a writer panicked")));
-        site
-    })?;
+    let clients = ["root", "root", "root", state::LIMITED]
+        .map(|user| ClientOptions { policy: RetryPolicy::Sticky, user: has_auth.then_some(user) });
+    let workload = Workload::start(&[address], state::MIX, clients, round.seed + 1);
+    workload.wait_for_writes(100 + random.below(200))?;
+    let site = if round.ending == Ending::Stopped { server.terminate()?.1 } else { server.kill()? };
+    calls.extend(workload.stop()?.calls);
     if round.ending == Ending::KilledFarBehind {
         rewind_database(&site.data_dir(), &snapshot)?;
     }
-    Ok((site, acknowledged))
+    Ok((site, calls))
 }
 
 /// Starts an import, and kills it soon after a randomly chosen file has appeared.
@@ -227,11 +288,10 @@ fn interrupt_import(binary: &Binary, site: Site, round: Round) -> Result<Site> {
 }
 
 /// Checks that etcd failed to start because of the guard file.
-fn check_etcd_was_stopped(error: StartError) -> Result<()> {
-    let is_guarded = matches!(&error, StartError::Exited { log, .. }
+fn check_etcd_was_stopped(error: &StartError) {
+    let is_guarded = matches!(error, StartError::Exited { log, .. }
         if log.iter().any(|line| line.contains("failed to create snapshot directory")));
     assert!(is_guarded, "etcd neither ran nor exited because of the guard file: {error}");
-    Ok(())
 }
 
 /// Checks a member that has served: there is no way back to etcd, and it does not need etcd's files.
@@ -240,7 +300,7 @@ fn check_after_import(
     etcd: &Binary,
     site: Site,
     round: Round,
-    acknowledged: &[String],
+    calls: &[Call],
 ) -> Result<()> {
     for (command, code) in [("rollback", 1), ("delete-etcd-files", 0), ("verify", 0)] {
         let mut args = vec!["utl".into(), command.into(), site.data_dir().display().to_string()];
@@ -248,9 +308,9 @@ fn check_after_import(
         run_tool(binary, &args, code)?;
     }
     let Err((error, site)) = try_start(etcd, site, round) else {
-        return Err(Failure::Violation("etcd started on an imported directory".into()));
+        panic!("etcd started on an imported directory");
     };
-    check_etcd_was_stopped(error)?;
+    check_etcd_was_stopped(&error);
     let server = start(binary, site, round)?;
-    load::check_acknowledged(&mut load::connect(server.client(), "root")?, acknowledged)
+    verify_inserted(&mut state::connect(server.client())?, calls)
 }

@@ -1,32 +1,30 @@
 //! Switches running etcd clusters to the server under test, member by member and under load.
 //!
-//! The clients, watchers and checkers are those of the parent module, so a switch must lose no acknowledged
-//! write, stay linearizable, and let every watcher resume without a gap.
+//! Each switch is one of the [`rounds`](crate::rounds), so it must lose no acknowledged write, stay
+//! linearizable, and let every watcher resume without a gap. The members are switched in random order.
 
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use crate::bootstrap::http_get;
-use crate::{CheckResult, Failure, HANG_TIMEOUT, ensure, expect_ok, wait_until};
-use kontiki_tests::harness::client::Client;
+use anyhow::Result;
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
+use kontiki_tests::harness::workload::RetryPolicy;
 
-use super::faults::{BULK_PREFIX, FaultTools};
-use super::load::{Load, RetryPolicy};
-use super::watchers::Watchers;
-use super::{Check, ELECTION_TIMEOUT, LOAD_AFTER_FAULT, LOAD_BEFORE_FAULT, add_context, collect_calls};
+use super::{MISMATCH, WAITING};
+use crate::rounds::{BULK_PREFIX, Porcupine, Rounds};
+use crate::subject;
 
+/// The default election timeout, which is the same as etcd's.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A value that is written before the switch, and the one that replaces it in one member's file.
 const VALUES: [&[u8]; 2] = [b"the value before the switch", b"a value that differs from it"];
-/// Part of the message that an imported member logs while it has no quorum.
-pub(in crate::process) const WAITING: &str = "waiting for more members to be switched";
-/// Part of the message that an imported member logs if its store differs from a verified one.
-pub(in crate::process) const MISMATCH: &str = "the data imported from etcd differs";
 
 /// The variant of one switch.
 #[derive(Clone, Copy, Debug)]
@@ -44,55 +42,103 @@ struct Plan {
 }
 
 impl Plan {
-    /// Returns the plan of switch `number`. The first switch of each size is fixed.
-    fn new(voters: usize, number: u64, random: &mut Random) -> Plan {
-        let mut choose = |percent| number == 0 || random.percent(percent);
+    /// Returns a switch of one member at a time, with kills, a rollback and a member whose data differs.
+    fn with_every_mishap(voters: usize, has_learner: bool) -> Plan {
         Plan {
             voters,
-            has_learner: choose(25) && (voters, number) != (3, 0),
-            switches_rest_together: number % 2 == 1,
-            kills: choose(50),
-            rolls_back: choose(30),
-            diverges: choose(30),
+            has_learner,
+            switches_rest_together: false,
+            kills: true,
+            rolls_back: true,
+            diverges: true,
         }
     }
 }
 
-/// Runs `count` switches of three voters, and a fifth as many of five voters.
-pub fn run(binary: &Binary, count: u64, seed: u64) -> CheckResult {
-    let (etcd, mut subject) = (Binary::etcd()?, binary.clone());
+#[test]
+#[ignore = "is slow, and needs Go"]
+fn three_voters_are_switched_despite_kills_a_rollback_and_a_mismatch() -> Result<()> {
+    switch(Plan::with_every_mishap(3, false), &mut Random::new(subject::seed()?))
+}
+
+#[test]
+#[ignore = "is slow, and needs Go"]
+fn five_voters_and_a_learner_are_switched_despite_kills_a_rollback_and_a_mismatch() -> Result<()> {
+    switch(Plan::with_every_mishap(5, true), &mut Random::new(subject::seed()?))
+}
+
+#[test]
+#[ignore = "is slow, and needs Go"]
+fn three_voters_are_switched_in_random_ways() -> Result<()> {
+    switch_in_random_ways(3, subject::size(4, 49))
+}
+
+#[test]
+#[ignore = "is slow, and needs Go"]
+fn five_voters_are_switched_in_random_ways() -> Result<()> {
+    switch_in_random_ways(5, subject::size(1, 9))
+}
+
+/// Switches `count` clusters. The two procedures alternate, and the rest of each plan is random.
+fn switch_in_random_ways(voters: usize, count: u64) -> Result<()> {
+    let mut random = Random::new(subject::seed()?);
+    (0..count).try_for_each(|number| {
+        let [has_learner, kills, rolls_back, diverges] =
+            [25, 50, 30, 30].map(|percent| random.percent(percent));
+        let switches_rest_together = number % 2 == 0;
+        switch(Plan { voters, has_learner, switches_rest_together, kills, rolls_back, diverges }, &mut random)
+    })
+}
+
+fn switch(plan: Plan, random: &mut Random) -> Result<()> {
+    println!("{plan:?}");
     // Rollback would close without a quorum if a waiting member obeyed this flag.
-    subject.flags.push("--pre-vote=false".to_owned());
-    let mut random = Random::new(seed);
-    let (mut calls, mut events, mut rollbacks, mut repairs) = (0, 0, 0, 0);
-    for (voters, number) in (0..count).map(|n| (3, n)).chain((0..count / 5).map(|n| (5, n))) {
-        let plan = Plan::new(voters, number, &mut random);
-        let mut scratch = Scratch::new("switch")?;
-        let cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), voters)?;
-        let check = Check::new(cluster, FaultTools { disk: None, clocks: None })?;
-        let mut switch = Switch { check, etcd: &etcd, subject: &subject, plan, random: &mut random };
-        let result = switch.run();
-        if let Err(failure) = result {
-            switch.check.keep_logs("switch", &mut scratch)?;
-            return Err(add_context(failure, &format!("{plan:?}")));
-        }
-        let Check { cluster, stats, events: switch_events, .. } = &mut switch.check;
-        println!("switch: passed {plan:?}");
-        let was_repaired = |log: &Vec<String>| log.iter().any(|line| line.contains(MISMATCH));
-        let repaired = cluster.members().iter().map(|member| member.log()).filter(was_repaired).count();
-        assert!(plan.diverges || repaired == 0, "{plan:?}: equal members found a mismatch");
-        (calls, events) = (calls + stats.completed, events + *switch_events);
-        (rollbacks, repairs) = (rollbacks + u64::from(plan.rolls_back), repairs + repaired);
-    }
-    Ok(format!(
-        "{count} switches of three voters and {} of five, {rollbacks} rollbacks, {repairs} repairs after a \
-         mismatch; {calls} completed calls, all linearizable; {events} events on every watcher",
-        count / 5
-    ))
+    let (etcd, subject) = (Binary::etcd()?, subject::kontiki()?.with_flags(&["--pre-vote=false"]));
+    let (porcupine, scratch) = (Porcupine::build()?, Scratch::new("switch")?);
+    let cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), plan.voters)?;
+    let mut rounds = Rounds::new(cluster, porcupine);
+    switch_under_load(&mut rounds, &etcd, &subject, plan, random).expect("the switch should succeed");
+    Ok(())
 }
 
+fn switch_under_load(
+    rounds: &mut Rounds,
+    etcd: &Binary,
+    subject: &Binary,
+    plan: Plan,
+    random: &mut Random,
+) -> Result<()> {
+    let key = format!("{BULK_PREFIX}value");
+    expect_ok(Client::open(rounds.cluster.clients()[0])?.put(key.as_bytes(), VALUES[0]))?;
+    let watchers = rounds.watch();
+    let policies = [[RetryPolicy::Sticky; 3], [RetryPolicy::FastFailover; 3]].concat();
+    let record = rounds.under_load(&policies, random.below(1 << 32), |Rounds { cluster, .. }, _| {
+        // The learner is added only now, so that it is not among the endpoints of the clients and watchers.
+        if plan.has_learner {
+            let learner = cluster.add_without_waiting(None, true)?;
+            cluster.wait_ready(learner)?;
+        }
+        Switch { cluster, etcd, subject, plan, random }.switch_all()
+    })?;
+    if plan.has_learner {
+        // A learner serves neither watches nor hashes, which the verification needs.
+        rounds.cluster.promote(plan.voters)?;
+        rounds.cluster.wait_applied(0)?;
+        let is_voter = || rounds.cluster.status(plan.voters).is_some_and(|status| !status.is_learner);
+        assert!(wait_until(HANG_TIMEOUT, is_voter).is_some(), "the learner was not promoted");
+    }
+    rounds.verify(watchers, &record.calls)?;
+    rounds.cluster.kill(0)?;
+    let mut switch = Switch { cluster: &mut rounds.cluster, etcd, subject, plan, random };
+    assert!(!switch.roll_back(0)?, "rollback succeeded on a member that has served");
+    let mut log = rounds.cluster.members().iter().flat_map(|member| member.log());
+    assert!(plan.diverges || !log.any(|line| line.contains(MISMATCH)), "equal members found a mismatch");
+    Ok(())
+}
+
+/// The steps of one switch.
 struct Switch<'a> {
-    check: Check,
+    cluster: &'a mut Cluster,
     etcd: &'a Binary,
     subject: &'a Binary,
     plan: Plan,
@@ -100,34 +146,6 @@ struct Switch<'a> {
 }
 
 impl Switch<'_> {
-    fn run(&mut self) -> Result<()> {
-        let (plan, voters) = (self.plan, self.check.cluster.clients());
-        if plan.has_learner {
-            let learner = self.check.cluster.add_without_waiting(None, true)?;
-            self.check.cluster.wait_ready(learner)?;
-        }
-        let key = format!("{BULK_PREFIX}value");
-        expect_ok(Client::open(voters[0])?.put(key.as_bytes(), VALUES[0]))?;
-        let watchers = Watchers::start(&voters, self.check.checker.revision);
-        let policies = [[RetryPolicy::Sticky; 3], [RetryPolicy::FastFailover; 3]].concat();
-        let load = Load::start(voters, &policies, self.random.below(1 << 32));
-        thread::sleep(LOAD_BEFORE_FAULT);
-        let outcome = self.switch_all().inspect(|()| thread::sleep(LOAD_AFTER_FAULT));
-        let records = load.stop();
-        outcome?;
-        if plan.has_learner {
-            // A learner serves neither watches nor hashes, which the verification needs.
-            self.check.cluster.promote(plan.voters)?;
-            self.check.cluster.wait_applied(0)?;
-            let is_voter = || self.check.cluster.status(plan.voters).is_some_and(|status| !status.is_learner);
-            assert!(wait_until(HANG_TIMEOUT, is_voter).is_some(), "the learner was not promoted");
-        }
-        self.check.verify(watchers, collect_calls(records, false)?)?;
-        self.check.cluster.kill(0)?;
-        assert!(!self.roll_back(0)?, "rollback succeeded on a member that has served");
-        Ok(())
-    }
-
     fn switch_all(&mut self) -> Result<()> {
         let plan = self.plan;
         let mut order: Vec<usize> = (0..plan.voters).collect();
@@ -145,11 +163,11 @@ impl Switch<'_> {
         if plan.rolls_back {
             // Every waiting member has now been through an election timeout.
             thread::sleep(2 * ELECTION_TIMEOUT);
-            self.check.cluster.kill(trial[0])?;
+            self.cluster.kill(trial[0])?;
             assert!(self.roll_back(trial[0])?, "rollback failed on a member that has only waited");
-            self.check.cluster.use_binary(self.etcd.clone());
-            self.check.cluster.launch(trial[0])?;
-            self.check.cluster.wait_ready(trial[0])?;
+            self.cluster.use_binary(self.etcd.clone());
+            self.cluster.launch(trial[0])?;
+            self.cluster.wait_ready(trial[0])?;
             self.stop_etcd(trial[0])?;
             self.launch_subject(trial[0])?;
             self.expect_waiting(trial[0])?;
@@ -162,9 +180,9 @@ impl Switch<'_> {
                 self.change_stored_value(last)?;
             }
             group.iter().try_for_each(|&index| self.launch_subject(index))?;
-            group.iter().chain(&trial).try_for_each(|&index| self.check.cluster.wait_ready(index))?;
+            group.iter().chain(&trial).try_for_each(|&index| self.cluster.wait_ready(index))?;
         }
-        for index in 0..self.check.cluster.members().len() {
+        for index in 0..self.cluster.members().len() {
             let member = self.data_dir(index).join("member");
             let is_done = || ["rollback-open", "unverified"].iter().all(|name| !member.join(name).exists());
             assert!(wait_until(HANG_TIMEOUT, is_done).is_some(), "member {index} kept a marker");
@@ -173,17 +191,17 @@ impl Switch<'_> {
     }
 
     fn data_dir(&mut self, index: usize) -> PathBuf {
-        self.check.cluster.members()[index].dir().join("data")
+        self.cluster.members()[index].dir().join("data")
     }
 
     fn stop_etcd(&mut self, index: usize) -> Result<()> {
-        let cluster = &mut self.check.cluster;
+        let cluster = &mut *self.cluster;
         Ok(if self.plan.kills { cluster.kill(index) } else { cluster.stop(index) }?)
     }
 
     /// Starts the server under test. A kill may interrupt its import, its wait or its verification.
     fn launch_subject(&mut self, index: usize) -> Result<()> {
-        let cluster = &mut self.check.cluster;
+        let cluster = &mut *self.cluster;
         cluster.use_binary(self.subject.clone());
         if self.plan.kills {
             cluster.launch(index)?;
@@ -195,7 +213,7 @@ impl Switch<'_> {
 
     /// Checks that a member without a quorum says so, is live but not ready, and serves no client.
     fn expect_waiting(&mut self, index: usize) -> Result<()> {
-        let cluster = &mut self.check.cluster;
+        let cluster = &mut *self.cluster;
         let has_logged =
             cluster.members()[index].process().is_some_and(|it| it.wait_for_line(WAITING, HANG_TIMEOUT));
         assert!(has_logged, "member {index} did not log that it is waiting");
@@ -209,7 +227,7 @@ impl Switch<'_> {
 
     /// Checks that the etcd members `indexes` still have a quorum.
     fn expect_linearizable_read(&self, indexes: &[usize]) -> Result<()> {
-        let clients = self.check.cluster.clients();
+        let clients = self.cluster.clients();
         let is_ready =
             |index: &usize| http_get(clients[*index], "/readyz").is_ok_and(|text| text.contains(" 200 "));
         assert!(

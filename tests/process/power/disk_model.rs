@@ -21,6 +21,7 @@ use std::path::Path;
 use kontiki_tests::harness::random::Random;
 
 use super::recording::{Event, EventKind, Op};
+use crate::file_tree::read_tree;
 
 /// The size in bytes of the unit that a disk writes atomically.
 const SECTOR_BYTES: u64 = 512;
@@ -415,22 +416,6 @@ impl DirChange {
             DirChange::Remove { path } => !found.contains_key(path),
         }
     }
-}
-
-/// Reads all files under `directory`, keyed by their relative paths.
-pub fn read_tree(directory: &Path) -> io::Result<Image> {
-    let mut image = Image::new();
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if entry.file_type()?.is_dir() {
-            let below = read_tree(&entry.path())?;
-            image.extend(below.into_iter().map(|(path, bytes)| (format!("{name}/{path}"), bytes)));
-        } else {
-            image.insert(name, fs::read(entry.path())?);
-        }
-    }
-    Ok(image)
 }
 
 /// Writes `image` to the new directory `target`.

@@ -14,32 +14,34 @@
 //! - its contents at that revision and at older ones match the recorded run, so no write is partial,
 //!   duplicated or reordered;
 //! - compactions and alarms that were acknowledged before T are in effect.
+//!
+//! The disk model is also compared with the real files after each exit of the server, so a write that
+//! bypasses the recording fails the test.
 
-pub(super) mod disk_model;
+mod disk_model;
 mod recording;
 
 use std::fs;
+use std::panic::{self, AssertUnwindSafe};
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use kontiki_tests::harness::client::Client;
-use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::proto::etcdserverpb::alarm_request::AlarmAction;
+use anyhow::{Error, Result};
+use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::model::{Model, verify_compacted};
 use kontiki_tests::harness::random::Random;
-use kontiki_tests::harness::requests::range;
-use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::wait::monotonic_ns;
+use kontiki_tests::harness::workload::{Mix, RetryPolicy, Workload, current_revision};
 
 use disk_model::DiskModel;
 use recording::Event;
 
-use super::kill9::set_alarm;
-use super::load::Load;
-use super::model::Model;
-use super::{CheckResult, Failure, ensure, monotonic_ns};
+use crate::file_tree::read_tree;
+use crate::{nospace, subject};
 
-const CLIENTS: u64 = 4;
+const CLIENTS: [RetryPolicy; 4] = [RetryPolicy::Never; 4];
 const INCARNATIONS: u64 = 3;
 /// The incarnation in which NOSPACE is activated and deactivated.
 const ALARM_INCARNATION: u64 = 1;
@@ -55,21 +57,14 @@ const CHECKPOINT_FLAG: &str = "--kontiki-checkpoint-entries=700";
 const KEPT_REVISIONS: i64 = 300;
 /// The number of older revisions that are read in full from each image.
 const SAMPLES: u64 = 2;
-const OUT_OF_RANGE: i32 = 11;
-const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 
-/// Records a run and verifies `images` images of it. `seed` chooses the times and the data that is lost.
-pub fn run(binary: &Binary, images: u64, seed: u64) -> CheckResult {
-    let mut random = Random::new(seed);
-    let mut run = Run::record(binary)?;
-    let checked = run.verify_images(binary, images, &mut random);
-    if checked.is_err() {
-        println!(
-            "power: failed with seed {seed}; the run is kept in {}",
-            run.site.scratch().keep().display()
-        );
-    }
-    checked
+test_with!(acknowledged_writes_survive_power_failures: io_uring, epoll);
+
+/// Records a run, and verifies images of it. The seed chooses the times and the data that is lost.
+fn acknowledged_writes_survive_power_failures(binary: &Binary) -> Result<()> {
+    let (mut run, mut random) = (Run::record(binary)?, Random::new(subject::seed()?));
+    run.verify_images(binary, subject::size(40, 200), &mut random).expect("every image should be valid");
+    Ok(())
 }
 
 /// A recorded run. All times are nanoseconds of `CLOCK_MONOTONIC`, which the clients and the server share.
@@ -120,31 +115,22 @@ impl Run {
         let recording = scratch.join(format!("{incarnation}.recording"));
         let flag = format!("--kontiki-record-disk={}", recording.display());
         let server =
-            Server::start_at(binary, self.site, &[&flag, CHECKPOINT_FLAG]).map_err(|(error, mut site)| {
-                println!("power: data kept in {}", site.scratch().keep().display());
-                error
-            })?;
-        let load = Load::start(server.client(), CLIENTS, incarnation);
+            Server::start_at(binary, self.site, &[&flag, CHECKPOINT_FLAG]).expect("the server should start");
+        let workload = Workload::start(&[server.client()], Mix::PIPELINED_WRITES, CLIENTS, incarnation);
         thread::sleep(Duration::from_millis(LOAD_MS));
         // The compaction needs revisions to discard, however slow the machine is.
-        load.wait_for_acknowledged(2 * KEPT_REVISIONS as u64)?;
+        workload.wait_for_writes(2 * KEPT_REVISIONS as u64)?;
         self.compactions.push(compact(&server)?);
         thread::sleep(Duration::from_millis(LOAD_MS));
-        for client in load.stop() {
-            let finished = client.unexpected_error.is_none() && client.unknown.is_empty();
-            assert!(finished, "writes failed although the server was running: {:?}", client.unexpected_error);
-            for acknowledged_write in client.acknowledged {
-                self.acknowledged.push((acknowledged_write.acknowledged_ns, acknowledged_write.revision));
-                self.model
-                    .record(acknowledged_write.revision, acknowledged_write.write.changes)
-                    .map_err(Failure::Violation)?;
-            }
-        }
+        let calls = workload.stop()?.calls;
+        self.model.record_acknowledged(&calls)?;
+        self.acknowledged
+            .extend(calls.iter().filter_map(|call| Some((call.ended, call.written_revision()?))));
         if incarnation == ALARM_INCARNATION {
-            for (action, on) in [(AlarmAction::Activate, true), (AlarmAction::Deactivate, false)] {
+            for is_active in [true, false] {
                 let started = monotonic_ns();
-                set_alarm(&server, action)?;
-                self.alarms.push(TimedRequest { started, ended: monotonic_ns(), value: on });
+                nospace::set_active(&mut Client::open(server.client())?, is_active)?;
+                self.alarms.push(TimedRequest { started, ended: monotonic_ns(), value: is_active });
                 thread::sleep(Duration::from_millis(PAUSE_MS));
             }
         }
@@ -153,41 +139,27 @@ impl Run {
         thread::sleep(Duration::from_millis(PAUSE_MS));
         self.recordings.push(recording::parse(&fs::read(&recording)?)?);
         let final_dir = scratch.join(format!("{incarnation}.left"));
-        disk_model::write_tree(&disk_model::read_tree(&self.site.member_dir())?, &final_dir)?;
+        disk_model::write_tree(&read_tree(&self.site.member_dir())?, &final_dir)?;
         self.final_dirs.push(final_dir);
         Ok(self)
     }
 
     /// Replays the recording once, and verifies an image at each of the chosen times.
-    fn verify_images(&mut self, binary: &Binary, images: u64, random: &mut Random) -> CheckResult {
+    fn verify_images(&mut self, binary: &Binary, images: u64, random: &mut Random) -> Result<()> {
         self.acknowledged.sort_unstable();
-        let mut times = self.choose_times(images, random).into_iter().enumerate().peekable();
+        let mut times = self.choose_times(images, random).into_iter().peekable();
         let mut disk = DiskModel::new(self.initial_files()?);
-        let mut unacknowledged = 0;
         for (incarnation, events) in self.recordings.iter().enumerate() {
+            println!("incarnation {incarnation}");
             for event in events {
-                while let Some((number, at)) = times.next_if(|(_, at)| *at < event.time_ns) {
-                    unacknowledged += self.verify_image(binary, &disk, at, random).inspect_err(|_| {
-                        println!(
-                            "power: failed at image {number}, in incarnation {incarnation} before time \
-                             {event_at}",
-                            event_at = event.time_ns
-                        );
-                    })?;
+                while let Some(at) = times.next_if(|at| *at < event.time_ns) {
+                    self.verify_image(binary, &disk, at, random)?;
                 }
                 disk.handle(event);
             }
-            disk.reconcile(&self.final_dirs[incarnation])?.map_err(Failure::Violation)?;
+            disk.reconcile(&self.final_dirs[incarnation])?.map_err(Error::msg)?;
         }
-        for (_, at) in times {
-            unacknowledged += self.verify_image(binary, &disk, at, random)?;
-        }
-        let operations = self.recordings.iter().map(Vec::len).sum::<usize>() / 2;
-        Ok(format!(
-            "{images} images of a run with {operations} disk operations and {} revisions; the images also \
-             held {unacknowledged} unacknowledged writes",
-            self.model.newest()
-        ))
+        times.try_for_each(|at| self.verify_image(binary, &disk, at, random))
     }
 
     /// Chooses the times of the power failures, in ascending order. About half are uniformly random, and the
@@ -207,37 +179,36 @@ impl Run {
 
     /// Returns the files that the server wrote before the recording began, which hold the member's identity.
     fn initial_files(&self) -> Result<disk_model::Image> {
-        let mut files = disk_model::read_tree(&self.final_dirs[0])?;
+        let mut files = read_tree(&self.final_dirs[0])?;
         files.retain(|name, _| name == "snap" || name.ends_with(".stamp"));
         files.insert("identity.new".to_owned(), fs::read(self.final_dirs[0].join("identity"))?);
         Ok(files)
     }
 
-    /// Builds and verifies the image for time `at`. Returns the number of unacknowledged writes that it
-    /// contains.
-    fn verify_image(&self, binary: &Binary, disk: &DiskModel, at: u64, random: &mut Random) -> Result<u64> {
-        let site = Site::with_scratch(Scratch::new("image")?)?;
-        let image = disk.power_failure(random);
+    /// Builds and verifies the image for time `at`.
+    fn verify_image(&self, binary: &Binary, disk: &DiskModel, at: u64, random: &mut Random) -> Result<()> {
+        println!("power failure at {at}");
+        let (mut site, image) = (Site::new("image")?, disk.power_failure(random));
+        let before = site.scratch().path().join("before");
         disk_model::write_tree(&image, &site.member_dir())?;
-        let (checked, mut site) = match Server::start_at(binary, site, &[]) {
-            Ok(server) => (self.check(&server, at, random), server.kill()?),
-            Err((error, site)) => {
-                (Err(Failure::Violation(format!("the image does not open: {error}"))), site)
-            }
-        };
-        if checked.is_err() {
+        let started = Server::start_at(binary, site, &[]);
+        let checked = panic::catch_unwind(AssertUnwindSafe(|| {
+            let server = started.expect("the image should open");
+            self.check(&server, at, random).expect("the image should match the recorded run");
+        }));
+        if let Err(panic) = checked {
             // The server has modified its copy, so also keep the image as the power failure left it.
-            disk_model::write_tree(&image, &site.scratch().path().join("before"))?;
-            println!("power: the image is kept in {}", site.scratch().keep().display());
+            disk_model::write_tree(&image, &before)?;
+            panic::resume_unwind(panic);
         }
-        checked
+        Ok(())
     }
 
-    fn check(&self, server: &Server, at: u64, random: &mut Random) -> Result<u64> {
+    fn check(&self, server: &Server, at: u64, random: &mut Random) -> Result<()> {
         let mut client = Client::open(server.client())?;
         let acknowledged = &self.acknowledged[..self.acknowledged.partition_point(|(time, _)| *time <= at)];
         let acknowledged = acknowledged.iter().map(|(_, revision)| *revision).max().unwrap_or(1);
-        let current = revision(&mut client)?;
+        let current = current_revision(&mut client)?;
         assert!(
             current >= acknowledged,
             "revision {acknowledged} was acknowledged, but the store is at {current}"
@@ -245,12 +216,10 @@ impl Run {
         let newest = self.model.newest();
         assert!(current <= newest, "the store is at {current}, but the run ended at {newest}");
         self.check_revisions(&mut client, at, current, random)?;
-        self.check_alarm(server, at)?;
-        let response =
-            client.put(b"after", b"the cut")?.map_err(|status| Failure::Violation(format!("{status:?}")))?;
-        let next = response.header.unwrap_or_default().revision;
-        assert!(next == current + 1, "the first write after revision {current} got {next}");
-        Ok((current - acknowledged) as u64)
+        self.check_alarm(&mut client, at)?;
+        let next = expect_ok(client.put(b"after", b"the cut"))?.header.unwrap_or_default().revision;
+        assert_eq!(next, current + 1, "the revision of the first write");
+        Ok(())
     }
 
     fn check_revisions(&self, client: &mut Client, at: u64, current: i64, random: &mut Random) -> Result<()> {
@@ -263,38 +232,17 @@ impl Run {
         let done =
             self.compactions.iter().filter(|request| request.ended <= at).map(|request| request.value).max();
         if let Some(compacted) = done {
-            let old = client.range(&pb::RangeRequest { revision: compacted - 1, ..all_keys() })?;
-            assert!(
-                old.as_ref().is_err_and(|status| status.code == OUT_OF_RANGE),
-                "revision {} is readable after compaction at {compacted}",
-                compacted - 1
-            );
+            verify_compacted(client, compacted)?;
         }
-        let oldest = requested.unwrap_or(1);
-        for sample in 0..=SAMPLES {
-            let revision = if sample == 0 { current } else { random.between(oldest.min(current), current) };
-            let found = client.range(&pb::RangeRequest { revision, ..all_keys() })?;
-            let found =
-                found.map_err(|status| Failure::Violation(format!("revision {revision}: {status:?}")))?.kvs;
-            let expected = self.model.at(revision).into_values().collect::<Vec<_>>();
-            assert!(found == expected, "{}", {
-                let differs = found.iter().zip(&expected).position(|(a, b)| a != b);
-                format!(
-                    "revision {revision} of {current} differs from the recorded run: {} pairs, expected \
-                     {}; first difference at {differs:?}",
-                    found.len(),
-                    expected.len()
-                )
-            });
-        }
-        Ok(())
+        let oldest = requested.unwrap_or(1).min(current);
+        self.model.verify(client, current)?;
+        (0..SAMPLES).try_for_each(|_| self.model.verify(client, random.between(oldest, current)))
     }
 
     /// Checks that NOSPACE is in the state that was last acknowledged or last requested before `at`, and
     /// deactivates it so that the caller can write.
-    fn check_alarm(&self, server: &Server, at: u64) -> Result<()> {
-        let response = set_alarm(server, AlarmAction::Get)?;
-        let found = response.alarms.iter().any(|alarm| alarm.alarm == NOSPACE);
+    fn check_alarm(&self, client: &mut Client, at: u64) -> Result<()> {
+        let found = nospace::is_active(client)?;
         let last = |is: fn(&TimedRequest<bool>, u64) -> bool| {
             self.alarms.iter().rev().find(|request| is(request, at)).is_some_and(|request| request.value)
         };
@@ -305,7 +253,7 @@ impl Run {
             "NOSPACE was acknowledged as {done} and requested as {requested}, but is {found}"
         );
         if found {
-            set_alarm(server, AlarmAction::Deactivate)?;
+            nospace::set_active(client, false)?;
         }
         Ok(())
     }
@@ -313,20 +261,8 @@ impl Run {
 
 fn compact(server: &Server) -> Result<TimedRequest<i64>> {
     let mut client = Client::open(server.client())?;
-    let at = revision(&mut client)? - KEPT_REVISIONS;
+    let at = current_revision(&mut client)? - KEPT_REVISIONS;
     let started = monotonic_ns();
-    client
-        .compact(at, false)?
-        .map_err(|status| Failure::Violation(format!("compaction at {at}: {status:?}")))?;
+    expect_ok(client.compact(at, false))?;
     Ok(TimedRequest { started, ended: monotonic_ns(), value: at })
-}
-
-fn all_keys() -> pb::RangeRequest {
-    range("load/", "load0")
-}
-
-fn revision(client: &mut Client) -> Result<i64> {
-    let response = client.range(&pb::RangeRequest { limit: 1, ..all_keys() })?;
-    let response = response.map_err(|status| Failure::Violation(format!("{status:?}")))?;
-    Ok(response.header.unwrap_or_default().revision)
 }

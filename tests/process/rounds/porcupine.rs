@@ -1,21 +1,22 @@
 //! Checks linearizability with Porcupine, through the Go program in `tests/borrowed/porcupine`.
 //!
 //! Porcupine treats each key as a register and searches for a valid order of the calls. It knows nothing
-//! about revisions, so it is independent of the `checker` module. Both must accept every round.
+//! about revisions, so it is independent of the harness's `Checker`. Both must accept every round.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io::{self, Write};
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use serde::Serialize;
-
-use kontiki_tests::harness::proto::mvccpb::KeyValue;
+use kontiki_tests::harness::model::State;
 use kontiki_tests::harness::scratch::workspace;
-
-use super::checker::History;
-use super::load::{Call, Operation};
+use kontiki_tests::harness::watcher::History;
+use kontiki_tests::harness::workload::{Call, Operation};
+use rustix::fs::{FlockOperation, flock};
+use serde::Serialize;
 
 /// One operation on one key, as a line of JSON input for the Go program. The field names must match that
 /// program's.
@@ -46,29 +47,22 @@ pub struct Porcupine {
 }
 
 impl Porcupine {
-    /// Builds the program, or returns `None` if Go is not installed.
-    pub fn build() -> io::Result<Option<Porcupine>> {
+    /// Builds the program. The build may download modules, so it cannot run in a private network namespace.
+    pub fn build() -> Result<Porcupine> {
+        let source = workspace().join("tests/borrowed/porcupine");
         let program = workspace().join("target/clients/porcupine");
-        let mut command = Command::new("go");
-        command.current_dir(workspace().join("tests/borrowed/porcupine"));
-        match command.args(["build", "-o"]).arg(&program).arg(".").output() {
-            Ok(output) if output.status.success() => Ok(Some(Porcupine { program })),
-            Ok(output) => {
-                Err(io::Error::other(format!("go build: {}", String::from_utf8_lossy(&output.stderr))))
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        // Tests that run in parallel share the program. Only the first of them writes it.
+        let lock = File::open(&source)?;
+        flock(&lock, FlockOperation::LockExclusive)?;
+        let mut go = Command::new("go");
+        go.current_dir(source).args(["build", "-buildvcs=false", "-o"]).arg(&program).arg(".");
+        let output = go.output().context("cannot build Porcupine. Install Go from https://go.dev/dl")?;
+        ensure!(output.status.success(), "go build: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(Porcupine { program })
     }
 
-    /// Checks that `calls` are linearizable, starting from `state`. Returns true if they are, and false if
-    /// the search timed out.
-    pub fn verify(
-        &self,
-        state: &BTreeMap<Bytes, KeyValue>,
-        history: &History,
-        calls: &[Call],
-    ) -> io::Result<bool> {
+    /// Checks that `calls` are linearizable, starting from `state`. A search that times out is only reported.
+    pub fn verify(&self, state: &State, history: &History, calls: &[Call]) -> Result<()> {
         let mut child = Command::new(&self.program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut text = Vec::new();
         for line in lines(state, history, calls) {
@@ -79,7 +73,9 @@ impl Porcupine {
         child.stdin.take().expect("stdin is piped").write_all(&text)?;
         let output = child.wait_with_output()?;
         let report = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        if output.status.success() { Ok(report.ends_with("Ok")) } else { Err(io::Error::other(report)) }
+        assert!(output.status.success(), "Porcupine: {report}");
+        println!("Porcupine: {report}");
+        Ok(())
     }
 }
 
@@ -90,7 +86,7 @@ fn text(bytes: &Bytes) -> String {
 /// Translates the initial state and the calls into operations on single keys.
 ///
 /// Serializable reads are left out, and so are indeterminate writes that `history` does not contain.
-fn lines(state: &BTreeMap<Bytes, KeyValue>, history: &History, calls: &[Call]) -> Vec<Line> {
+fn lines(state: &State, history: &History, calls: &[Call]) -> Vec<Line> {
     let stored = || history.values().flatten().filter_map(|event| event.kv.as_ref());
     let keys: BTreeSet<&Bytes> = state.keys().chain(stored().map(|kv| &kv.key)).collect();
     // Porcupine compares values, so map each mod revision to the value that it wrote. Deletes have no value,
@@ -140,9 +136,12 @@ fn lines(state: &BTreeMap<Bytes, KeyValue>, history: &History, calls: &[Call]) -
             Operation::Read { serializable: true, .. } => continue,
             Operation::Read { key: Some(key), .. } => vec![read(key)],
             Operation::Read { key: None, .. } => keys.iter().map(|key| read(key)).collect(),
-            Operation::Write(changes) => {
-                changes.iter().map(|change| write(&change.key, change.value.as_ref())).collect()
-            }
+            Operation::Put(_) | Operation::Write(_) | Operation::Other { .. } => call
+                .operation
+                .changes()
+                .iter()
+                .map(|change| write(&change.key, change.value.as_ref()))
+                .collect(),
             Operation::CompareAndSwap(change, from) => vec![Line {
                 kind: "swap",
                 from: by_revision.get(&(&change.key, *from)).map(|value| text(value)).unwrap_or_default(),

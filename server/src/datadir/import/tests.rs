@@ -1,4 +1,4 @@
-//! Tests of the import on small directories in etcd's format. `process import` uses real etcd.
+//! Tests of the import on small directories in etcd's format. `tests/process/import` uses real etcd.
 
 use std::collections::BTreeMap;
 
