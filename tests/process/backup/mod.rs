@@ -297,6 +297,8 @@ impl Check {
 
     /// Stops the backup with SIGTERM right after a write, which must then be in the target.
     fn stop(&mut self, mut backup: Backup) -> Result<()> {
+        // Restores of the whole chain are compared with this sample, so its revision must not be compacted.
+        self.source.put("stopping", b"")?;
         self.source.sample()?;
         let status = backup.process.terminate()?;
         let last = self.ranges()?.last().map(|range| range[1]);
