@@ -41,7 +41,8 @@ pub fn size<T>(usual: T, large: T) -> T {
     if env::var_os("KONTIKI_TEST_LARGE").is_some() { large } else { usual }
 }
 
-/// Returns the seed for random choices, such as the time of a kill: `KONTIKI_TEST_SEED` if set, and 1 otherwise.
+/// Returns the seed for random choices, such as the time of a kill: `KONTIKI_TEST_SEED` if set, and 1
+/// otherwise.
 pub fn seed() -> Result<u64> {
     env::var("KONTIKI_TEST_SEED")
         .map_or(Ok(1), |seed| seed.parse().context("KONTIKI_TEST_SEED is not a number"))

@@ -1,10 +1,11 @@
-//! The list of all checks, of which `cargo xtask ci` runs the first ones and `cargo xtask release-check` runs all.
+//! The list of all checks, of which `cargo xtask ci` runs the first ones and `cargo xtask release-check` runs
+//! all.
 //!
 //! CI must finish within 30 minutes on two cores, starting from an empty cache, and its result must not
 //! depend on the speed of the machine. It therefore builds the workspace once, with one profile and one set
 //! of features, and uses fixed seeds. Checks that are slow, need a second build, need root or wait for real
-//! timeouts run only in the release check. Speed targets belong to the benchmarks; CI only counts the work that
-//! a request takes.
+//! timeouts run only in the release check. Speed targets belong to the benchmarks; CI only counts the work
+//! that a request takes.
 
 use crate::step::Step;
 
@@ -22,8 +23,8 @@ const QUICK_ETCD_COMMON_TESTS: &str = "^Test(KVPut|EndpointHealth|LeaseGrantTime
 
 /// One named check, which passes if all of its steps succeed.
 ///
-/// The steps include the builds that the check needs, so that any check can run alone. Those steps do nothing if
-/// their results are up to date.
+/// The steps include the builds that the check needs, so that any check can run alone. Those steps do nothing
+/// if their results are up to date.
 pub struct Check {
     /// A name such as `simulator/cluster`. The part before the slash names a group of checks.
     pub name: String,
@@ -78,6 +79,7 @@ pub fn quick(server: Server) -> Vec<Check> {
         server.check("cargo-test", [Step::cargo(["test", "--workspace", "--no-fail-fast"])]),
         check("simulator/long-runs", [Step::cargo(["test", "--workspace", "--test", "long_runs"])]),
         check("simulator/single-member", program("sim", &["--seeds", "200..600"])),
+        check("simulator/directed", program("sim", &["--directed", "0..20"])),
         check("simulator/disk-faults", program("sim", &["--disk-faults", "0..60"])),
         check("simulator/recovery", program("sim", &["--recovery", "0..300"])),
     ]
@@ -158,7 +160,8 @@ fn compatibility_checks(server: Server) -> Vec<Check> {
     checks
 }
 
-/// Returns the checks of the pager with loom and Miri. `docs/internals/testing/miri.md` explains the selection.
+/// Returns the checks of the pager with loom and Miri. `docs/internals/testing/miri.md` explains the
+/// selection.
 fn unsafe_code_checks() -> Vec<Check> {
     let loom = Step::cargo(["test", "--package", "kontiki-engine", "--test", "loom_publish"]);
     let miri = |tests: &[&str]| {

@@ -26,11 +26,13 @@ use step::Step;
 enum Command {
     /// Run the checks that every change must pass
     Ci {
-        /// Also run the server as a process and compare it with etcd. Needs Go and cargo-nextest. Implied if CI is set
+        /// Also run the server as a process and compare it with etcd. Needs Go and cargo-nextest. Implied if
+        /// CI is set
         #[arg(long)]
         full: bool,
     },
-    /// Run every check with the optimized server, and write a report for the commit. Takes hours and needs root
+    /// Run every check with the optimized server, and write a report for the commit. Takes hours and needs
+    /// root
     ReleaseCheck(release_check::Options),
     /// Check crate layering, import cycles, vocabulary and other repository rules
     Tidy,
@@ -134,7 +136,8 @@ fn main() -> ExitCode {
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs the CI checks and stops at the first failure. Without `full`, only those that need nothing but Rust run.
+/// Runs the CI checks and stops at the first failure. Without `full`, only those that need nothing but Rust
+/// run.
 fn run_ci(full: bool) -> bool {
     let start = Instant::now();
     let checks = if full { checks::ci(Server::Debug) } else { checks::quick(Server::Debug) };

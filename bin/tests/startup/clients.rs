@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use crate::process::{KONTIKI, Server};
+use crate::process::{Server, kontiki};
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(Command::new(KONTIKI), flags).unwrap()
+    Server::start(Command::new(kontiki()), flags).unwrap()
 }
 
 /// Enables authentication, and returns the HTTP response to a login.
@@ -61,7 +61,7 @@ fn request_limit_above_the_supported_one_causes_only_a_warning() {
     assert!(server.log.contains(warning) && server.put().is_ok(), "{}", server.log);
 
     let dir = tempfile::tempdir().unwrap();
-    let check = Command::new(KONTIKI).args(["check-config", flag]).current_dir(&dir).output().unwrap();
+    let check = Command::new(kontiki()).args(["check-config", flag]).current_dir(&dir).output().unwrap();
     assert!(check.status.success() && String::from_utf8_lossy(&check.stderr).contains(warning), "{check:?}");
 }
 
@@ -70,7 +70,7 @@ fn v2_discovery_flag_stops_only_a_new_member() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", dir.path().display());
     let with_discovery =
-        || Server::start(Command::new(KONTIKI), &[&data_dir, "--discovery=http://127.0.0.1:1/t"]);
+        || Server::start(Command::new(kontiki()), &[&data_dir, "--discovery=http://127.0.0.1:1/t"]);
     assert!(with_discovery().err().unwrap().contains("--discovery is not supported for a new member"));
     drop(start(&[&data_dir]));
     assert_eq!(with_discovery().unwrap().put(), Ok(()));

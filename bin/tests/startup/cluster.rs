@@ -16,7 +16,7 @@ use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::watcher::Watcher;
 use kontiki_tests::harness::workload::{Mix, RetryPolicy, Workload, current_revision};
 
-use crate::process::KONTIKI;
+use crate::process::kontiki;
 
 /// The number of writes that must be acknowledged before the kill, after it, and after the restart.
 const WRITES_PER_PHASE: u64 = 100;
@@ -25,7 +25,7 @@ const WRITES_PER_PHASE: u64 = 100;
 /// have the same history and hash, every watcher has received that history, and all calls are linearizable.
 #[test]
 fn three_members_lose_nothing_when_the_leader_is_killed() -> Result<(), Box<dyn Error>> {
-    let binary = Binary::at("kontiki", Path::new(KONTIKI), "run `cargo build`")?;
+    let binary = Binary::at("kontiki", Path::new(&kontiki()), "run `cargo build`")?;
     let scratch = Scratch::new("leader-kill")?;
     let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
     let (members, mut checker) = (cluster.clients(), Checker::default());

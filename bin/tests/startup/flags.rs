@@ -5,7 +5,7 @@ use std::process::Command;
 
 use server::config::flags::{Flag, Support, ValueKind, all_flags};
 
-use crate::process::{KONTIKI, Server};
+use crate::process::{Server, kontiki};
 
 const INTEGERS: [&str; 5] = ["-9223372036854775808", "-1", "0", "1", "9223372036854775807"];
 const DURATIONS: [&str; 5] = ["-9223372036854775808ns", "-1ns", "0s", "1ns", "9223372036854775807ns"];
@@ -43,7 +43,7 @@ fn contexts(flag: &Flag) -> &'static [&'static str] {
 #[test]
 fn proxy_commands_point_to_etcd() {
     for name in ["gateway", "grpc-proxy"] {
-        let output = Command::new(KONTIKI).args([name, "start", "--endpoints=a:1"]).output().unwrap();
+        let output = Command::new(kontiki()).args([name, "start", "--endpoints=a:1"]).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains(&format!("Run `etcd {name}`")), "{stderr}");
@@ -52,7 +52,7 @@ fn proxy_commands_point_to_etcd() {
 
 fn check(name: &str, value: &str, context: &str) {
     let argument = format!("--{name}={value}");
-    let server = match Server::start(Command::new(KONTIKI), &[&argument, context]) {
+    let server = match Server::start(Command::new(kontiki()), &[&argument, context]) {
         Ok(server) => server,
         Err(output) => {
             // The arguments are logged in any case, so that line does not count as naming the flag.

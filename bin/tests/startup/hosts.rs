@@ -2,14 +2,14 @@
 
 use std::process::Command;
 
-use crate::process::{KONTIKI, Server};
+use crate::process::{Server, kontiki};
 
 const FALLBACK: &str = "falling back to the epoll backend";
 
 /// Starts the server after the shell command `setup`, and checks that it serves a put unless it refuses.
 fn start_after(setup: &str, flags: &[&str]) -> Result<Server, String> {
     let mut shell = Command::new("bash");
-    shell.args(["-c", &format!("{setup} && exec \"$0\" \"$@\""), KONTIKI]);
+    shell.args(["-c", &format!("{setup} && exec \"$0\" \"$@\""), &kontiki()]);
     Server::start(shell, flags).inspect(|server| assert_eq!(server.put(), Ok(()), "{setup}"))
 }
 

@@ -3,11 +3,12 @@
 //! In every case the server must either serve or refuse with a message. It must never panic or hang.
 //! `shutdown` uses the same harness to check how a server stops, and `version` checks `--version`.
 //! `clients`, `terminal` and `membership_log` check what programs that start or use etcd rely on.
-//! `cluster` starts three members and kills the leader.
+//! `cluster` starts three members and kills the leader, and `frontend_threads` serves with several threads.
 
 mod clients;
 mod cluster;
 mod flags;
+mod frontend_threads;
 mod hosts;
 mod membership_log;
 mod process;

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::process::{KONTIKI, Server};
+use crate::process::{Server, kontiki};
 
 const CONNECTED: &str = "established TCP streaming connection with remote peer";
 const REMOVED: &str = "the member has been permanently removed from the cluster";
@@ -26,7 +26,7 @@ impl Site {
     /// Returns the command and the flags for the member `name`, whose data is in the directory `data`.
     /// `cluster` has one letter for each initial member.
     fn command(&self, name: char, data: &str, cluster: &str) -> (Command, Vec<String>) {
-        let mut command = Command::new(KONTIKI);
+        let mut command = Command::new(kontiki());
         command.current_dir(&self.0);
         let members: Vec<String> = cluster.chars().map(|name| format!("{name}={}", url(name))).collect();
         let flags = vec![

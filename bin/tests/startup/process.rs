@@ -12,7 +12,11 @@ use net::pb::etcdserverpb::PutRequest;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
-pub const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
+/// Returns the path of the server under test: `KONTIKI_BIN` if set, and otherwise the program that Cargo has
+/// built for these tests.
+pub fn kontiki() -> String {
+    std::env::var("KONTIKI_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_kontiki").to_owned())
+}
 
 /// The time after which a server counts as hung. It only keeps a failing test from hanging.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);

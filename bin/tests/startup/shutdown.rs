@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 
-use crate::process::{KONTIKI, Server};
+use crate::process::{Server, kontiki};
 
 /// The HTTP/2 connection preface, followed by an empty SETTINGS frame.
 const HTTP2_HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -13,7 +13,7 @@ const HTTP2_HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\
 /// Starts a server with `flags`, stops it, and connects to it while it is waiting for a client to leave.
 fn check(flags: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = Command::new(KONTIKI);
+    let mut command = Command::new(kontiki());
     command.current_dir(dir.path());
     let urls = "--listen-client-urls=http://127.0.0.1:0,unix://client:1";
     let server = Server::start(command, &[flags, &[urls]].concat()).unwrap();

@@ -3,10 +3,10 @@
 use std::net::TcpListener;
 use std::process::Command;
 
-use crate::process::{KONTIKI, Server};
+use crate::process::{Server, kontiki};
 
 fn launch(env: &[(&str, &str)], flags: &[&str]) -> Server {
-    let mut command = Command::new(KONTIKI);
+    let mut command = Command::new(kontiki());
     command.env_clear().envs(env.iter().copied());
     Server::launch_on_terminal(command, flags)
 }

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::process::KONTIKI;
+use crate::process::kontiki;
 
 #[test]
 fn version_names_the_commit_in_its_second_line() {
-    let output = Command::new(KONTIKI).arg("--version").output().unwrap();
+    let output = Command::new(kontiki()).arg("--version").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let lines: Vec<&str> = text.lines().collect();
     assert!(lines[0].starts_with("etcd Version: 3."), "{text}");

@@ -1,11 +1,11 @@
 //! `cargo xtask release-check`: runs every check on one commit, and writes a report that names the commit.
 //!
-//! A run takes hours, so it continues after a failure and can be resumed. The result of each check is a file in a
-//! directory that is named after the commit. A result is kept only if the working tree was that commit, without
-//! changes, both before and after the check.
+//! A run takes hours, so it continues after a failure and can be resumed. The result of each check is a file
+//! in a directory that is named after the commit. A result is kept only if the working tree was that commit,
+//! without changes, both before and after the check.
 //!
-//! [`crate::checks`] lists the checks, `supervisor` runs the steps of one, and `report` stores and presents the
-//! results.
+//! [`crate::checks`] lists the checks, `supervisor` runs the steps of one, and `report` stores and presents
+//! the results.
 
 mod report;
 mod supervisor;

@@ -1,7 +1,7 @@
 //! The results of the checks on one commit, and the report that presents them.
 //!
-//! The commit's directory holds `report.md`, and for each check that has started the files `NAME.log` and, once it
-//! has ended, `NAME.result`. A result is one line: `passed` or `failed`, and the duration in seconds.
+//! The commit's directory holds `report.md`, and for each check that has started the files `NAME.log` and,
+//! once it has ended, `NAME.result`. A result is one line: `passed` or `failed`, and the duration in seconds.
 
 use std::fmt;
 use std::fs::{self, File, TryLockError};
@@ -42,8 +42,9 @@ impl Results {
         Some(Outcome { passed: word == "passed", seconds: seconds.parse().ok()? })
     }
 
-    /// Forgets the result of the check `name`, and returns the path for its new log. The log of a failed attempt
-    /// is kept, and the report counts it, so that repeating a check cannot hide an intermittent failure.
+    /// Forgets the result of the check `name`, and returns the path for its new log. The log of a failed
+    /// attempt is kept, and the report counts it, so that repeating a check cannot hide an intermittent
+    /// failure.
     pub fn begin(&self, name: &str) -> io::Result<PathBuf> {
         let log = self.path(name, "log");
         if self.get(name).is_some_and(|outcome| !outcome.passed) && log.exists() {

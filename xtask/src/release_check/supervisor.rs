@@ -11,8 +11,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::step::Step;
 
-/// The time without output after which a step is considered to hang. It is longer than the limits of the Go test
-/// suites, which print nothing until they end, and which explain a hang better.
+/// The time without output after which a step is considered to hang. It is longer than the limits of the Go
+/// test suites, which print nothing until they end, and which explain a hang better.
 pub const SILENCE_MAX: Duration = Duration::from_secs(45 * 60);
 
 /// The time that the processes of a step get to clean up between SIGTERM and SIGKILL.
@@ -76,7 +76,8 @@ fn supervise(mut child: Child, log: &Path, silence_max: Duration) -> io::Result<
         thread::sleep(POLL_INTERVAL);
     }
 
-    // The step shares our process group, so that Ctrl-C reaches it. Its processes must therefore be looked up.
+    // The step shares our process group, so that Ctrl-C reaches it. Its processes must therefore be looked
+    // up.
     let signal_all = |child: &Child, signal| {
         for process in with_descendants(Pid::from_child(child)) {
             // The process may have exited meanwhile.

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
+use crate::process::kontiki;
 
 struct Server {
     process: Child,
@@ -28,7 +28,7 @@ impl Server {
     /// Starts a server with two frontend threads, and waits until it logs its client address.
     fn start() -> Server {
         let dir = tempfile::tempdir().unwrap();
-        let mut process = Command::new(KONTIKI)
+        let mut process = Command::new(kontiki())
             .arg("--data-dir")
             .arg(dir.path().join("data"))
             .args(["--kontiki-threads=3", "--bcrypt-cost=4", "--listen-client-urls=http://127.0.0.1:0"])
@@ -52,7 +52,7 @@ impl Server {
 
     /// Runs `kontiki bench` with `workload` on eight connections, and returns its output.
     fn bench(&self, workload: &str) -> String {
-        let run = Command::new(KONTIKI)
+        let run = Command::new(kontiki())
             .args(["bench", workload, "--endpoint", &self.address, "--keys", "100", "--seconds", "1"])
             .args(["--connections", "8", "--clients", "3"])
             .output()
