@@ -6,33 +6,22 @@ use std::time::Instant;
 
 use criterion::{BatchSize, Criterion, Throughput};
 use net::grpc::{Config, Event, Server};
-use net::h2::{self, frame};
-use net::hpack::Encoder;
+use net::h2;
 use net::service::lookup;
+use test_client::Client;
+use test_client::grpc::frame_message;
 
 const CALLS: u32 = 100;
 const MESSAGE_LEN: usize = 290;
 const RESPONSE_LEN: usize = 30;
 
-/// Encodes the frames of [`CALLS`] requests, starting at stream ID `first`.
-fn requests(encoder: &mut Encoder, first: u32) -> Vec<u8> {
-    let fields: [(&'static str, &[u8]); 6] = [
-        (":method", b"POST"),
-        (":scheme", b"http"),
-        (":path", b"/etcdserverpb.KV/Put"),
-        (":authority", b"127.0.0.1:2379"),
-        ("content-type", b"application/grpc"),
-        ("te", b"trailers"),
-    ];
-    let mut out = Vec::new();
-    for n in 0..CALLS {
-        let (stream, mut block, mut body) = (first + 2 * n, Vec::new(), Vec::new());
-        encoder.encode(&fields, &mut block);
-        net::grpc::frame::put(&mut body, false, |out| out.resize(out.len() + MESSAGE_LEN, b'm'));
-        frame::put(&mut out, frame::kind::HEADERS, frame::flag::END_HEADERS, stream, &block);
-        frame::put(&mut out, frame::kind::DATA, frame::flag::END_STREAM, stream, &body);
+/// Sends [`CALLS`] requests, and returns the client's output.
+fn requests(client: &mut Client) -> Vec<u8> {
+    for _ in 0..CALLS {
+        let stream = client.open_call("/etcdserverpb.KV/Put", &[(":authority", "127.0.0.1:2379")]);
+        client.send_data(stream, &frame_message(&[b'm'; MESSAGE_LEN], false), true);
     }
-    out
+    std::mem::take(&mut client.output)
 }
 
 /// Feeds `input` to the server, responds to every request, and returns the number of output bytes.
@@ -53,14 +42,11 @@ fn serve(server: &mut Server, now: Instant, mut input: &[u8]) -> usize {
     sent
 }
 
-fn connected(encoder: &mut Encoder, now: Instant) -> Server {
+fn connected(client: &mut Client, now: Instant) -> Server {
     let config = Config { http: h2::Config::default(), message_len_max: 2 << 20, route: lookup };
     let mut server = Server::new(config, now);
-    let mut hello = frame::PREFACE.to_vec();
-    frame::put(&mut hello, frame::kind::SETTINGS, 0, 0, &[]);
-    serve(&mut server, now, &hello);
     // Warm up the HPACK tables and the stream slots, so that their first use is not measured.
-    serve(&mut server, now, &requests(encoder, 1));
+    serve(&mut server, now, &requests(client));
     server
 }
 
@@ -72,9 +58,9 @@ pub fn unary(c: &mut Criterion) {
     group.bench_function("100 unary calls", |b| {
         b.iter_batched(
             || {
-                let mut encoder = Encoder::new();
-                let server = connected(&mut encoder, now);
-                (server, requests(&mut encoder, 1 + 2 * CALLS))
+                let mut client = Client::new(&[]);
+                let server = connected(&mut client, now);
+                (server, requests(&mut client))
             },
             |(mut server, input)| {
                 black_box(serve(&mut server, now, &input));

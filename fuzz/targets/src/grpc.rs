@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use net::grpc::{CallId, Code, Config, Event, Server, Status};
 use net::h2;
-use net::h2::frame::{self, Frame, PREFACE, flag, kind};
-use net::hpack::Encoder;
+use net::h2::frame::Frame;
 use net::service::lookup;
+use test_client::frame::{self, FrameKind, PREFACE, data, flag, raw, window_update};
+use test_client::hpack::Encoder;
 
 /// The chunk sizes in which the input can be delivered, in bytes.
 const CHUNK_SIZES: [usize; 4] = [1 << 20, 1000, 17, 1];
@@ -156,9 +157,7 @@ impl Connection {
 }
 
 fn client_preface() -> Vec<u8> {
-    let mut out = PREFACE.to_vec();
-    frame::put(&mut out, kind::SETTINGS, 0, 0, &[]);
-    out
+    [PREFACE, &frame::settings(&[])].concat()
 }
 
 /// Returns connections with ordinary calls, rejected calls, compression, control frames and continued
@@ -166,47 +165,41 @@ fn client_preface() -> Vec<u8> {
 pub fn seeds() -> Vec<Vec<u8>> {
     let put = b"\x0a\x03foo\x12\x03bar";
     let with_options = |options: u8, frames: Vec<u8>| [&[options][..], &frames].concat();
-    let mut client = Client::default();
+    let mut client = Encoder::default();
     let two_calls = [
         client.call(1, "/etcdserverpb.KV/Put", &[], put),
-        client.call(3, "/etcdserverpb.KV/Range", &[("grpc-timeout", b"4998754u")], b"\x0a\x03foo"),
+        client.call(3, "/etcdserverpb.KV/Range", &[("grpc-timeout", "4998754u")], b"\x0a\x03foo"),
     ];
-    let mut client = Client::default();
+    let mut client = Encoder::default();
     let rejected = [
         client.call(1, "/etcdserverpb.Nope/Put", &[], b""),
-        client.call(3, "nopath", &[("grpc-encoding", b"gzip")], b""),
-        client.call(5, "/etcdserverpb.KV/Put", &[("content-type", b"text/plain")], put),
-        client.call(7, "/etcdserverpb.KV/Put", &[("grpc-timeout", b"1n")], put),
+        client.call(3, "nopath", &[("grpc-encoding", "gzip")], b""),
+        client.call(5, "/etcdserverpb.KV/Put", &[("content-type", "text/plain")], put),
+        client.call(7, "/etcdserverpb.KV/Put", &[("grpc-timeout", "1n")], put),
     ];
-    let mut client = Client::default();
     let gzipped =
         b"\x01\0\0\0\x1a\x1f\x8b\x08\0\0\0\0\0\0\xff\xe3\x62\x4e\xcb\xcf\x07\0\x17\x85\x2b\x6f\x05\0\0\0";
-    let compressed = [
-        client.headers(1, "/etcdserverpb.KV/Range", &[("grpc-encoding", b"gzip")], 0),
-        raw(kind::DATA, flag::END_STREAM, 1, gzipped),
-    ];
-    let mut client = Client::default();
+    let block = Encoder::default().block("/etcdserverpb.KV/Range", &[("grpc-encoding", "gzip")]);
+    let compressed = [frame::headers(1, &block, 0), data(1, gzipped, flag::END_STREAM)];
     let control = [
-        raw(kind::SETTINGS, 0, 0, b"\0\x04\0\0\0\x05\0\x01\0\0\x10\0\0\x05\0\x01\0\0"),
-        raw(kind::SETTINGS, flag::ACK, 0, b""),
-        raw(kind::PING, 0, 0, b"pingping"),
-        raw(kind::WINDOW_UPDATE, 0, 0, &0xffff_u32.to_be_bytes()),
-        client.headers(1, "/etcdserverpb.KV/Put", &[], 0),
-        raw(kind::WINDOW_UPDATE, 0, 1, &7_u32.to_be_bytes()),
-        raw(kind::DATA, 0, 1, b"\0\0\0\0\x0a\x0a\x03f"),
-        raw(kind::PRIORITY, 0, 3, b"\0\0\0\x01\x10"),
-        raw(kind::DATA, flag::PADDED | flag::END_STREAM, 1, b"\x02oo\x12\x03bar\0\0"),
-        raw(kind::RST_STREAM, 0, 1, &8_u32.to_be_bytes()),
-        raw(kind::GOAWAY, 0, 0, b"\0\0\0\0\0\0\0\0bye"),
+        raw(FrameKind::Settings, 0, 0, b"\0\x04\0\0\0\x05\0\x01\0\0\x10\0\0\x05\0\x01\0\0"),
+        raw(FrameKind::Settings, flag::ACK, 0, b""),
+        raw(FrameKind::Ping, 0, 0, b"pingping"),
+        window_update(0, 0xffff),
+        frame::headers(1, &Encoder::default().block("/etcdserverpb.KV/Put", &[]), 0),
+        window_update(1, 7),
+        data(1, b"\0\0\0\0\x0a\x0a\x03f", 0),
+        raw(FrameKind::Priority, 0, 3, b"\0\0\0\x01\x10"),
+        data(1, b"\x02oo\x12\x03bar\0\0", flag::PADDED | flag::END_STREAM),
+        frame::reset(1),
+        raw(FrameKind::GoAway, 0, 0, b"\0\0\0\0\0\0\0\0bye"),
     ];
-    let mut client = Client::default();
-    let block = client.headers(1, "/etcdserverpb.KV/Range", &[("x-long", &[b'y'; 300])], 0);
-    let block = &block[frame::HEAD_LEN..];
+    let block = Encoder::default().block("/etcdserverpb.KV/Range", &[("x-long", &"y".repeat(300))]);
     let continued = [
-        raw(kind::HEADERS, 0, 1, &block[..40]),
-        raw(kind::CONTINUATION, 0, 1, &block[40..90]),
-        raw(kind::CONTINUATION, flag::END_HEADERS, 1, &block[90..]),
-        raw(kind::DATA, flag::END_STREAM, 1, b"\0\0\0\0\x05\x0a\x03foo"),
+        raw(FrameKind::Headers, 0, 1, &block[..40]),
+        raw(FrameKind::Continuation, 0, 1, &block[40..90]),
+        raw(FrameKind::Continuation, flag::END_HEADERS, 1, &block[90..]),
+        data(1, b"\0\0\0\0\x05\x0a\x03foo", flag::END_STREAM),
     ];
     vec![
         with_options(0x00, [client_preface(), two_calls.concat()].concat()),
@@ -216,57 +209,4 @@ pub fn seeds() -> Vec<Vec<u8>> {
         with_options(0x17, continued.concat()),
         with_options(0x18, two_calls.concat()),
     ]
-}
-
-/// Encodes requests, sharing one HPACK encoder between them as a real client does.
-struct Client(Encoder);
-
-impl Default for Client {
-    fn default() -> Client {
-        Client(Encoder::new())
-    }
-}
-
-impl Client {
-    fn headers(
-        &mut self,
-        stream: u32,
-        path: &str,
-        extra_headers: &[(&'static str, &[u8])],
-        flags: u8,
-    ) -> Vec<u8> {
-        let mut fields: Vec<(&'static str, &[u8])> = vec![
-            (":method", b"POST"),
-            (":scheme", b"http"),
-            (":path", path.as_bytes()),
-            ("te", b"trailers"),
-            ("content-type", b"application/grpc"),
-        ];
-        for &(name, value) in extra_headers {
-            fields.retain(|field| field.0 != name);
-            fields.push((name, value));
-        }
-        let mut block = Vec::new();
-        self.0.encode(&fields, &mut block);
-        raw(kind::HEADERS, flags | flag::END_HEADERS, stream, &block)
-    }
-
-    fn call(
-        &mut self,
-        stream: u32,
-        path: &str,
-        extra_headers: &[(&'static str, &[u8])],
-        message: &[u8],
-    ) -> Vec<u8> {
-        let mut body = Vec::new();
-        net::grpc::frame::put(&mut body, false, |out| out.extend_from_slice(message));
-        [self.headers(stream, path, extra_headers, 0), raw(kind::DATA, flag::END_STREAM, stream, &body)]
-            .concat()
-    }
-}
-
-fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    frame::put(&mut out, kind, flags, stream, payload);
-    out
 }

@@ -4,10 +4,11 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
 use net::grpc::LocalCall;
-use net::h2::frame::{self, flag, kind};
-use net::hpack::Encoder;
 use net::http::gateway::{self, GatewayResponse};
 use net::service::ConnKind;
+use test_client::frame::{self, WINDOW_DEFAULT};
+use test_client::grpc::Request;
+use test_client::hpack;
 
 use crate::node::Member;
 use crate::probe::{Probe, Scenario, check};
@@ -56,20 +57,13 @@ fn requests(
 /// Returns a scenario of HTTP/2 requests that have long paths and whose bodies never end.
 fn incomplete_http2_requests() -> Scenario {
     Scenario::new("JSON over HTTP/2: incomplete requests", |probe: &mut Probe, scale| {
-        let (mut input, mut encoder) = (frame::PREFACE.to_vec(), Encoder::new());
-        frame::put(&mut input, kind::SETTINGS, 0, 0, &[]);
         let path = format!("/v3/kv/range?{}", "q".repeat(12_000));
-        for stream in (1..).step_by(2).take(4 * scale) {
-            let mut block = Vec::new();
-            encoder.encode(
-                &[(":method", b"POST"), (":scheme", b"https"), (":path", path.as_bytes())],
-                &mut block,
-            );
-            frame::put(&mut input, kind::HEADERS, flag::END_HEADERS, stream, &block);
-            frame::put(&mut input, kind::DATA, 0, stream, &[b' '; 4000]);
-            frame::put(&mut input, kind::DATA, 0, stream, b" ");
-        }
-        probe.client = probe.on_node(|node| node.accept(ConnKind::GrpcAndHttp));
+        let block =
+            hpack::literals(&Request::http_get(&path).with(":method", "POST").without(":authority").headers);
+        let request =
+            |id| [frame::headers(id, &block, 0), frame::data(id, &[b' '; 4000], 0), frame::data(id, b" ", 0)];
+        let input = (1..).step_by(2).take(4 * scale).flat_map(request).collect::<Vec<_>>().concat();
+        probe.client = probe.on_node(|node| node.connect_as(ConnKind::GrpcAndHttp, WINDOW_DEFAULT));
         let client = probe.client;
         probe.on_node(|node| node.feed(client, &input));
     })

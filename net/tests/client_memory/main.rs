@@ -16,4 +16,4 @@ mod routes;
 mod store;
 
 // The harness names these modules relative to the root of its crate.
-use net::{api, grpc, h2, hpack, http, jwt, service};
+use net::{api, grpc, h2, http, jwt, service};

@@ -8,9 +8,10 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use net::concurrency;
-use net::grpc::{self, LocalCall, Status};
-use net::h2::frame::PAYLOAD_LEN_MAX;
+use net::grpc::{LocalCall, Status};
 use net::service::{ConcurrencyCall, Dispatcher, LocalCaller};
+use test_client::frame::FRAME_SIZE_MAX;
+use test_client::grpc::frame_message;
 
 use crate::node::{Member, Node, ON_FRONTEND};
 use crate::store;
@@ -174,7 +175,7 @@ impl Probe {
 
     /// Sends raw bytes of a request, with one step for each frame.
     pub fn send_bytes(&mut self, stream: u32, bytes: &[u8], ends: bool) {
-        let (client, mut parts) = (self.client, bytes.chunks(PAYLOAD_LEN_MAX).peekable());
+        let (client, mut parts) = (self.client, bytes.chunks(FRAME_SIZE_MAX).peekable());
         while let Some(part) = parts.next() {
             self.on_node(|node| node.push_body(client, stream, part, ends && parts.peek().is_none()));
         }
@@ -183,9 +184,7 @@ impl Probe {
     /// Sends `count` copies of an encoded request message.
     pub fn send(&mut self, stream: u32, message: &[u8], count: usize, ends: bool) {
         self.request_len_max = self.request_len_max.max(message.len());
-        let mut body = Vec::new();
-        grpc::frame::put(&mut body, false, |out| out.extend_from_slice(message));
-        self.send_bytes(stream, &body.repeat(count), ends);
+        self.send_bytes(stream, &frame_message(message, false).repeat(count), ends);
     }
 
     /// Starts a task that serves the client, such as the handler of an HTTP request.

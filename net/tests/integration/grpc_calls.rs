@@ -2,10 +2,10 @@
 //! plaintext port that Kontiki reproduces.
 
 use net::grpc::{CallStats, Code, Config, Server, Status};
-use net::h2::frame::{flag, kind};
 use net::h2::{self, abuse};
 use std::rc::Rc;
 use std::time::Duration;
+use test_client::grpc::{Message, compress, frame_message, messages};
 
 use crate::support::*;
 
@@ -286,10 +286,7 @@ fn early_response_is_followed_by_a_reset_unless_the_request_ends() {
 
 #[test]
 fn gzip_request_gets_a_gzip_response() {
-    let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    std::io::Write::write_all(&mut packed, &[b'z'; 1000]).unwrap();
-    let mut body = grpc(&packed.finish().unwrap());
-    body[0] = 1;
+    let body = frame_message(&compress(&[b'z'; 1000]), true);
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Echo", &[("grpc-encoding", "gzip")], 0);
     client.feed(&[head, data(1, &body, flag::END_STREAM)].concat());
@@ -298,19 +295,12 @@ fn gzip_request_gets_a_gzip_response() {
         lines.starts_with(&format!("! request 1 1000 bytes\n< headers 1 {HEAD}, grpc-encoding=gzip\n")),
         "{lines}"
     );
-    assert_eq!(client.body[0], 1);
-    let mut inflated = Vec::new();
-    let mut decoder = flate2::read::GzDecoder::new(&client.body[5..]);
-    std::io::Read::read_to_end(&mut decoder, &mut inflated).unwrap();
-    assert_eq!(inflated, [b'z'; 1000]);
+    assert_eq!(messages(&client.body).unwrap(), [Message { compressed: true, bytes: vec![b'z'; 1000] }]);
 }
 
 #[test]
 fn message_too_large_after_decompression_is_rejected() {
-    let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    std::io::Write::write_all(&mut packed, &vec![0; 4 << 20]).unwrap();
-    let mut body = grpc(&packed.finish().unwrap());
-    body[0] = 1;
+    let body = frame_message(&compress(&vec![0; 4 << 20]), true);
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Echo", &[("grpc-encoding", "gzip")], 0);
     client.feed(&head);
@@ -402,7 +392,7 @@ fn bidirectional_stream_delivers_messages_across_frame_boundaries() {
 #[test]
 fn stream_buffer_stays_small_when_frames_end_inside_messages() {
     let mut client = Client::new();
-    client.feed(&[settings(&[(4, 1 << 30)]), window(0, 1 << 30)].concat());
+    client.feed(&[settings(&[(4, 1 << 30)]), window_update(0, 1 << 30)].concat());
     let head = client.headers(1, "/t.T/Chat", &[], 0);
     client.feed(&head);
     let body = grpc(&[b'c'; 1000]).repeat(1000);
@@ -433,7 +423,7 @@ fn large_response_is_never_buffered_in_full() {
     let mut updates = 0;
     while client.body.len() < LEN as usize + 5 {
         assert!(client.server.memory_bytes() < 600 << 10, "{} bytes held", client.server.memory_bytes());
-        client.feed(&[window(0, 300_000), window(1, 300_000)].concat());
+        client.feed(&[window_update(0, 300_000), window_update(1, 300_000)].concat());
         updates += 1;
     }
     assert!(updates > 10, "the windows were ignored");
@@ -450,8 +440,8 @@ fn large_responses_share_the_connection_window() {
     client.feed(&bytes);
     client.transcript();
     for _ in 0..4 {
-        client.feed(&window(0, 65_536));
-        client.feed(&window(0, 65_536));
+        client.feed(&window_update(0, 65_536));
+        client.feed(&window_update(0, 65_536));
         let lines = client.transcript();
         assert!(lines.contains("data 1 ") && lines.contains("data 3 "), "{lines}");
     }
@@ -519,7 +509,7 @@ fn partial_requests_are_bounded_by_the_memory_limit() {
 fn trailers_end_a_request() {
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Echo", &[], 0);
-    let trailers = raw(kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, 1, &[0, 1, b'x', 1, b'y']);
+    let trailers = raw(FrameKind::Headers, flag::END_HEADERS | flag::END_STREAM, 1, &[0, 1, b'x', 1, b'y']);
     client.feed(&[head, data(1, &grpc(b"")[..3], 0), data(1, &grpc(b"")[3..], 0), trailers].concat());
     assert!(client.transcript().ends_with(OK));
     assert_eq!(client.server.stream_count(), 0);

@@ -3,7 +3,6 @@
 
 use net::grpc::{Code, Status};
 use net::h2::abuse;
-use net::h2::frame::{flag, kind};
 use proptest::prelude::*;
 use std::time::{Duration, Instant};
 
@@ -53,7 +52,7 @@ fn invalid_preface_or_first_frame_closes_the_connection() {
     check(b"GET / HTTP/1.1\r\n", 1);
     check(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rX", 1);
     check(&[&hello()[..24], &ping()].concat(), 1);
-    check(&[&hello()[..24], &raw(kind::SETTINGS, flag::ACK, 0, &[])[..]].concat(), 1);
+    check(&[&hello()[..24], &raw(FrameKind::Settings, flag::ACK, 0, &[])[..]].concat(), 1);
 }
 
 #[test]
@@ -92,7 +91,7 @@ fn frequent_pings_without_responses_close_the_connection() {
     // A Go client sends a PING with every call. Each is allowed because a response precedes it.
     let mut client = Client::new();
     for stream in (1..2000).step_by(2) {
-        let bytes = [client.call(stream, "/t.T/Echo", &[], b""), ping(), window(0, 5)].concat();
+        let bytes = [client.call(stream, "/t.T/Echo", &[], b""), ping(), window_update(0, 5)].concat();
         client.feed(&bytes);
     }
     assert!(client.error.is_none());
@@ -114,19 +113,19 @@ fn exceeding_a_frame_limit_closes_the_connection() {
     let mut client = Client::new();
     for n in 0..=abuse::RESET_COUNT_FREE + abuse::RESET_COUNT_MAX {
         bad_updates.extend(client.headers(2 * n + 1, "/t.T/Hold", &[], 0));
-        bad_updates.extend(window(2 * n + 1, 0));
+        bad_updates.extend(window_update(2 * n + 1, 0));
     }
     assert_goaway(&bad_updates, calm, "too_many_resets");
     let head = Client::new().headers(1, "/t.T/Hold", &[], 0);
     let empty = [head.clone(), data(1, &[], 0).repeat(1100)].concat();
     assert_goaway(&empty, calm, "too_many_idle_frames");
-    let priority = raw(kind::PRIORITY, 0, 1, &[0, 0, 0, 3, 1]);
+    let priority = raw(FrameKind::Priority, 0, 1, &[0, 0, 0, 3, 1]);
     assert_goaway(&[head.clone(), priority.repeat(1100)].concat(), calm, "too_many_idle_frames");
-    assert_goaway(&window(0, 1).repeat(10_100), calm, "too_many_window_updates");
-    let start = raw(kind::HEADERS, 0, 1, &[]);
-    let more = raw(kind::CONTINUATION, 0, 1, &[]);
+    assert_goaway(&window_update(0, 1).repeat(10_100), calm, "too_many_window_updates");
+    let start = raw(FrameKind::Headers, 0, 1, &[]);
+    let more = raw(FrameKind::Continuation, 0, 1, &[]);
     assert_goaway(&[start.clone(), more.repeat(17)].concat(), calm, "too_many_continuations");
-    let large = raw(kind::CONTINUATION, 0, 1, &[0; 16_384]);
+    let large = raw(FrameKind::Continuation, 0, 1, &[0; 16_384]);
     assert_goaway(&[start, large.repeat(5)].concat(), calm, "header block too large");
 }
 
@@ -143,7 +142,7 @@ fn frames_for_closed_streams_count_as_idle() {
     assert_eq!(client.error.unwrap().text, "too_many_idle_frames");
     let mut client = Client::new();
     let head = client.headers(1, "/t.T/Hold", &[], 0);
-    client.feed(&[head, window(1, 0)].concat());
+    client.feed(&[head, window_update(1, 0)].concat());
     assert!(client.error.is_none());
     client.feed(&data(1, b"x", 0).repeat(1100));
     assert_eq!(client.error.unwrap().text, "too_many_idle_frames");
@@ -237,7 +236,7 @@ fn oversized_header_list_resets_the_stream_but_nine_kib_is_accepted() {
     let mut block = vec![0x40, 1, b'a', 0x7f, 0xa1, 0x1e];
     block.resize(block.len() + 4000, b'x');
     block.extend([0xbe; 100]);
-    client.feed(&raw(kind::HEADERS, flag::END_HEADERS, 3, &block));
+    client.feed(&raw(FrameKind::Headers, flag::END_HEADERS, 3, &block));
     client.expect(&["< reset 3 code 6"]);
     assert_eq!(client.server.take_limit(), Some(abuse::HEADERS_TOO_LARGE));
 }
@@ -250,21 +249,21 @@ fn protocol_errors_close_the_connection() {
     assert_goaway(&data(1, b"x", 0), 1, "DATA on an idle stream");
     assert_goaway(&data(0, b"x", 0), 1, "DATA on an idle stream");
     assert_goaway(&reset(3), 1, "RST_STREAM on an idle stream");
-    assert_goaway(&window(1, 1), 1, "WINDOW_UPDATE on an idle stream");
-    assert_goaway(&window(0, 0), 1, "WINDOW_UPDATE of nothing");
-    assert_goaway(&window(0, 0x7fff_ffff), 3, "connection window overflow");
+    assert_goaway(&window_update(1, 1), 1, "WINDOW_UPDATE on an idle stream");
+    assert_goaway(&window_update(0, 0), 1, "WINDOW_UPDATE of nothing");
+    assert_goaway(&window_update(0, 0x7fff_ffff), 3, "connection window overflow");
     assert_goaway(
-        &after([window(1, 1000), settings(&[(4, 0x7fff_ffff)])].concat()),
+        &after([window_update(1, 1000), settings(&[(4, 0x7fff_ffff)])].concat()),
         3,
         "stream window overflow",
     );
-    assert_goaway(&raw(kind::PUSH_PROMISE, 0, 1, &[0; 4]), 1, "push from a client");
-    assert_goaway(&raw(kind::HEADERS, 4, 2, &[]), 1, "HEADERS on an even stream");
-    assert_goaway(&raw(kind::HEADERS, 4, 1, &[0x80]), 9, "broken header block");
-    assert_goaway(&[raw(kind::HEADERS, 0, 1, &[]), ping()].concat(), 1, "header block interrupted");
-    assert_goaway(&after(raw(kind::DATA, flag::PADDED, 1, &[9])), 1, "DATA padding");
+    assert_goaway(&raw(FrameKind::PushPromise, 0, 1, &[0; 4]), 1, "push from a client");
+    assert_goaway(&raw(FrameKind::Headers, 4, 2, &[]), 1, "HEADERS on an even stream");
+    assert_goaway(&raw(FrameKind::Headers, 4, 1, &[0x80]), 9, "broken header block");
+    assert_goaway(&[raw(FrameKind::Headers, 0, 1, &[]), ping()].concat(), 1, "header block interrupted");
+    assert_goaway(&after(raw(FrameKind::Data, flag::PADDED, 1, &[9])), 1, "DATA padding");
     assert_goaway(&[body.clone(), head.clone()].concat(), 5, "HEADERS on a closed stream");
-    assert_goaway(&raw(kind::PING, 0, 0, &[0; 7]), 6, "PING payload");
+    assert_goaway(&raw(FrameKind::Ping, 0, 0, &[0; 7]), 6, "PING payload");
     assert_goaway(&[0, 0x40, 1, 0, 0, 0, 0, 0, 1], 6, "frame too large");
 }
 
@@ -285,10 +284,10 @@ fn stream_errors_do_not_close_the_connection() {
     };
     with(&data(1, b"four", 0), 1);
     with(&data(1, b"tw", flag::END_STREAM), 1);
-    with(&window(1, 0), 1);
-    with(&window(1, 0x7fff_ffff), 3);
-    with(&raw(kind::PRIORITY, 0, 1, &[0; 4]), 6);
-    with(&raw(kind::HEADERS, flag::END_HEADERS, 1, &[]), 1);
+    with(&window_update(1, 0), 1);
+    with(&window_update(1, 0x7fff_ffff), 3);
+    with(&raw(FrameKind::Priority, 0, 1, &[0; 4]), 6);
+    with(&raw(FrameKind::Headers, flag::END_HEADERS, 1, &[]), 1);
 }
 
 #[test]
@@ -297,7 +296,7 @@ fn closed_stream_ignores_control_frames_and_resets_once_on_data() {
     let bytes = client.call(1, "/t.T/Echo", &[], b"");
     client.feed(&bytes);
     client.transcript();
-    client.feed(&[window(1, 5), reset(1)].concat());
+    client.feed(&[window_update(1, 5), reset(1)].concat());
     client.expect(&[]);
     client.feed(&data(1, b"late", 0));
     client.expect(&["< reset 1 code 5"]);
@@ -315,7 +314,7 @@ fn handshake_header_and_write_timeouts_close_the_connection() {
     assert_eq!(client.error.unwrap().text, "handshake timeout");
 
     let mut client = Client::new();
-    client.feed(&raw(kind::HEADERS, 0, 1, &[]));
+    client.feed(&raw(FrameKind::Headers, 0, 1, &[]));
     client.wait(10 * SECOND);
     assert_eq!(client.error.unwrap().text, "header timeout");
 
@@ -337,7 +336,7 @@ fn unacknowledged_keepalive_ping_closes_the_connection() {
     client.wait(7200 * SECOND);
     client.expect(&["< ping [0, 0, 0, 0, 0, 0, 0, 0]"]);
     client.wait(19 * SECOND);
-    client.feed(&raw(kind::PING, flag::ACK, 0, &[0; 8]));
+    client.feed(&raw(FrameKind::Ping, flag::ACK, 0, &[0; 8]));
     client.wait(7199 * SECOND);
     client.expect(&[]);
     client.wait(SECOND);
@@ -362,7 +361,7 @@ fn graceful_shutdown_takes_two_steps() {
     let crossed = client.call(3, "/t.T/Echo", &[], b"");
     client.feed(&crossed);
     client.transcript();
-    client.feed(&raw(kind::PING, flag::ACK, 0, b"kontiki\0"));
+    client.feed(&raw(FrameKind::Ping, flag::ACK, 0, b"kontiki\0"));
     client.expect(&["< goaway last 3 code 0 "]);
     let late = client.call(5, "/t.T/Echo", &[], b"");
     client.feed(&late);
@@ -417,13 +416,13 @@ fn conversation() -> Vec<u8> {
     bytes.extend(client.call(5, "/t.T/Big", &[], &3000u32.to_be_bytes()));
     bytes.extend(data(3, &grpc(b"ccc")[4..], flag::END_STREAM));
     bytes.extend(settings(&[(4, 200), (1, 4096)]));
-    bytes.extend(window(5, 1000));
+    bytes.extend(window_update(5, 1000));
     bytes.extend(client.call(7, "/t.T/Nope", &[], b"hello"));
     bytes.extend(client.call(9, "/t.T/Hold", &[("authorization", "Bearer x")], &[b'h'; 300]));
-    bytes.extend(raw(kind::PRIORITY, 0, 11, &[0, 0, 0, 3, 1]));
-    bytes.extend(raw(0x42, 0, 0, b"unknown"));
+    bytes.extend(raw(FrameKind::Priority, 0, 11, &[0, 0, 0, 3, 1]));
+    bytes.extend(raw(FrameKind::Unknown(0x42), 0, 0, b"unknown"));
     bytes.extend(reset(9));
-    bytes.extend(window(5, 10_000));
+    bytes.extend(window_update(5, 10_000));
     bytes.extend(client.call(11, "/t.T/Echo", &[("content-type", "text/plain")], b"bye"));
     bytes
 }
@@ -491,7 +490,7 @@ proptest! {
     ) {
         let mut client = Client::new();
         for (kind, flags, stream, payload) in frames {
-            client.feed(&raw(kind, flags, stream, &payload));
+            client.feed(&raw(kind.into(), flags, stream, &payload));
             prop_assert!(client.server.memory_bytes() < 4 << 20);
         }
         client.wait(Duration::from_secs(30));
@@ -547,8 +546,8 @@ fn take_step(client: &mut Client, step: u8, stream: u32, number: u16, opened: &m
         6 => data(stream, &body, flag::END_STREAM),
         7 => data(stream, &body[..body.len() / 2], u8::from(number.is_multiple_of(5))),
         8 => reset(stream),
-        9 => window(stream, 1 + u32::from(number)),
-        10 => window(0, 1 + u32::from(number)),
+        9 => window_update(stream, 1 + u32::from(number)),
+        10 => window_update(0, 1 + u32::from(number)),
         11 => settings(&[(4, u32::from(number)), (1, u32::from(number % 300))]),
         12 => {
             if let Some(&call) = client.calls.get(number as usize % (client.calls.len() + 1)) {
@@ -594,8 +593,8 @@ fn a_new_initial_window_applies_to_open_streams() {
     client.feed(&settings(&[(4, 3)]));
     client.expect(&["< settings ack", "< data 1 \"\\x00\\x00\""]);
     client.feed(&settings(&[(4, 0)]));
-    client.feed(&window(1, 3));
+    client.feed(&window_update(1, 3));
     client.expect(&["< settings ack"]);
-    client.feed(&window(1, 5));
+    client.feed(&window_update(1, 5));
     client.expect(&["< data 1 \"\\x00\\x02hi\"", "< headers 1 grpc-status=0, grpc-message= end"]);
 }

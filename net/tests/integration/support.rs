@@ -9,13 +9,11 @@
 //! - `Chat` is a bidirectional stream that echoes each message.
 
 use net::grpc::{CallId, Config, Event, Lookup, MethodId, MethodKind, Server, Status};
-use net::h2::frame::{self, Frame, flag, kind};
 use net::h2::{self, ConnectionError};
-use net::hpack::{Decoder, Encoder, FieldList};
 use std::time::{Duration, Instant};
-
-pub const POST: [(&str, &str); 4] =
-    [(":method", "POST"), (":scheme", "http"), ("te", "trailers"), ("content-type", "application/grpc")];
+use test_client::frame::{self, Frame};
+pub use test_client::frame::{FrameKind, data, flag, raw, reset, settings, window_update};
+use test_client::hpack::{Decoder, Encoder};
 
 pub struct Client {
     pub server: Server,
@@ -59,8 +57,8 @@ impl Client {
             body: Vec::new(),
             calls: Vec::new(),
             big: Vec::new(),
-            encoder: Encoder::new(),
-            decoder: Decoder::new(),
+            encoder: Encoder::default(),
+            decoder: Decoder::default(),
             unread: Vec::new(),
         }
     }
@@ -86,40 +84,13 @@ impl Client {
     }
 
     /// Encodes the HEADERS frame of a request. Entries in `more` replace or extend the default headers.
-    pub fn headers(
-        &mut self,
-        stream: u32,
-        path: &'static str,
-        more: &[(&'static str, &str)],
-        flags: u8,
-    ) -> Vec<u8> {
-        let mut fields = vec![(":path", path.as_bytes())];
-        fields.extend(POST.iter().map(|(name, value)| (*name, value.as_bytes())));
-        for (name, value) in more {
-            match fields.iter_mut().find(|field| field.0 == *name) {
-                Some(field) => field.1 = value.as_bytes(),
-                None => fields.push((name, value.as_bytes())),
-            }
-        }
-        fields.sort_by_key(|(name, _)| !name.starts_with(':'));
-        let mut block = Vec::new();
-        self.encoder.encode(&fields, &mut block);
-        let mut out = Vec::new();
-        frame::put(&mut out, kind::HEADERS, flags | flag::END_HEADERS, stream, &block);
-        out
+    pub fn headers(&mut self, stream: u32, path: &str, more: &[(&str, &str)], flags: u8) -> Vec<u8> {
+        frame::headers(stream, &self.encoder.block(path, more), flags)
     }
 
     /// Encodes the frames of a complete call with one request message.
-    pub fn call(
-        &mut self,
-        stream: u32,
-        path: &'static str,
-        more: &[(&'static str, &str)],
-        message: &[u8],
-    ) -> Vec<u8> {
-        let mut out = self.headers(stream, path, more, 0);
-        out.extend(data(stream, &grpc(message), flag::END_STREAM));
-        out
+    pub fn call(&mut self, stream: u32, path: &str, more: &[(&str, &str)], message: &[u8]) -> Vec<u8> {
+        self.encoder.call(stream, path, more, message)
     }
 
     /// Passes `bytes` to the server as an event loop would, and records the events and output.
@@ -183,16 +154,14 @@ impl Client {
     pub fn flush(&mut self) {
         loop {
             self.push();
-            let mut output = self.server.output();
+            let output = self.server.output();
             if output.is_empty() {
                 return;
             }
             let len = output.len();
-            while !output.is_empty() {
-                let frame = Frame::take(&mut output).unwrap().expect("output holds whole frames");
-                let line = describe(frame, &mut self.decoder, &mut self.body);
-                self.lines.push(line);
-            }
+            self.lines.extend(
+                frame::split(output).map(|frame| describe(&frame, &mut self.decoder, &mut self.body)),
+            );
             self.server.consume_output(self.now, len);
         }
     }
@@ -271,33 +240,30 @@ fn on_event(
 }
 
 /// Formats a frame from the server as one transcript line.
-fn describe(frame: Frame<'_>, decoder: &mut Decoder, body: &mut Vec<u8>) -> String {
-    let end = if frame.kind <= kind::HEADERS && frame.has(flag::END_STREAM) { " end" } else { "" };
+fn describe(frame: &Frame, decoder: &mut Decoder, body: &mut Vec<u8>) -> String {
+    let end = if frame.has(flag::END_STREAM) { " end" } else { "" };
     let Frame { stream, payload, .. } = frame;
-    let code = |at: usize| frame::read_u31(&payload[at..]).unwrap();
+    let code = |at: usize| frame.u32_at(at).unwrap();
     match frame.kind {
-        kind::DATA => {
+        FrameKind::Data => {
             body.extend_from_slice(payload);
             format!("< data {stream} {}{end}", brief(payload))
         }
-        kind::HEADERS => {
-            let mut fields = FieldList::new(1 << 20);
-            decoder.decode(payload, &mut fields).unwrap();
-            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            let all: Vec<String> =
-                fields.iter_text().map(|(name, value)| format!("{}={}", text(name), text(value))).collect();
+        FrameKind::Headers => {
+            let fields = decoder.decode(payload).unwrap();
+            let all: Vec<String> = fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
             format!("< headers {stream} {}{end}", all.join(", "))
         }
-        kind::RST_STREAM => format!("< reset {stream} code {}", code(0)),
-        kind::SETTINGS if frame.has(flag::ACK) => "< settings ack".to_owned(),
-        kind::SETTINGS => format!("< settings {payload:?}"),
-        kind::PING if frame.has(flag::ACK) => format!("< ping ack {payload:?}"),
-        kind::PING => format!("< ping {payload:?}"),
-        kind::GOAWAY => {
+        FrameKind::RstStream => format!("< reset {stream} code {}", code(0)),
+        FrameKind::Settings if frame.has(flag::ACK) => "< settings ack".to_owned(),
+        FrameKind::Settings => format!("< settings {payload:?}"),
+        FrameKind::Ping if frame.has(flag::ACK) => format!("< ping ack {payload:?}"),
+        FrameKind::Ping => format!("< ping {payload:?}"),
+        FrameKind::GoAway => {
             format!("< goaway last {} code {} {}", code(0), code(4), String::from_utf8_lossy(&payload[8..]))
         }
-        kind::WINDOW_UPDATE => format!("< window {stream} +{}", code(0)),
-        other => panic!("the server sent an unexpected frame of type {other}"),
+        FrameKind::WindowUpdate => format!("< window {stream} +{}", code(0)),
+        other => panic!("the server sent an unexpected frame of type {other:?}"),
     }
 }
 
@@ -307,42 +273,14 @@ fn brief(bytes: &[u8]) -> String {
 
 /// Returns the client preface followed by an empty SETTINGS frame.
 pub fn hello() -> Vec<u8> {
-    let mut out = frame::PREFACE.to_vec();
-    out.extend(settings(&[]));
-    out
-}
-
-pub fn settings(pairs: &[(u16, u32)]) -> Vec<u8> {
-    let payload: Vec<u8> =
-        pairs.iter().flat_map(|(id, value)| [&id.to_be_bytes()[..], &value.to_be_bytes()].concat()).collect();
-    raw(kind::SETTINGS, 0, 0, &payload)
-}
-
-pub fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    frame::put(&mut out, kind, flags, stream, payload);
-    out
-}
-
-pub fn data(stream: u32, payload: &[u8], flags: u8) -> Vec<u8> {
-    raw(kind::DATA, flags, stream, payload)
-}
-
-pub fn window(stream: u32, increment: u32) -> Vec<u8> {
-    raw(kind::WINDOW_UPDATE, 0, stream, &increment.to_be_bytes())
+    [frame::PREFACE, &settings(&[])].concat()
 }
 
 pub fn ping() -> Vec<u8> {
-    raw(kind::PING, 0, 0, b"pingping")
-}
-
-pub fn reset(stream: u32) -> Vec<u8> {
-    raw(kind::RST_STREAM, 0, stream, &8u32.to_be_bytes())
+    raw(FrameKind::Ping, 0, 0, b"pingping")
 }
 
 /// Returns `message` with its gRPC prefix.
 pub fn grpc(message: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    net::grpc::frame::put(&mut out, false, |out| out.extend_from_slice(message));
-    out
+    test_client::grpc::frame_message(message, false)
 }

@@ -11,14 +11,15 @@ struct Layer {
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 11] = [
+const LAYERS: [Layer; 12] = [
     Layer { folder: "raft", may_use: &[] },
     Layer { folder: "tuning", may_use: &[] },
+    Layer { folder: "tests/http2", may_use: &[] },
     Layer { folder: "engine", may_use: &["raft"] },
     Layer { folder: "net", may_use: &["engine", "raft"] },
     Layer { folder: "client", may_use: &["net"] },
     Layer { folder: "benches/load", may_use: &["net"] },
-    Layer { folder: "tests/sim", may_use: &["net", "engine", "raft"] },
+    Layer { folder: "tests/sim", may_use: &["test-client", "net", "engine", "raft"] },
     Layer { folder: "server", may_use: &["client", "net", "engine", "raft", "tuning"] },
     Layer { folder: "backup", may_use: &["client", "net", "engine", "raft"] },
     Layer {

@@ -5,6 +5,7 @@
 //! out, except that their writes count as bytes written.
 
 use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,12 +13,14 @@ use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
 use engine::replica::{self, Replica, Work, open};
 use engine::sched::Wakeup;
-use load::{INDEXED_HEADER_BLOCK, TrailerChecker, first_header_block};
+use load::{INDEXED_HEADER_BLOCK, first_header_block};
 use net::api::request_key;
 use net::api::version::EtcdVersion;
-use net::h2::frame::{self, Frame, flag, kind};
 use net::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher};
 use net::{grpc, h2};
+use test_client::Stream;
+use test_client::frame::{self, setting};
+use test_client::grpc::frame_message;
 
 use crate::request::{KEYS, Request};
 
@@ -34,11 +37,11 @@ pub struct Usage {
 /// Fills a store, serves the batches of `request`, and returns their cost.
 pub fn measure(request: Request) -> Result<Usage, Box<dyn Error>> {
     let mut member = Member::open();
-    let mut client = Client::connect(&mut member, Request::Put);
+    let mut client = Client::connect(&mut member, Request::Put)?;
     for _ in 0..KEYS / 100 {
         client.exchange(&mut member, 100)?;
     }
-    let mut client = Client::connect(&mut member, request);
+    let mut client = Client::connect(&mut member, request)?;
     (member.allocations, member.disk.bytes_written) = (Some(0), 0);
     let (in_flight, batches) = request.batches();
     for _ in 0..batches {
@@ -197,59 +200,50 @@ impl Member {
     }
 }
 
-/// The client side of a connection that sends one kind of request.
+/// The client side of a connection that sends one kind of request, with the load generator's headers.
 struct Client {
     conn: ConnId,
+    http2: test_client::Client,
     request: Request,
     sent: u64,
 }
 
 impl Client {
-    fn connect(member: &mut Member, request: Request) -> Client {
+    fn connect(member: &mut Member, request: Request) -> io::Result<Client> {
         let conn = member.dispatcher.accept(member.now, ConnKind::Grpc);
-        let mut input = frame::PREFACE.to_vec();
-        // The settings disable the HPACK table for responses and raise the window of streams to 1 GiB.
-        frame::put(&mut input, kind::SETTINGS, 0, 0, &[0, 1, 0, 0, 0, 0, 0, 4, 0x40, 0, 0, 0]);
-        frame::put_window_update(&mut input, 0, 1 << 30);
-        member.serve(conn, &input);
-        input.clear();
-        frame::put(&mut input, kind::SETTINGS, flag::ACK, 0, &[]);
-        member.serve(conn, &input);
-        Client { conn, request, sent: 0 }
+        let settings = [(setting::HEADER_TABLE_SIZE, 0), (setting::INITIAL_WINDOW_SIZE, 1 << 30)];
+        let mut client = Client { conn, http2: test_client::Client::new(&settings), request, sent: 0 };
+        client.http2.grant(0, 1 << 30);
+        // The second round trip acknowledges the server's settings.
+        client.round_trip(member)?;
+        client.round_trip(member)?;
+        Ok(client)
+    }
+
+    fn round_trip(&mut self, member: &mut Member) -> io::Result<()> {
+        let output = member.serve(self.conn, &std::mem::take(&mut self.http2.output));
+        frame::split(&output).try_for_each(|frame| self.http2.handle_frame(&frame))
     }
 
     /// Sends `count` requests at once, and checks that all of them succeed.
     fn exchange(&mut self, member: &mut Member, count: u64) -> Result<(), Box<dyn Error>> {
-        let mut input = Vec::new();
         for number in self.sent..self.sent + count {
-            let stream = 2 * number as u32 + 1;
-            let block = if number == 0 {
-                &first_header_block(self.request.path())[..]
-            } else {
-                &INDEXED_HEADER_BLOCK
+            let stream = match number {
+                0 => self.http2.open(&first_header_block(self.request.path())),
+                _ => self.http2.open(&INDEXED_HEADER_BLOCK),
             };
-            frame::put(&mut input, kind::HEADERS, flag::END_HEADERS, stream, block);
-            let mut data = Vec::new();
-            grpc::frame::put(&mut data, false, |out| out.extend(self.request.message(number)));
-            frame::put(&mut input, kind::DATA, flag::END_STREAM, stream, &data);
+            self.http2.send_data(stream, &frame_message(&self.request.message(number), false), true);
         }
         self.sent += count;
-
-        let output = member.serve(self.conn, &input);
-        let (mut rest, mut trailers) = (&output[..], TrailerChecker::default());
-        let (mut responses, mut data_len) = (0, 0);
-        while let Ok(Some(frame)) = Frame::take(&mut rest) {
-            if frame.kind == kind::DATA {
-                data_len += frame.payload.len();
-            } else if frame.kind == kind::HEADERS && frame.has(flag::END_STREAM) {
-                trailers.check(frame.payload)?;
-                responses += 1;
+        self.round_trip(member)?;
+        for Stream { status, message, body, .. } in std::mem::take(&mut self.http2.streams).into_values() {
+            if status != Some(0) || body.len() < self.request.response_len_min() {
+                return Err(format!(
+                    "a request got {} bytes and the status {status:?} {message}",
+                    body.len()
+                )
+                .into());
             }
-        }
-        if responses != count || data_len < count as usize * self.request.response_len_min() {
-            return Err(
-                format!("{count} requests got {responses} responses of {data_len} bytes in total").into()
-            );
         }
         Ok(())
     }

@@ -121,7 +121,7 @@ fn slow_reader_of_a_snapshot_holds_bounded_memory_and_delays_nobody() {
     node.open_windows(slow, stream, 20_000);
     node.drain(slow);
     let received = node.stream(slow, stream);
-    assert!(received.status == Some(0) && received.data.len() > 500_000);
+    assert!(received.status == Some(0) && received.body.len() > 500_000);
 }
 
 /// Regression test: the streams of one client, and the responses that it did not read, counted against a limit

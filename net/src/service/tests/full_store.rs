@@ -4,7 +4,7 @@
 
 use prost::Message;
 
-use super::node::{Node, ReceivedStream};
+use super::node::Node;
 use super::{COMPACT, DELETE, PUT, WINDOW, failure, get, put, range, revision};
 use crate::pb::etcdserverpb as pb;
 
@@ -19,15 +19,11 @@ fn fill_store(node: &mut Node, client: usize) {
     }
 }
 
-/// Decodes all messages that a stream has received.
-fn messages<M: Message + Default>(stream: &ReceivedStream) -> Vec<M> {
-    let (mut rest, mut messages) = (&stream.data[..], Vec::new());
-    while let Some((prefix, after)) = rest.split_at_checked(5) {
-        let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-        let (message, after) = after.split_at(len);
-        messages.push(M::decode(message).unwrap());
-        rest = after;
-    }
+/// Decodes the messages of a call that must have succeeded.
+fn all_messages<M: Message + Default>(node: &mut Node, client: usize, stream: u32) -> Vec<M> {
+    let messages = node.messages(client, stream);
+    let response = node.stream(client, stream);
+    assert_eq!((response.status, response.body.len()), (Some(0), 0), "{}", response.message);
     messages
 }
 
@@ -70,9 +66,7 @@ pub fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
     // A concurrent write is not blocked by the snapshot and does not appear in it.
     let _: pb::PutResponse = node.call(client, PUT, &put("later", "")).unwrap();
     node.run_until_idle();
-    let response = node.stream(client, stream);
-    assert_eq!(response.status, Some(0), "{}", response.message);
-    let messages = messages::<pb::SnapshotResponse>(response);
+    let messages = all_messages::<pb::SnapshotResponse>(&mut node, client, stream);
     let (last, chunks) = messages.split_last().unwrap();
     let image: Vec<u8> = chunks.iter().flat_map(|chunk| chunk.blob.to_vec()).collect();
     assert!(image.len() > 600_000 && image.len().is_multiple_of(4096));
@@ -95,7 +89,7 @@ pub fn range_stream_reads_one_revision_and_respects_flow_control() {
     node.set_window_updates(client, false);
     let stream = node.send(client, RANGE_STREAM, &range("key", "kez"));
     node.run_until_idle();
-    let sent = node.stream(client, stream).data.len();
+    let sent = node.stream(client, stream).body.len();
     assert!((1000..=WINDOW as usize).contains(&sent), "{sent} bytes");
     // Later changes do not appear in the response, and compacting them removes nothing from it.
     let delete = pb::DeleteRangeRequest { key: "key".into(), range_end: "kez".into(), prev_kv: false };
@@ -104,9 +98,7 @@ pub fn range_stream_reads_one_revision_and_respects_flow_control() {
     let _: pb::CompactionResponse = node.call(other, COMPACT, &compact).unwrap();
     node.open_windows(client, stream, 1 << 20);
     node.run_until_idle();
-    let response = node.stream(client, stream);
-    assert_eq!(response.status, Some(0), "{}", response.message);
-    let parts: Vec<_> = messages::<pb::RangeStreamResponse>(response)
+    let parts: Vec<_> = all_messages::<pb::RangeStreamResponse>(&mut node, client, stream)
         .into_iter()
         .map(|part| part.range_response.unwrap())
         .collect();
@@ -155,7 +147,7 @@ fn snapshot_respects_flow_control_and_can_be_cancelled() {
     node.set_window_updates(client, false);
     let stream = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
     node.run_until_idle();
-    let sent = node.stream(client, stream).data.len();
+    let sent = node.stream(client, stream).body.len();
     assert!(sent <= WINDOW as usize, "{sent} bytes");
     node.cancel(client, stream);
     node.run_until_idle();
@@ -189,13 +181,7 @@ fn held_request_counts_against_the_memory_limit_until_its_call_ends() {
         while node.replica.store().published().1.compacted.0 < revision {
             assert!(node.run_once());
         }
-        let stream = node.open_stream(client, HASH_KV, &[]);
-        let mut message = Vec::new();
-        let padded = Padded { revision, padding: vec![0; LEN] };
-        crate::grpc::frame::put(&mut message, false, |out| {
-            padded.encode(out).expect("encoding into a Vec cannot fail")
-        });
-        node.push_body(client, stream, &message, true);
+        let stream = node.send(client, HASH_KV, &Padded { revision, padding: vec![0; LEN] });
         assert!(node.buffered_bytes(client) >= before + LEN, "{}", node.buffered_bytes(client));
         stream
     };

@@ -507,7 +507,7 @@ fn small_requests_and_watchers_overtake_large_responses_which_take_turns() {
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     node.send_message(client, watch, &pb::WatchRequest { request_union });
     let lists = readers.map(|reader| (reader, node.send(reader, RANGE, &range("k", "l"))));
-    let received = |node: &mut Node| lists.map(|(reader, list)| node.stream(reader, list).data.len());
+    let received = |node: &mut Node| lists.map(|(reader, list)| node.stream(reader, list).body.len());
     while received(&mut node).iter().sum::<usize>() < 500_000 {
         assert!(node.run_once());
     }

@@ -1,4 +1,4 @@
-//! The test harness: one member on an in-memory disk, with a simulated clock and minimal HTTP/2 clients.
+//! The test harness: one member on an in-memory disk, with a simulated clock and HTTP/2 clients.
 //!
 //! The clients are served either by the replica thread's dispatcher or by that of a frontend thread. In both
 //! cases everything runs on the test's own thread.
@@ -6,7 +6,6 @@
 //! The test binary `net/tests/client_memory` includes this file too, so it may use only public items of the crate.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,15 +16,15 @@ use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
 use engine::sched::{Class, Scheduler, Wakeup};
 use prost::Message;
+use test_client::Stream;
+use test_client::frame::{self, FRAME_SIZE_MAX, FrameKind, setting};
+use test_client::grpc::frame_message;
 
 use crate::api::version::EtcdVersion;
-use crate::grpc;
-use crate::h2::frame::{self, Frame, flag, kind};
-use crate::h2::{self};
-use crate::hpack::{Decoder, Encoder, FieldList};
 use crate::http::gateway;
 use crate::jwt::Jwt;
 use crate::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher, RequestBatch, ResponseBatch, lookup};
+use crate::{grpc, h2};
 
 /// Upper bound on a connection's output buffer, whatever the size of the response.
 const OUTPUT_LEN_MAX: usize = 512 << 10;
@@ -119,27 +118,12 @@ macro_rules! with_dispatcher {
 /// The client side of a connection.
 struct Client {
     conn: ConnId,
-    encoder: Encoder,
-    decoder: Decoder,
-    next_stream: u32,
-    /// Bytes that have been received but not parsed yet.
-    unread: Vec<u8>,
-    streams: BTreeMap<u32, ReceivedStream>,
+    http2: test_client::Client,
     /// Whether the client replenishes the flow-control windows as it receives data.
     sends_window_updates: bool,
     /// Whether the connection is never flushed, as in the server while its socket is full.
     is_socket_full: bool,
     closed: bool,
-}
-
-/// The response data and status that a call has received so far.
-#[derive(Debug, Default)]
-pub struct ReceivedStream {
-    pub data: Vec<u8>,
-    pub status: Option<u32>,
-    pub message: String,
-    /// The error code with which the server reset the stream.
-    pub reset: Option<u32>,
 }
 
 /// The gRPC status code and message of a failed call.
@@ -223,40 +207,39 @@ impl Node {
         node
     }
 
-    /// Opens a connection on which nothing has been sent yet.
-    pub fn accept(&mut self, kind: ConnKind) -> usize {
-        let conn = self.dispatcher.accept(self.now, kind);
+    /// Opens a gRPC connection and completes the handshake. `window` is the initial window of its streams, in
+    /// bytes.
+    pub fn connect(&mut self, window: u32) -> usize {
+        self.connect_as(ConnKind::Grpc, window)
+    }
+
+    /// Opens a connection of the given kind and completes the handshake.
+    pub fn connect_as(&mut self, kind: ConnKind, window: u32) -> usize {
+        let (client, conn) = (self.clients.len(), self.dispatcher.accept(self.now, kind));
+        let http2 = test_client::Client::new(&[(setting::INITIAL_WINDOW_SIZE, window)]);
         self.clients.push(Client {
             conn,
-            encoder: Encoder::new(),
-            decoder: Decoder::new(),
-            next_stream: 1,
-            unread: Vec::new(),
-            streams: BTreeMap::new(),
+            http2,
             sends_window_updates: true,
             is_socket_full: false,
             closed: false,
         });
-        self.clients.len() - 1
-    }
-
-    /// Opens a connection and completes the handshake. `window` is the initial window of its streams, in
-    /// bytes.
-    pub fn connect(&mut self, window: u32) -> usize {
-        let client = self.accept(ConnKind::Grpc);
-        let mut hello = frame::PREFACE.to_vec();
-        let setting = [&4u16.to_be_bytes()[..], &window.to_be_bytes()].concat();
-        frame::put(&mut hello, kind::SETTINGS, 0, 0, &setting);
-        self.feed(client, &hello);
+        self.write(client, |_| ());
         self.run_until_idle();
         client
     }
 
     /// Raises the connection's flow-control window, so that only the windows of its streams limit responses.
     pub fn open_connection_window(&mut self, client: usize) {
-        let mut out = Vec::new();
-        frame::put_window_update(&mut out, 0, 1 << 30);
-        self.feed(client, &out);
+        self.write(client, |http2| http2.grant(0, 1 << 30));
+    }
+
+    /// Runs `action` on a client, and delivers the client's output to the dispatcher.
+    fn write<T>(&mut self, client: usize, action: impl FnOnce(&mut test_client::Client) -> T) -> T {
+        let result = action(&mut self.clients[client].http2);
+        let output = std::mem::take(&mut self.clients[client].http2.output);
+        self.feed(client, &output);
+        result
     }
 
     /// Delivers bytes from a client to the dispatcher.
@@ -289,42 +272,20 @@ impl Node {
 
     /// Starts a call without sending a message and returns its stream ID.
     pub fn open_stream(&mut self, client: usize, path: &str, extra_headers: &[(&'static str, &str)]) -> u32 {
-        let Client { encoder, next_stream, streams, .. } = &mut self.clients[client];
-        let stream = *next_stream;
-        *next_stream += 2;
-        let mut fields = vec![
-            (":method", &b"POST"[..]),
-            (":scheme", b"http"),
-            (":path", path.as_bytes()),
-            ("te", b"trailers"),
-            ("content-type", b"application/grpc"),
-        ];
-        fields.extend(extra_headers.iter().map(|(name, value)| (*name, value.as_bytes())));
-        let (mut block, mut out) = (Vec::new(), Vec::new());
-        encoder.encode(&fields, &mut block);
-        frame::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
-        streams.insert(stream, ReceivedStream::default());
-        self.feed(client, &out);
-        stream
+        self.write(client, |http2| http2.open_call(path, extra_headers))
     }
 
     /// Sends a request message, which is the last one if `ends` is set.
     pub fn push(&mut self, client: usize, stream: u32, request: &impl Message, ends: bool) {
-        let mut message = Vec::new();
-        grpc::frame::put(&mut message, false, |out| {
-            request.encode(out).expect("encoding into a Vec cannot fail")
-        });
-        self.push_body(client, stream, &message, ends);
+        self.push_body(client, stream, &frame_message(&request.encode_to_vec(), false), ends);
     }
 
     /// Sends raw request bytes in as many DATA frames as necessary, and ends the request if `ends` is set.
     pub fn push_body(&mut self, client: usize, stream: u32, body: &[u8], ends: bool) {
-        let mut parts = body.chunks(frame::PAYLOAD_LEN_MAX).peekable();
+        let mut parts = body.chunks(FRAME_SIZE_MAX).peekable();
         while let Some(part) = parts.next() {
             let ends = ends && parts.peek().is_none();
-            let mut out = Vec::new();
-            frame::put(&mut out, kind::DATA, if ends { flag::END_STREAM } else { 0 }, stream, part);
-            self.feed(client, &out);
+            self.write(client, |http2| http2.send_data(stream, part, ends));
             if parts.peek().is_some() {
                 self.flush(client);
             }
@@ -338,23 +299,13 @@ impl Node {
 
     /// Ends the request stream of a call.
     pub fn half_close(&mut self, client: usize, stream: u32) {
-        let mut out = Vec::new();
-        frame::put(&mut out, kind::DATA, flag::END_STREAM, stream, &[]);
-        self.feed(client, &out);
+        self.write(client, |http2| http2.send_data(stream, &[], true));
     }
 
     /// Removes and decodes the complete messages that a call has received.
     pub fn messages<M: Message + Default>(&mut self, client: usize, stream: u32) -> Vec<M> {
-        let data = &mut self.stream(client, stream).data;
-        let (mut found, mut at) = (Vec::new(), 0);
-        while let Ok(grpc::frame::Parsed::Message { message, .. }) =
-            grpc::frame::parse(&data[at..], usize::MAX)
-        {
-            found.push(M::decode(message).unwrap());
-            at += grpc::frame::PREFIX_LEN + message.len();
-        }
-        data.drain(..at);
-        found
+        let stream = self.stream(client, stream);
+        std::iter::from_fn(|| stream.take_message()).map(|message| M::decode(message).unwrap()).collect()
     }
 
     /// Returns the dispatcher's ID for a client's connection.
@@ -370,16 +321,12 @@ impl Node {
 
     /// Increases the flow-control window of one stream.
     pub fn open_stream_window(&mut self, client: usize, stream: u32, bytes: u32) {
-        let mut out = Vec::new();
-        frame::put(&mut out, kind::WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
-        self.feed(client, &out);
+        self.write(client, |http2| http2.grant(stream, bytes));
     }
 
     /// Cancels a call with `RST_STREAM`.
     pub fn cancel(&mut self, client: usize, stream: u32) {
-        let mut out = Vec::new();
-        frame::put(&mut out, kind::RST_STREAM, 0, stream, &8u32.to_be_bytes());
-        self.feed(client, &out);
+        self.feed(client, &frame::reset(stream));
     }
 
     /// Closes a client's connection.
@@ -400,10 +347,7 @@ impl Node {
 
     /// Increases the flow-control windows of the connection and of one of its streams.
     pub fn open_windows(&mut self, client: usize, stream: u32, bytes: u32) {
-        let mut out = Vec::new();
-        frame::put(&mut out, kind::WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes());
-        frame::put(&mut out, kind::WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes());
-        self.feed(client, &out);
+        self.write(client, |http2| grant_both(http2, stream, bytes));
     }
 
     /// Blocks or unblocks the WAL's disk operations.
@@ -618,21 +562,21 @@ impl Node {
                 return progressed;
             }
             progressed = true;
-            let reply = self.clients[client].receive(&output);
+            self.clients[client].receive(&output);
             self.dispatcher.consume_output(self.now, conn, len);
-            self.feed(client, &reply);
+            self.write(client, |_| ());
         }
     }
 
     /// Returns the data and status that a call has received so far.
-    pub fn stream(&mut self, client: usize, stream: u32) -> &mut ReceivedStream {
-        self.clients[client].streams.get_mut(&stream).expect("the stream was opened")
+    pub fn stream(&mut self, client: usize, stream: u32) -> &mut Stream {
+        self.clients[client].http2.streams.get_mut(&stream).expect("the stream was opened")
     }
 
     /// Makes a client discard everything that it receives for a call.
     #[allow(dead_code, reason = "only `net/tests/client_memory` uses it")]
     pub fn forget_stream(&mut self, client: usize, stream: u32) {
-        self.clients[client].streams.remove(&stream);
+        self.clients[client].http2.streams.remove(&stream);
     }
 
     /// Removes a completed unary call and returns its result.
@@ -641,12 +585,11 @@ impl Node {
         client: usize,
         stream: u32,
     ) -> Result<M, CallError> {
-        let response = self.clients[client].streams.remove(&stream).expect("the stream was opened");
+        let mut response = self.clients[client].http2.streams.remove(&stream).expect("the stream was opened");
         match response.status.expect("the call has completed") {
             0 => {
-                let (prefix, message) = response.data.split_at(5);
-                let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-                assert_eq!((prefix[0], len), (0, message.len()));
+                let message = response.take_message().expect("the response has a message");
+                assert!(response.body.is_empty(), "the response has more than one message");
                 Ok(M::decode(message).unwrap())
             }
             code => Err((code, response.message)),
@@ -673,51 +616,21 @@ fn check_budgets(scheduler: &Scheduler) {
     }
 }
 
-impl Client {
-    /// Parses the frames in `bytes` and returns the frames that the client sends in reply.
-    fn receive(&mut self, bytes: &[u8]) -> Vec<u8> {
-        self.unread.extend_from_slice(bytes);
-        let unread = std::mem::take(&mut self.unread);
-        let (mut rest, mut reply) = (&unread[..], Vec::new());
-        while let Ok(Some(frame)) = Frame::take(&mut rest) {
-            self.on_frame(frame, &mut reply);
-        }
-        self.unread = rest.to_vec();
-        reply
-    }
+/// Increases the flow-control windows of the connection and of `stream`.
+fn grant_both(http2: &mut test_client::Client, stream: u32, bytes: u32) {
+    http2.grant(0, bytes);
+    http2.grant(stream, bytes);
+}
 
-    fn on_frame(&mut self, frame: Frame<'_>, reply: &mut Vec<u8>) {
-        let stream = self.streams.get_mut(&frame.stream);
-        match frame.kind {
-            kind::DATA => {
-                let credit = (frame.payload.len() as u32).to_be_bytes();
-                if let Some(stream) = stream {
-                    stream.data.extend_from_slice(frame.payload);
-                }
-                if self.sends_window_updates {
-                    frame::put(reply, kind::WINDOW_UPDATE, 0, 0, &credit);
-                    frame::put(reply, kind::WINDOW_UPDATE, 0, frame.stream, &credit);
-                }
+impl Client {
+    /// Handles the frames in `output`, and queues the replies.
+    fn receive(&mut self, output: &[u8]) {
+        for frame in frame::split(output) {
+            assert_ne!(frame.kind, FrameKind::GoAway, "{}", frame.payload.escape_ascii());
+            self.http2.handle_frame(&frame).unwrap();
+            if frame.kind == FrameKind::Data && self.sends_window_updates {
+                grant_both(&mut self.http2, frame.stream, frame.payload.len() as u32);
             }
-            kind::HEADERS => {
-                let mut fields = FieldList::new(1 << 20);
-                self.decoder.decode(frame.payload, &mut fields).unwrap();
-                let Some(stream) = stream else { return };
-                for (name, value) in fields.iter_text() {
-                    let text = String::from_utf8_lossy(value);
-                    match name {
-                        b"grpc-status" => stream.status = Some(text.parse().unwrap()),
-                        b"grpc-message" => stream.message = text.into_owned(),
-                        _ => {}
-                    }
-                }
-            }
-            kind::SETTINGS if !frame.has(flag::ACK) => frame::put(reply, kind::SETTINGS, flag::ACK, 0, &[]),
-            kind::RST_STREAM if let Some(stream) = stream => {
-                stream.reset = frame.payload.try_into().ok().map(u32::from_be_bytes);
-            }
-            kind::GOAWAY => panic!("{frame:?}"),
-            _ => {}
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use engine::error::ApiError;
 use engine::types::Member;
+use test_client::StreamEnd;
 
 use super::node::Node;
 use super::{PUT, RANGE, WINDOW, get, put};
@@ -82,8 +83,8 @@ fn partly_sent_response_is_refused_only_if_its_call_had_no_effect() {
     node.run_until_idle();
     node.dispatcher.suspend();
     node.run_until_idle();
-    assert_eq!(node.stream(client, read).reset, Some(Reason::RefusedStream as u32));
-    assert_eq!(node.stream(client, write).reset, Some(Reason::InternalError as u32));
+    assert_eq!(node.stream(client, read).end, Some(StreamEnd::Reset(Reason::RefusedStream as u32)));
+    assert_eq!(node.stream(client, write).end, Some(StreamEnd::Reset(Reason::InternalError as u32)));
 }
 
 /// A store that is being replaced or has not been verified may not know that authentication is enabled.

@@ -7,6 +7,10 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
+use crate::invalid;
+
+/// The length of the prefix of a message, in bytes.
+pub const PREFIX_LEN: usize = 5;
 /// Maximum size of a decompressed message, in bytes. It protects the test from a decompression bomb.
 const MESSAGE_SIZE_MAX: u64 = 256 << 20;
 
@@ -85,11 +89,7 @@ impl Request {
 
 /// Prepends the five-byte gRPC prefix to `message`: the compressed flag and the big-endian length.
 pub fn frame_message(message: &[u8], compressed: bool) -> Vec<u8> {
-    let mut framed = Vec::with_capacity(message.len() + 5);
-    framed.push(u8::from(compressed));
-    framed.extend_from_slice(&(message.len() as u32).to_be_bytes());
-    framed.extend_from_slice(message);
-    framed
+    [&[u8::from(compressed)][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
 /// Compresses `message` with gzip.
@@ -113,7 +113,6 @@ pub struct Message {
 ///
 /// Fails if the body ends in the middle of a message, a flag is unknown, or gzip data is corrupt.
 pub fn messages(mut body: &[u8]) -> io::Result<Vec<Message>> {
-    let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     let mut messages = Vec::new();
     while let Some((&[flag, a, b, c, d], rest)) = body.split_first_chunk() {
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
