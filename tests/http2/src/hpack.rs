@@ -103,13 +103,63 @@ impl Decoder {
     pub fn decode(&mut self, block: &[u8]) -> io::Result<Fields> {
         let (mut fields, text) = (Vec::new(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
         let result = self.0.decode_with_cb(block, |name, value| fields.push((text(&name), text(&value))));
-        result.map(|()| fields).map_err(|error| invalid(format!("HPACK: {error:?}")))
+        result.map_err(|error| invalid(format!("HPACK: {error:?}")))?;
+        if has_late_size_update(block) {
+            return Err(invalid("HPACK: a dynamic table size update follows a field".to_owned()));
+        }
+        Ok(fields)
     }
+}
+
+/// Returns whether the well-formed `block` changes the size of the dynamic table after its first field. §4.2
+/// forbids that, but the decoder accepts it.
+fn has_late_size_update(mut block: &[u8]) -> bool {
+    let mut has_field = false;
+    while let Some(&first) = block.first() {
+        let (prefix_bits, is_field) = match first {
+            0x80.. => (7, true),
+            0x40.. => (6, true),
+            0x20.. => (5, false),
+            _ => (4, true),
+        };
+        if has_field && !is_field {
+            return true;
+        }
+        has_field |= is_field;
+        let index = take_integer(&mut block, prefix_bits);
+        if is_field && first < 0x80 {
+            for _ in 0..1 + usize::from(index == 0) {
+                let length = take_integer(&mut block, 7);
+                block = &block[length..];
+            }
+        }
+    }
+    false
+}
+
+/// Removes a well-formed integer (§5.1) from the start of `block`.
+fn take_integer(block: &mut &[u8], prefix_bits: u32) -> usize {
+    let mut next = || usize::from(*block.split_off_first().expect("the block is well-formed"));
+    let prefix_max = (1 << prefix_bits) - 1;
+    let mut value = next() & prefix_max;
+    let (mut continues, mut shift) = (value == prefix_max, 0);
+    while continues {
+        let byte = next();
+        (value, continues, shift) = (value + ((byte & 0x7f) << shift), byte >= 0x80, shift + 7);
+    }
+    value
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn size_update_is_accepted_only_before_the_first_field() {
+        let (update, field) = (&[0x3f, 0x01][..], &literals(&[("a".to_owned(), " ".repeat(300))])[..]);
+        assert!(Decoder::default().decode(&[update, update, field, field].concat()).is_ok());
+        assert!(Decoder::default().decode(&[field, update, field].concat()).is_err());
+    }
 
     #[test]
     fn literals_round_trip() {
