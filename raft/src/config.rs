@@ -127,6 +127,7 @@ mod tests {
         check(|_| {}, Ok(()));
         check(|c| c.id = MemberId(0), Err(ConfigError::ZeroId));
         check(|c| c.election_ticks = 1, Err(ConfigError::ElectionTooShort));
+        check(|c| c.election_ticks = 2, Ok(()));
         check(|c| c.inflight_count_max = 0, Err(ConfigError::ZeroLimit));
         check(|c| c.append_bytes_max = 0, Err(ConfigError::ZeroLimit));
     }

@@ -204,6 +204,13 @@ mod tests {
         );
         check(|r| r.boundary_index = LogIndex(u64::MAX), Err(RestoreError::OutOfRange));
         check(|r| r.hard_state.term = Term(u64::MAX), Err(RestoreError::OutOfRange));
+        check(
+            |r| {
+                (r.boundary_index, r.applied) = (LogIndex(NUMBER_MAX), LogIndex(NUMBER_MAX));
+                r.entries.clear();
+            },
+            Ok(()),
+        );
         check(|r| r.hard_state.vote = Some(MemberId(0)), Err(RestoreError::BadVote));
         check(
             |r| r.hard_state.commit = LogIndex(9),

@@ -20,6 +20,7 @@ fn window_limits_unacknowledged_appends() {
         to_second(run(raft))
     };
     assert_eq!([propose(&mut raft), propose(&mut raft), propose(&mut raft)], [1, 1, 0]);
+    assert_eq!(raft.status().followers[0].inflight_count, 2);
     let sent = step(&mut raft, 2, 2, matched(2));
     assert!(to_second(sent) >= 1, "an acknowledgement must free space in the window");
 }
@@ -102,6 +103,45 @@ fn default_apply_gap_allows_consecutive_batches_of_ten_thousand() {
     }
 }
 
+#[test]
+fn batch_ends_when_it_exactly_fills_the_quota() {
+    // An empty entry counts as 24 bytes.
+    let mut raft = leader_with(Config { uncommitted_bytes_max: 48, ..config_without_pre_vote() }, 3, 2, &[]);
+    step(&mut raft, 2, 2, matched(1));
+    assert_eq!(raft.pending_bytes(), 0);
+    let proposed = raft.propose(vec![Bytes::new(); 3]).unwrap();
+    assert_eq!((proposed.first, proposed.last, raft.pending_bytes()), (LogIndex(2), LogIndex(3), 48));
+}
+
+#[test]
+fn follower_does_not_forward_beyond_the_apply_gap() {
+    let mut raft = member_with(Config { apply_gap_max: 2, ..config_without_pre_vote() }, 3, 2, &[1, 1, 1]);
+    for (commit, expected) in [(2, Ok(())), (3, Err(ProposeError::TooManyRequests))] {
+        deliver(&mut raft, 2, 2, heartbeat(commit));
+        assert_eq!(raft.forward(EntryKind::Normal, vec![Bytes::new()]), expected, "{commit} unapplied");
+    }
+}
+
+#[test]
+fn leader_queues_at_most_1024_forwarded_messages_during_a_transfer() {
+    let mut raft = leader_with(Config { check_quorum: false, ..config_without_pre_vote() }, 3, 2, &[]);
+    raft.transfer(MemberId(2)).unwrap();
+    for number in 1..=1025 {
+        let data = vec![Bytes::new()];
+        deliver(&mut raft, 3, 2, Payload::Propose { number, kind: EntryKind::Normal, data });
+    }
+    // The transfer times out, and the queued proposals follow the leader's no-op entry.
+    tick(&mut raft, 10);
+    assert_eq!(raft.last_index(), LogIndex(1 + 1024));
+}
+
+#[test]
+fn acknowledgement_beyond_the_leader_log_is_ignored() {
+    let mut raft = leader(3, 2, &[1]);
+    step(&mut raft, 2, 2, matched(3));
+    assert_eq!((raft.matched(MemberId(2)), raft.commit_index()), (Some(LogIndex(0)), LogIndex(0)));
+}
+
 fn invalid_message_is_rejected(change: fn(&mut Message), expected: StepError) {
     let mut raft = member(3, 2, &[1]);
     let payload = append((1, 1), entries_from(2, &[2, 2]), 0);
@@ -132,6 +172,7 @@ cases! {
             (|m| m.payload = append((1, 1), entries_from(2, &[3]), 0), StepError::Malformed);
         if_prev_term_is_a_later_term: (|m| m.payload = append((1, 3), vec![], 0), StepError::Malformed);
         if_the_match_index_is_out_of_range: (|m| m.payload = matched(u64::MAX), StepError::Malformed);
+        if_the_hint_index_is_out_of_range: (|m| m.payload = rejection(1, u64::MAX), StepError::Malformed);
         if_a_conf_change_is_malformed: (add_malformed_conf_change, StepError::Malformed);
         if_the_snapshot_has_a_later_term: (|m| m.payload = snapshot(5, 3), StepError::Malformed);
         if_the_snapshot_has_no_voters:

@@ -382,3 +382,26 @@ fn only_a_vote_or_a_leader_counts_as_participation() {
     }
     assert!(candidate(3, 2, &[1]).has_participated());
 }
+
+#[test]
+fn pre_vote_for_the_current_term_is_denied_after_a_vote_for_another_candidate() {
+    let mut raft = member(3, 1, &[1]);
+    step(&mut raft, 2, 2, vote(1, 1));
+    assert_eq!(granted(&step(&mut raft, 3, 2, pre_vote(1, 1))), Some(false));
+    assert_eq!(granted(&step(&mut raft, 3, 3, pre_vote(1, 1))), Some(true));
+}
+
+#[test]
+fn unapplied_commands_do_not_delay_a_campaign() {
+    let mut raft = member(3, 2, &[1, 2]);
+    deliver(&mut raft, 2, 2, heartbeat(2));
+    raft.campaign();
+    assert_eq!((raft.role(), raft.applied_index()), (Role::PreCandidate, LogIndex(0)));
+}
+
+#[test]
+fn candidate_that_learns_of_committed_commands_continues_its_election() {
+    let mut raft = candidate(3, 2, &[1]);
+    step(&mut raft, 2, 2, Payload::VoteReply { granted: true, commit: LogIndex(1), commit_term: Term(1) });
+    assert_eq!((raft.role(), raft.term(), raft.commit_index()), (Role::Leader, Term(2), LogIndex(1)));
+}

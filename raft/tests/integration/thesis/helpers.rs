@@ -64,7 +64,14 @@ pub fn candidate(voters: u64, term: u64, log_terms: &[u64]) -> Raft {
 /// Returns member 1 as the leader of `term`. Its log has entries with the terms in `log_terms`, followed by
 /// its no-op entry.
 pub fn leader(voters: u64, term: u64, log_terms: &[u64]) -> Raft {
-    let mut raft = candidate(voters, term, log_terms);
+    leader_with(config_without_pre_vote(), voters, term, log_terms)
+}
+
+/// Works like [`leader`], but uses `config`, in which pre-vote must be disabled.
+pub fn leader_with(config: Config, voters: u64, term: u64, log_terms: &[u64]) -> Raft {
+    let mut raft = member_with(config, voters, term - 1, log_terms);
+    raft.campaign();
+    run(&mut raft);
     for voter in 2..=voters / 2 + 1 {
         step(&mut raft, voter, term, vote_reply(true));
     }
@@ -89,9 +96,13 @@ pub fn run(raft: &mut Raft) -> Vec<Message> {
 
 /// Delivers a message from member `from` to member 1, and returns the messages sent as a result.
 pub fn step(raft: &mut Raft, from: u64, term: u64, payload: Payload) -> Vec<Message> {
-    let message = Message { from: MemberId(from), to: MemberId(1), term: Term(term), payload };
-    raft.step(message).unwrap();
+    deliver(raft, from, term, payload);
     run(raft)
+}
+
+/// Delivers a message from member `from` to member 1, but completes no write and applies no entry.
+pub fn deliver(raft: &mut Raft, from: u64, term: u64, payload: Payload) {
+    raft.step(Message { from: MemberId(from), to: MemberId(1), term: Term(term), payload }).unwrap();
 }
 
 /// Advances the clock by `times` ticks, and returns the messages sent as a result.
@@ -139,6 +150,18 @@ pub fn snapshot_of(index: u64, term: u64, conf_state: ConfState) -> Payload {
 pub fn matched(index: u64) -> Payload {
     let outcome = AppendOutcome::Matched { index: LogIndex(index) };
     Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: true }
+}
+
+/// Returns an `AppendReply` that rejects the entry at `prev_index`. The logs may match up to `hint_index`.
+pub fn rejection(prev_index: u64, hint_index: u64) -> Payload {
+    let (prev_index, hint_index) = (LogIndex(prev_index), LogIndex(hint_index));
+    let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term: Term(0) };
+    Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: true }
+}
+
+/// Returns a membership change without a context.
+pub fn change_of(op: ConfChangeOp, member: u64) -> ConfChange {
+    ConfChange { op, member: MemberId(member), context: Bytes::new() }
 }
 
 /// Returns a `HeartbeatReply` that acknowledges the read round `round`.

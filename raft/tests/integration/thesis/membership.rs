@@ -112,3 +112,67 @@ fn removing_the_last_voter_is_rejected() {
     let error = ProposeError::InvalidConfChange(ConfChangeError::LastVoter);
     assert_eq!(raft.propose_conf_change(&change), Err(error));
 }
+
+#[test]
+fn proposals_are_accepted_with_a_known_leader_and_no_transfer() {
+    let mut follower = member(3, 2, &[1]);
+    assert!(!follower.accepts_proposals());
+    step(&mut follower, 2, 2, heartbeat(0));
+    assert!(follower.accepts_proposals());
+
+    let mut raft = leader(3, 2, &[1]);
+    assert!(raft.accepts_proposals());
+    raft.transfer(MemberId(2)).unwrap();
+    assert!(!raft.accepts_proposals());
+}
+
+#[test]
+fn changes_are_accepted_after_the_first_commit_with_no_change_or_transfer_in_progress() {
+    let mut raft = leader(3, 2, &[]);
+    assert!(!raft.accepts_conf_changes(), "the leader has not committed an entry");
+    step(&mut raft, 2, 2, matched(1));
+    assert!(raft.accepts_conf_changes());
+    raft.propose_conf_change(&change_of(ConfChangeOp::Update, 2)).unwrap();
+    assert!(!raft.accepts_conf_changes(), "a change is in progress");
+    step(&mut raft, 2, 2, matched(2));
+    assert!(raft.accepts_conf_changes());
+    raft.transfer(MemberId(3)).unwrap();
+    assert!(!raft.accepts_conf_changes(), "a transfer is in progress");
+}
+
+#[test]
+fn member_is_in_sync_with_nine_tenths_of_the_leader_log() {
+    let mut raft = leader(3, 2, &[1; 9]);
+    raft.apply_conf_change(&change_of(ConfChangeOp::AddLearner, 4));
+    for (index, expected) in [(8, false), (9, true)] {
+        step(&mut raft, 4, 2, matched(index));
+        assert_eq!(raft.is_in_sync(MemberId(4)), Some(expected), "{index} of 10 entries");
+    }
+    assert_eq!(raft.is_in_sync(MemberId(1)), Some(true), "the leader is in sync with itself");
+    assert_eq!(raft.is_in_sync(MemberId(9)), None);
+    assert_eq!(member(3, 2, &[1]).is_in_sync(MemberId(2)), None, "only the leader knows");
+}
+
+#[test]
+fn new_voter_counts_as_active_in_its_first_quorum_check() {
+    let mut raft = leader(1, 2, &[1]);
+    tick(&mut raft, 9);
+    raft.apply_conf_change(&change_of(ConfChangeOp::AddVoter, 2));
+    tick(&mut raft, 10);
+    assert!(raft.is_leader(), "the new voter had only one tick to respond before the first check");
+    tick(&mut raft, 1);
+    assert!(!raft.is_leader());
+}
+
+#[test]
+fn transfer_candidates_are_the_voters_that_are_not_recovering() {
+    let candidates = |raft: &Raft| raft.transfer_candidates().collect::<Vec<_>>();
+    assert_eq!(candidates(&member(3, 2, &[1])), []);
+    let mut raft = leader(3, 2, &[1]);
+    raft.apply_conf_change(&change_of(ConfChangeOp::AddLearner, 4));
+    step(&mut raft, 2, 2, matched(2));
+    assert_eq!(candidates(&raft), [(MemberId(2), 0), (MemberId(3), 2)]);
+    // A follower shows that it is recovering by echoing read round zero.
+    step(&mut raft, 3, 2, heartbeat_reply(ReadRound(0)));
+    assert_eq!(candidates(&raft), [(MemberId(2), 0)]);
+}

@@ -6,9 +6,11 @@
 mod bounds;
 mod elections;
 mod helpers;
+mod lost_state;
 mod membership;
 mod reads;
 mod recovering;
 mod replication;
 mod safety;
+mod snapshots;
 mod unknown_loss;

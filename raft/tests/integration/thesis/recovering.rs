@@ -159,3 +159,44 @@ fn leader_lowers_the_match_index_of_a_recovering_follower() {
     );
     assert_eq!(sent, []);
 }
+
+/// Returns the reply with which a recovering follower acknowledges the log up to `index`.
+fn matched_while_recovering(index: u64) -> Payload {
+    let outcome = AppendOutcome::Matched { index: LogIndex(index) };
+    Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: false }
+}
+
+#[test]
+fn only_the_leader_reports_a_follower_as_recovering() {
+    let mut raft = leader(3, 2, &[1]);
+    step(&mut raft, 2, 2, matched_while_recovering(1));
+    assert_eq!([2, 3, 9].map(|id| raft.is_follower_recovering(MemberId(id))), [true, false, false]);
+    step(&mut raft, 3, 3, heartbeat(0));
+    assert!(!raft.is_follower_recovering(MemberId(2)));
+}
+
+#[test]
+fn acknowledgement_of_a_recovering_follower_frees_its_window() {
+    let mut raft = leader_with(Config { inflight_count_max: 1, ..config_without_pre_vote() }, 3, 2, &[]);
+    step(&mut raft, 2, 2, matched_while_recovering(1));
+    for _ in 0..2 {
+        raft.propose([Bytes::new()]).unwrap();
+        run(&mut raft);
+    }
+    let sent = step(&mut raft, 2, 2, matched_while_recovering(2));
+    assert!(
+        matches!(&sent[..], [Message { payload: Payload::Append { entries, .. }, .. }] if entries.len() == 1),
+        "{sent:?}"
+    );
+}
+
+#[test]
+fn entry_commits_when_a_follower_that_had_acknowledged_it_has_recovered() {
+    let mut raft = leader(5, 2, &[1]);
+    step(&mut raft, 2, 2, matched(2));
+    step(&mut raft, 2, 2, matched_while_recovering(2));
+    step(&mut raft, 3, 2, matched(2));
+    assert_eq!(raft.commit_index(), LogIndex(0));
+    step(&mut raft, 2, 2, matched(2));
+    assert_eq!(raft.commit_index(), LogIndex(2));
+}

@@ -222,3 +222,12 @@ fn reply_to_an_older_term_does_not_move_the_probe() {
     step(&mut raft, 3, 4, matched(3));
     assert_eq!(probe(&raft).state, raft::ProgressState::Replicate);
 }
+
+#[test]
+fn only_the_leader_reports_match_indexes() {
+    let mut raft = leader(3, 2, &[1]);
+    step(&mut raft, 2, 2, matched(2));
+    assert_eq!([2, 3, 9].map(|id| raft.matched(MemberId(id))), [Some(LogIndex(2)), Some(LogIndex(0)), None]);
+    step(&mut raft, 3, 3, heartbeat(0));
+    assert_eq!(raft.matched(MemberId(2)), None);
+}

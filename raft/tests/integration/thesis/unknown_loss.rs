@@ -81,6 +81,60 @@ fn report_of_a_recovering_voter_counts_only_if_every_majority_has_an_intact_vote
 }
 
 #[test]
+fn report_after_a_recovery_replaces_the_earlier_report_permanently() {
+    let recovering = Payload::TermReport { nonce: NONCE, last_index: LogIndex(0), recovering: true };
+    let mut raft = wiped(3);
+    step(&mut raft, 3, 2, report(1));
+    for (payload, expected) in [(recovering.clone(), vec![2]), (report(1), vec![]), (recovering, vec![])] {
+        step(&mut raft, 2, 2, payload);
+        assert_eq!(awaited(&raft), expected);
+    }
+}
+
+#[test]
+fn leader_elected_after_its_report_ends_recovery_with_an_entry_of_its_term() {
+    let mut raft = wiped(3);
+    step(&mut raft, 2, 2, report(5));
+    step(&mut raft, 3, 2, report(1));
+    step(&mut raft, 2, 3, append((0, 0), entries(&[3]), 0));
+    assert!(!raft.is_recovering(), "the end of the log that was reported in term 2 is out of date");
+}
+
+/// A change that the member has not applied may add a voter whose term it has not asked for.
+fn unapplied_entry(kind: EntryKind, op: ConfChangeOp, delays_recovery: bool) {
+    let mut raft = wiped(3);
+    step(&mut raft, 2, 2, report(1));
+    step(&mut raft, 3, 2, report(1));
+    let entry = Entry { term: Term(2), index: LogIndex(1), kind, data: change_of(op, 4).encode() };
+    step(&mut raft, 2, 2, append((0, 0), vec![entry], 0));
+    assert_eq!(raft.is_recovering(), delays_recovery);
+}
+
+cases! {
+    unapplied_entry {
+        that_adds_a_voter_delays_recovery: (EntryKind::ConfChange, ConfChangeOp::AddVoter, true);
+        that_removes_a_member_delays_recovery: (EntryKind::ConfChange, ConfChangeOp::Remove, true);
+        that_updates_a_member_does_not_delay_recovery: (EntryKind::ConfChange, ConfChangeOp::Update, false);
+        that_only_resembles_a_change_does_not_delay_recovery:
+            (EntryKind::Normal, ConfChangeOp::AddVoter, false);
+    }
+}
+
+#[test]
+fn recovery_waits_for_an_installed_membership_that_includes_the_member() {
+    for (voters, ends) in [(1..=3, true), (2..=3, false)] {
+        let mut raft = wiped(3);
+        step(&mut raft, 2, 2, report(5));
+        step(&mut raft, 3, 2, report(5));
+        step(&mut raft, 2, 2, snapshot_of(5, 2, ConfState::new(voters.map(MemberId), [])));
+        assert!(raft.is_recovering(), "the snapshot is not installed yet");
+        raft.applied(LogIndex(5));
+        step(&mut raft, 2, 2, append((5, 2), vec![], 5));
+        assert_eq!(!raft.is_recovering(), ends, "{:?}", raft.conf_state());
+    }
+}
+
+#[test]
 fn term_request_is_answered_in_any_term_and_changes_no_term() {
     for term in [0, 5, 9] {
         let sent = step(&mut member(3, 5, &[1, 5]), 2, term, Payload::TermRequest { nonce: NONCE });
@@ -124,13 +178,20 @@ fn delayed_reply_from_before_a_loss_does_not_make_later_replies_count() {
     step(&mut raft, 2, 2, Payload::AppendReply { outcome, round: ReadRound(0), counts_for_quorum: false });
     step(&mut raft, 2, 2, matched(1));
     assert_eq!(raft.commit_index(), LogIndex(0));
+    step(&mut raft, 2, 2, matched(2));
+    assert_eq!(raft.commit_index(), LogIndex(2), "the same index counts once the follower has recovered");
 }
 
 #[test]
 fn read_confirmation_for_another_process_run_is_ignored() {
     let mut raft = member_with(Config { nonce: NONCE, ..Config::new(MemberId(1), 3) }, 3, 2, &[1]);
-    step(&mut raft, 2, 2, Payload::ReadIndexReply { round: ReadRound(NONCE), index: LogIndex(1) });
-    assert_eq!(raft.poll_read(), None);
+    step(&mut raft, 2, 2, heartbeat(0));
+    let own = raft.read_index().unwrap();
+    run(&mut raft);
+    for round in [own.0 - 2, own.0 - 1, own.0 + 1].map(ReadRound) {
+        step(&mut raft, 2, 2, Payload::ReadIndexReply { round, index: LogIndex(1) });
+        assert_eq!(raft.poll_read(), None, "round {round}");
+    }
 }
 
 #[test]
