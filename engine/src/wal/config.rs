@@ -141,7 +141,10 @@ mod tests {
     #[test]
     fn segment_sizes_are_valid_for_every_entry_size_limit() {
         for len in [0, 2 << 20, 256 << 20, 512 << 20, ENTRY_BYTES_MAX] {
-            Config::default().for_entries(len).check();
+            let config = Config::default().for_entries(len);
+            config.check();
+            let needed = segment_bytes_for_block(HEADER_BYTES + FRAME_HEADER_BYTES + len);
+            assert!(config.segment_bytes_first >= needed, "the first segment cannot hold {len} bytes");
         }
     }
 }

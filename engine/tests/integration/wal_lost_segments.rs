@@ -129,6 +129,8 @@ fn lost_segments_are_named_and_nothing_is_changed() {
                 assert!(error.contains("kontiki utl wal cut") && contents(&mut disk) == before, "{error}");
                 let member = recover(&mut disk, IDENTITY, world.applied, Voters::Multiple).unwrap();
                 assert_eq!(member.has_unknown_loss(), lost.contains(&all[3]), "{error}");
+                let calls_it_harmless = |warning: &String| warning.contains("held nothing that is needed");
+                assert!(!member.warnings.iter().any(calls_it_harmless), "{:?}", member.warnings);
                 assert!(is_loss_reported(&world, disk));
             }
         }

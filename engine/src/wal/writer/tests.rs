@@ -62,11 +62,16 @@ fn done(writer: &mut Writer, token: Token) {
     writer.on_completed(token, Ok(Output::Done)).unwrap();
 }
 
-fn entries(op: &Op) -> usize {
+/// Returns the header and the frames of the block that `op` writes.
+fn decode(op: &Op) -> (Header, Vec<Frame>) {
     let Op::Write { data, .. } = op else { panic!("expected a write, got: {op}") };
     let (header, _) = Header::decode(data).unwrap();
     let body = data.slice(HEADER_BYTES..HEADER_BYTES + header.body_length as usize);
-    frame::decode(&body).unwrap().iter().filter(|frame| matches!(frame, Frame::Entry(_))).count()
+    (header, frame::decode(&body).unwrap())
+}
+
+fn entries(op: &Op) -> usize {
+    decode(op).1.iter().filter(|frame| matches!(frame, Frame::Entry(_))).count()
 }
 
 #[test]
@@ -290,6 +295,31 @@ fn segment_is_not_recycled_while_its_head_block_copy_is_in_flight() {
     done(&mut writer, copy.unwrap());
     write_manifest(&mut writer);
     assert!(matches!(writer.poll(true), Some((_, Op::Remove { .. } | Op::Rename { .. }))));
+}
+
+/// Recovery replays a block below the applied entry from its header alone.
+#[test]
+fn header_of_a_snapshot_mark_shows_that_the_log_continues_after_the_mark() {
+    let mut writer = writer(Mode::Dsync { depth: 4 });
+    writer.push_snapshot_mark(1, EntryId { index: 9, term: 1 });
+    let (header, _) = decode(&writer.poll(true).unwrap().1);
+    assert_eq!((header.first_index, header.last_index), (10, 9));
+}
+
+/// Recovery skips the segments before a head block only if every block before its cut was durable.
+#[test]
+fn head_block_within_an_incarnation_cuts_at_its_own_number() {
+    let mut writer = writer(Mode::Dsync { depth: 4 });
+    // The first segment holds only one of these entries.
+    for _ in 0..2 {
+        push(&mut writer, 3 << 19);
+    }
+    writer.poll(true).unwrap();
+    let (header, frames) = decode(&writer.poll(true).unwrap().1);
+    let Frame::SegmentStart(start) = &frames[0] else {
+        panic!("block {} is not a head block", header.number)
+    };
+    assert_eq!(start.cut, header.number);
 }
 
 /// The leader decides which entries are written, and its size limit may be higher than this member's.
