@@ -1,0 +1,73 @@
+# Follows docs/guides/install.md for the Debian package and for the tarball, and switches from Debian's etcd.service.
+source "$LAB_REPOSITORY/tests/kubeadm/lib/scenario.sh"
+
+etcdctl() { on "$1" etcdctl --dial-timeout 60s --command-timeout 60s "${@:2}"; }
+has_value() { prints "$3" etcdctl "$1" get "$2" --print-value-only; }
+property() { on "$1" systemctl show --value --property "$2" kontiki; }
+
+# Starts the installed service, and takes it through a crash, a boot and a stop.
+check_service() { # NODE FORMAT
+  on "$1" systemctl enable --now --no-block kontiki
+  require "$2: systemd is told that the server is ready" eventually prints active property "$1" ActiveState
+  etcdctl "$1" put a 1
+  check "$2: the unit allows io_uring" uses_io_uring "$1" kontiki
+
+  on "$1" systemctl kill --signal KILL kontiki
+  check "$2: systemd restarts the server after SIGKILL" eventually prints 1 property "$1" NRestarts
+  check "$2: the restarted server has the key" eventually has_value "$1" a 1
+
+  kill_node "$1"
+  start_node "$1"
+  check "$2: the server starts at boot, and has the key" eventually has_value "$1" a 1
+
+  on "$1" systemctl stop kontiki
+  check "$2: a stop counts as a success" prints success property "$1" Result
+}
+
+install_tarball() { # NODE
+  shell_on "$1" "
+    cd /var/tmp
+    tar -xf $KONTIKI_TARBALL && cd $(basename "$KONTIKI_TARBALL" .tar.gz)
+    install -m 0755 kontiki /usr/local/bin/
+    useradd --system --user-group --no-create-home --shell /usr/sbin/nologin kontiki
+    install -m 0644 -D kontiki.env /etc/default/kontiki
+    install -m 0644 kontiki.service /etc/systemd/system/
+    systemctl daemon-reload"
+}
+
+start_node cp1
+require "package: dpkg installs it" install_package cp1
+check "package: the installation does not start the service" prints inactive property cp1 ActiveState
+check_service cp1 package
+
+on cp1 systemctl start kontiki
+pid=$(property cp1 MainPID)
+check "package: dpkg installs it again" install_package cp1
+check "package: that does not restart the server" prints "$pid" property cp1 MainPID
+check "package: dpkg purges it" on cp1 dpkg --purge kontiki
+check "package: the purge stops the server" has_no_process cp1 kontiki
+check "package: the purge disables the service" \
+  on cp1 test ! -L /etc/systemd/system/multi-user.target.wants/kontiki.service
+check "package: the purge keeps the data" on cp1 test -d /var/lib/kontiki/data/member
+
+start_node cp2
+require "tarball: the commands of the guide install it" install_tarball cp2
+check_service cp2 tarball
+
+start_node cp3
+on cp3 systemctl start etcd
+etcdctl cp3 put b 2
+on cp3 systemctl disable --now etcd
+install_package cp3
+# Debian's etcd keeps its data in a directory that Kontiki's unit neither uses nor may write by default.
+write_file cp3 /etc/systemd/system/kontiki.service.d/data.conf <<END
+[Service]
+ReadWritePaths=/var/lib/etcd
+END
+shell_on cp3 '
+  echo ETCD_DATA_DIR=/var/lib/etcd/default >>/etc/default/kontiki
+  chown -R kontiki: /var/lib/etcd
+  systemctl daemon-reload
+  systemctl start --no-block kontiki'
+check "switch: etcd has stopped" has_no_process cp3 etcd
+check "switch: Kontiki serves the key that etcd.service stored" eventually has_value cp3 b 2
