@@ -94,6 +94,26 @@ fn only_the_member_whose_connection_is_rejected_logs_a_cluster_id_mismatch() {
 }
 
 #[test]
+fn member_that_has_taken_over_the_address_of_another_logs_no_id_mismatch() {
+    let site = Site::new();
+    let socket = |name| site.0.path().join(url(name).trim_start_matches("unix://"));
+    std::os::unix::fs::symlink(socket('b'), socket('c')).unwrap();
+    let b = site.launch('b', "b", "abc", &[]);
+    let mut a = site.launch('a', "a", "abc", &[]);
+    a.wait_for("the peer has the unexpected member ID");
+    assert_texts(ready(b), &[CONNECTED]);
+}
+
+#[test]
+fn refusal_of_a_member_with_data_is_not_logged_as_fatal() {
+    let site = Site::new();
+    ready(site.launch('a', "a", "a", &[])).stop();
+    let mut a = site.launch('a', "a", "a", &["--auth-token=jwt,sign-method=RS256,priv-key=missing"]);
+    a.wait_for("failed to start");
+    assert_texts(a, &[]);
+}
+
+#[test]
 fn members_of_different_foundings_log_none_of_the_texts() {
     let site = Site::new();
     for data in [["a1", "b1"], ["a2", "b2"]] {

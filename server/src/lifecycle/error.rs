@@ -89,19 +89,12 @@ impl RunError {
     /// Returns the log messages for the error. An error that etcd reports with the same text also has etcd's
     /// message, which is `discovery failed`. Every other error has the message `failed to start`.
     pub fn into_startup_error(self, data_dir: &Path) -> StartupError {
-        let own =
-            |error: RunError| StartupError::own(engine::wal::with_data_dir(&error.to_string(), data_dir));
         match self {
             RunError::Bootstrap(failure) => failure,
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()),
-            // etcd might have served this data, and deleting it would not be a remedy.
-            RunError::Refounded(_)
-            | RunError::TooOld(_)
-            | RunError::Import(_)
-            | RunError::HostLimit(_)
-            | RunError::CannotLock(_)
-            | RunError::UringUnavailable(_) => own(self).without_fatal_level(),
-            _ => own(self),
+            // The data may be the last copy, and deleting it is never the remedy.
+            _ => StartupError::own(engine::wal::with_data_dir(&self.to_string(), data_dir))
+                .without_fatal_level(),
         }
     }
 }

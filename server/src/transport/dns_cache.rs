@@ -19,11 +19,18 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// that sorts first is evicted.
 const NAMES_MAX: usize = 64;
 
+/// The addresses of a name.
+struct Entry {
+    addresses: Vec<SocketAddr>,
+    /// Whether a later lookup has failed. The addresses may then belong to another host.
+    is_stale: bool,
+}
+
 /// A resolver that remembers the last successful result for each name.
 pub(super) struct DnsCache {
     lookup_timeout: Duration,
     /// The most recent addresses of each name. Lookups update it from blocking threads.
-    addresses_by_name: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
+    addresses_by_name: Arc<Mutex<BTreeMap<String, Entry>>>,
 }
 
 impl DnsCache {
@@ -62,16 +69,24 @@ impl DnsCache {
             if addresses_by_name.len() == NAMES_MAX && !addresses_by_name.contains_key(&key) {
                 addresses_by_name.pop_first();
             }
-            addresses_by_name.insert(key, addresses.clone());
+            addresses_by_name.insert(key, Entry { addresses: addresses.clone(), is_stale: false });
             Ok(addresses)
         });
         let timed_out =
             || Err(io::Error::new(io::ErrorKind::TimedOut, "DNS lookup of the peer's host name timed out"));
         let resolved = runtime.timeout(self.lookup_timeout, pending).await.unwrap_or_else(timed_out);
         resolved.or_else(|error| {
-            let addresses_by_name = self.addresses_by_name.lock().unwrap_or_else(PoisonError::into_inner);
-            addresses_by_name.get(name).cloned().ok_or(error)
+            let mut addresses_by_name = self.addresses_by_name.lock().unwrap_or_else(PoisonError::into_inner);
+            let entry = addresses_by_name.get_mut(name).ok_or(error)?;
+            entry.is_stale = true;
+            Ok(entry.addresses.clone())
         })
+    }
+
+    /// Returns whether the last lookup of `name` failed, so that its previous addresses are in use.
+    pub fn is_stale(&self, name: &str) -> bool {
+        let addresses_by_name = self.addresses_by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        addresses_by_name.get(name).is_some_and(|entry| entry.is_stale)
     }
 }
 

@@ -276,11 +276,13 @@ impl<P: PeerSink> Transport<P> {
     ///
     /// Start scripts delete this member's data when they see the message. As in etcd, it is therefore logged
     /// only for a known peer. A peer of another founding says nothing about this member's place in its own
-    /// cluster.
+    /// cluster. Neither does a peer that expected another current member: it has dialled an outdated address.
     fn log_id_mismatch(&self, hello: &Hello, founding: Option<FoundingId>) {
         let is_other_founding =
             founding.zip(hello.state.founding).is_some_and(|(ours, theirs)| ours != theirs);
-        if self.outbound.borrow().contains_key(&hello.from)
+        let is_peer = |id| self.outbound.borrow().contains_key(&id);
+        if is_peer(hello.from)
+            && !is_peer(hello.to)
             && !is_other_founding
             && self.id_mismatches.borrow_mut().check(Instant::now(), ()).is_some()
         {

@@ -315,12 +315,17 @@ impl<P: PeerSink> PeerConnector<P> {
         };
         let url = Url::parse(&url).map_err(io::Error::other)?;
         let address = self.resolve(&url, pass).await?;
+        let is_stale = self.dns.is_stale(url.address());
         let mut stream = self.runtime.dial(dial::dial(&address, self.ack_timeout)?)?;
         if url.scheme().is_secure() {
             stream = self.tls.connect(stream, url.host()).await?;
         }
-        self.handshake(&mut stream, conn).await?;
-        Ok(stream)
+        match self.handshake(&mut stream, conn).await {
+            Ok(()) => Ok(stream),
+            // Another host may have taken over the address, so a rejection says nothing about this member.
+            Err(error) if is_stale => Err(io::Error::other(format!("at the last known address: {error}"))),
+            Err(error) => Err(error),
+        }
     }
 
     async fn resolve(&self, url: &Url, pass: usize) -> io::Result<Address> {

@@ -253,7 +253,8 @@ impl<'a> Experiment<'a> {
             }
             let fields: serde_json::Value = serde_json::from_str(line).ok()?;
             let text = |name: &str| fields[name].as_str().unwrap_or_default().to_owned();
-            (fields["level"] == "fatal").then(|| [text("error"), text("advice")].join(" "))
+            (fields["level"] == "fatal" || fields["msg"] == "failed to start")
+                .then(|| [text("error"), text("advice")].join(" "))
         })
     }
 

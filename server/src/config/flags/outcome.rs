@@ -145,7 +145,7 @@ impl StartupError {
     /// Lowers the level of the last message from fatal to error.
     ///
     /// Start scripts, such as that of Bitnami's image, delete the data directory after a fatal message. Use
-    /// this for a refusal that etcd does not have and that leaves intact data behind.
+    /// this for a refusal of a member that may have data.
     pub fn without_fatal_level(mut self) -> StartupError {
         self.error_log.level = self.error_log.level.min(Level::Error);
         self
