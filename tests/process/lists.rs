@@ -20,6 +20,7 @@ use kontiki_tests::harness::memory::{MemoryGroup, peak_bytes, reset_peak, reside
 use kontiki_tests::harness::proto::mvccpb::KeyValue;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::range_reader;
+use kontiki_tests::harness::remote_clients::CpuQuota;
 use kontiki_tests::harness::requests::{op, put, range};
 use kontiki_tests::harness::server::{Binary, Server};
 
@@ -36,6 +37,10 @@ const ADDED_BYTES_MAX: u64 = 64 << 20;
 const OBJECT_BYTES: u64 = 1024;
 /// The fixed part of the cgroup memory limit, in bytes.
 const BASE_BYTES: u64 = 256 << 20;
+/// The number of puts before the lists, so that the current versions are not in key order in the history.
+const OVERWRITES: u64 = 2000;
+/// The share of one CPU that the readers get. They are slower than the server, which must not buffer for them.
+const READER_CPU_PERCENT: u32 = 50;
 /// The delay between the concurrent puts.
 const PUT_INTERVAL: Duration = Duration::from_millis(2);
 /// The maximum wait for the next chunk of a list.
@@ -55,12 +60,14 @@ fn concurrent_lists_are_consistent_and_use_little_memory(binary: &Binary) -> Res
     bulk::apply(address, (0..objects).map(|number| op(put(key(number), value(number, 0)))))?;
     let mut writer = Writer::open(address, objects)?;
 
+    (0..OVERWRITES).try_for_each(|_| writer.put())?;
+
     let resident_before = resident_bytes(process)?;
     reset_peak(process)?;
-    let begin = Barrier::new(LISTS as usize);
+    let (begin, quota) = (Barrier::new(LISTS as usize), CpuQuota::new(READER_CPU_PERCENT));
     let outcome = run_during(
         |done| repeat_until(done, PUT_INTERVAL, || writer.put()),
-        || on_threads(LISTS, |_| Ok(list(address, &begin)?.summary())),
+        || on_threads(LISTS, |_| Ok(list(address, &begin, quota)?.summary())),
     );
     assert!(server.is_running(), "the server exited during the lists:\n{}", server.log().join("\n"));
     let slow_request = || server.log().into_iter().rfind(|line| line.contains("took too long"));
@@ -159,14 +166,14 @@ struct List {
 }
 
 /// Connects, waits at the barrier `begin`, and lists all keys in one request.
-fn list(address: SocketAddr, begin: &Barrier) -> Result<List> {
+fn list(address: SocketAddr, begin: &Barrier, quota: CpuQuota) -> Result<List> {
     let client = Client::open(address);
     begin.wait();
     let mut client = client?;
     client.conn().set_read_timeout(READ_TIMEOUT)?;
     let mut list = List::default();
     list.revision =
-        range_reader::read(&mut client, &range(PREFIX, PREFIX_END), || (), |pair| list.add(pair))?;
+        range_reader::read(&mut client, &range(PREFIX, PREFIX_END), || quota.wait(), |pair| list.add(pair))?;
     Ok(list)
 }
 

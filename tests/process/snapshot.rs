@@ -179,6 +179,9 @@ fn start_loaded(binary: &Binary, mib: u64) -> Result<Server> {
     expect_ok(client.compact(deleted.header.unwrap_or_default().revision - 10, false))?;
     write(address, keys / 30..keys / 25)?;
     expect_ok(client.delete(&del_range(key(0), key(20))))?;
+    for number in 0..500 {
+        expect_ok(client.put(format!("put/0/{}", number % 200).as_bytes(), b"value"))?;
+    }
     Ok(server)
 }
 

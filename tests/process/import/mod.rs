@@ -63,6 +63,10 @@ const FLAGS: [&str; 4] =
 /// The length in bytes of the hash that follows the database in a snapshot file.
 const SNAPSHOT_HASH_BYTES: usize = 32;
 
+/// The files that an import creates.
+const IMPORT_FILES: [&str; 6] =
+    ["identity.import", "index.db", "wal.manifest", "rollback-open", "snap.etcd", "identity"];
+
 /// The state in which etcd leaves its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
@@ -81,23 +85,25 @@ enum Ending {
 struct Round {
     ending: Ending,
     has_wal_dir: bool,
-    /// Whether a first import is killed.
-    is_interrupted: bool,
+    has_auth: bool,
+    /// The file after whose appearance a first import is killed, if there is such an import.
+    interruption: Option<&'static str>,
     seed: u64,
 }
 
 impl Round {
-    /// Returns a round without `--wal-dir` and without an interruption.
+    /// Returns a round with authentication, without `--wal-dir` and without an interruption.
     fn new(ending: Ending) -> Result<Round> {
         let seed = Random::new(subject::seed()? << 8 | ending as u64).bits() >> 8;
-        Ok(Round { ending, has_wal_dir: false, is_interrupted: false, seed })
+        Ok(Round { ending, has_wal_dir: false, has_auth: true, interruption: None, seed })
     }
 }
 
 test_each_release!(killed_member_is_imported);
 
 fn killed_member_is_imported(etcd: &Binary) -> Result<()> {
-    run_round(etcd, Round::new(Ending::Killed)?)
+    let round = Round::new(Ending::Killed)?;
+    [false, true].into_iter().try_for_each(|has_auth| run_round(etcd, Round { has_auth, ..round }))
 }
 
 test_each_release!(unapplied_entries_are_imported);
@@ -110,8 +116,14 @@ test_each_release!(killed_import_can_be_repeated);
 
 /// After the kill, etcd must either run on its files or exit.
 fn killed_import_can_be_repeated(etcd: &Binary) -> Result<()> {
-    run_round(etcd, Round { is_interrupted: true, ..Round::new(Ending::KilledFarBehind)? })?;
-    run_round(etcd, Round { is_interrupted: true, ..Round::new(Ending::Killed)? })
+    let rounds = [
+        (Ending::KilledFarBehind, "identity.import"),
+        (Ending::Killed, "snap.etcd"),
+        (Ending::Killed, "identity"),
+    ];
+    rounds.into_iter().try_for_each(|(ending, file)| {
+        run_round(etcd, Round { interruption: Some(file), ..Round::new(ending)? })
+    })
 }
 
 test_each_release!(stopped_member_is_imported);
@@ -133,13 +145,14 @@ test_each_release!(
     many_killed_members_are_imported
 );
 
-/// Any twelve consecutive rounds have every combination of the options.
+/// Any twelve consecutive rounds have every combination of the ending, the WAL directory and the interruption.
 fn many_killed_members_are_imported(etcd: &Binary) -> Result<()> {
     let mut random = Random::new(subject::seed()?);
-    (0..subject::size(24, 67)).try_for_each(|number| {
+    (0..67).try_for_each(|number| {
         let ending = [Ending::KilledFarBehind, Ending::Killed][number / 2 % 2];
-        let (has_wal_dir, is_interrupted) = (number % 3 == 1, number % 2 == 0);
-        run_round(etcd, Round { ending, has_wal_dir, is_interrupted, seed: random.bits() >> 8 })
+        let (has_wal_dir, has_auth) = (number % 3 == 1, ending != Ending::Killed || random.percent(50));
+        let interruption = (number % 2 == 0).then(|| *random.pick(&IMPORT_FILES));
+        run_round(etcd, Round { ending, has_wal_dir, has_auth, interruption, seed: random.bits() >> 8 })
     })
 }
 
@@ -200,8 +213,8 @@ fn run_round(etcd: &Binary, round: Round) -> Result<()> {
     let reference = start(etcd, copy, round)?;
     let mut reference_client = state::connect(reference.client())?;
 
-    if round.is_interrupted {
-        site = match try_start(etcd, interrupt_import(binary, site, round)?, round) {
+    if let Some(file) = round.interruption {
+        site = match try_start(etcd, interrupt_import(binary, site, round, file)?, round) {
             Ok(server) => {
                 // etcd changes its files, so the next import must not reuse the first one's work.
                 let mut client = state::connect(server.client())?;
@@ -223,7 +236,7 @@ fn run_round(etcd: &Binary, round: Round) -> Result<()> {
     let (found, expected) =
         (state::describe_state(&mut client)?, state::describe_state(&mut reference_client)?);
     assert_eq!(found, expected, "Kontiki's state differs from etcd's");
-    if !round.is_interrupted {
+    if round.interruption.is_none() {
         check_after_import(binary, etcd, server.kill()?, round, &calls)?;
     }
     Ok(())
@@ -249,13 +262,12 @@ fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<Call>)> {
         return Ok((site, calls));
     }
     state::change_members(&mut client)?;
-    let has_auth = round.ending != Ending::Killed || random.percent(50);
-    if has_auth {
+    if round.has_auth {
         state::enable_auth(&mut client)?;
     }
     drop(client);
     let clients = ["root", "root", "root", state::LIMITED]
-        .map(|user| ClientOptions { policy: RetryPolicy::Sticky, user: has_auth.then_some(user) });
+        .map(|user| ClientOptions { policy: RetryPolicy::Sticky, user: round.has_auth.then_some(user) });
     let workload = Workload::start(&[address], state::MIX, clients, round.seed + 1);
     workload.wait_for_writes(100 + random.below(200))?;
     let site = if round.ending == Ending::Stopped { server.terminate()?.1 } else { server.kill()? };
@@ -266,11 +278,9 @@ fn prepare_directory(etcd: &Binary, round: Round) -> Result<(Site, Vec<Call>)> {
     Ok((site, calls))
 }
 
-/// Starts an import, and kills it soon after a randomly chosen file has appeared.
-fn interrupt_import(binary: &Binary, site: Site, round: Round) -> Result<Site> {
+/// Starts an import, and kills it soon after `file` has appeared.
+fn interrupt_import(binary: &Binary, site: Site, round: Round, file: &str) -> Result<Site> {
     let (mut random, member, flags) = (Random::new(!round.seed), site.member_dir(), flags(&site, round));
-    let files = ["identity.import", "index.db", "wal.manifest", "rollback-open", "snap.etcd", "identity"];
-    let file = *random.pick(&files);
     let mut server = Server::launch(binary, site, &as_strs(&flags))?;
     let has_appeared = |name| Path::exists(&member.join(name));
     let started = std::time::Instant::now();

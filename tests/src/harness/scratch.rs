@@ -82,10 +82,23 @@ pub fn free_ports<const N: usize>() -> io::Result<[u16; N]> {
     // is random, so that concurrent test processes rarely collide.
     static NEXT: LazyLock<AtomicU32> =
         LazyLock::new(|| AtomicU32::new(RandomState::new().hash_one(()) as u32));
-    let next = |_| PORTS.start + (NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u32) as u16;
-    let free = PORTS.map(next).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+    let own = own_ports();
+    let next = |_| own.start + (NEXT.fetch_add(1, Ordering::Relaxed) % own.len() as u32) as u16;
+    let free = own.clone().map(next).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
     let ports: Vec<u16> = free.take(N).collect();
-    ports.try_into().map_err(|_| io::Error::other(format!("fewer than {N} of the ports {PORTS:?} are free")))
+    ports.try_into().map_err(|_| io::Error::other(format!("fewer than {N} of the ports {own:?} are free")))
+}
+
+/// Returns the part of [`PORTS`] that this process uses. Under nextest, tests that run at the same time get
+/// different parts, so that none takes the port of a server that another one has stopped for a moment.
+fn own_ports() -> Range<u16> {
+    const PARTS: u16 = 4;
+    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
+    let count = PORTS.len() as u16 / PARTS;
+    slot.map_or(PORTS, |slot| {
+        let start = PORTS.start + slot % PARTS * count;
+        start..start + count
+    })
 }
 
 /// The ports used by tests. They are below the kernel's ephemeral range, because an outgoing connection could

@@ -245,6 +245,12 @@ impl<T> Reader<T> {
                 Err(error) => return Ok(Err(error)),
             }
         }
+        // An event that is repeated at the very end must not go unnoticed.
+        while !self.resumes
+            && let Ok(Some(response)) = watch.recv(POLL_INTERVAL)
+        {
+            self.record(response)?;
+        }
         Ok(Ok(()))
     }
 
