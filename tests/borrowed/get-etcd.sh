@@ -5,7 +5,7 @@
 #
 # etcd35, etcd36 and etcd37 build etcd, etcdctl and etcdutl into bin/NAME. benchmark builds etcd's
 # benchmark tool into bin. tools-ARCH builds etcdctl and etcdutl for the container image into bin/NAME.
-# Programs that already exist are kept. The first run needs Go and takes a few minutes.
+# Programs that already exist in the right version are kept. The script needs Go, and its first run takes a few minutes.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 export CGO_ENABLED=0 GOFLAGS=-mod=mod
@@ -13,8 +13,8 @@ newest=v3.7.5
 
 build() { # TARGET PACKAGE VERSION
   local target=$1 package=$2 version=$3 work
-  if [ -x "$target" ]; then return; fi
   command -v go >/dev/null || { echo "get-etcd.sh needs Go (https://go.dev/dl)" >&2; exit 1; }
+  if [ -x "$target" ] && [ "$(go version -m "$target" | awk '$1 == "mod" { print $3 }')" = "$version" ]; then return; fi
   echo "building $target ($version)"
   mkdir -p "$(dirname "$target")"
   # Each program gets its own module, so that the requirements of one cannot change the versions of another.

@@ -67,6 +67,6 @@ else
   run others -test.skip "${skips%|}"
   wait
 fi
-cat "$logs"/*.log | awk -f "$root/tests/borrowed/leaves.awk" | sort -k 3 >"$logs/leaves"
+for log in "$logs"/*.log; do awk -f "$root/tests/borrowed/leaves.awk" "$log"; done | sort -k 3 >"$logs/leaves"
 awk -v side="$side" -v configuration="$configuration" -v all=250 -v filtered="${ONLY:+1}" \
   -f skips.awk skips.tsv "$logs/leaves" || { echo "logs: $logs" >&2; exit 1; }

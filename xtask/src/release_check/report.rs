@@ -129,6 +129,8 @@ impl Row {
     fn state(&self) -> State {
         match self.outcome {
             Some(Outcome { passed: true, .. }) => State::Passed,
+            // A missing prerequisite shows as a failure, so a check can still be excluded after it has failed.
+            // Its row keeps the number of failed attempts.
             _ if self.is_excluded => State::Excluded,
             Some(_) => State::Failed,
             None => State::NotRun,

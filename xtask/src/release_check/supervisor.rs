@@ -33,6 +33,8 @@ pub fn run(steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<bool
     for step in steps {
         writeln!(file, "$ {step}")?;
         let mut command = step.command(&DEVELOPER_VARIABLES);
+        // A failed property test would otherwise add a file to the working tree, which ends the run.
+        command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
         let failure = match command.spawn() {
             Ok(child) => match supervise(child, log, silence_max)? {
