@@ -53,7 +53,7 @@ impl Restriction {
                 apply_filter(&BpfProgram::try_from(filter)?)?;
             }
             Restriction::NoIpcLock => {
-                // This fails for an unprivileged user, who does not have the capability in the first place.
+                // This fails for an unprivileged process, which lacks the capability in the first place.
                 let _ = remove_capability_from_bounding_set(CapabilitySet::IPC_LOCK);
             }
         }

@@ -140,6 +140,7 @@ mod tests {
             assert_eq!(resolve_while_down(&cache, "a:2380").await, Ok(vec![four, six]));
             assert_eq!(resolve_too_slowly(&mut cache, "a:2380", vec![six]).await.unwrap(), [four, six]);
             assert_eq!(resolve_while_down(&cache, "b:2380").await, Err("no such host".to_owned()));
+            resolve_while_down(&cache, "a:2380").await.unwrap();
             assert!(cache.is_stale("a:2380"));
             cache.resolve_with(Runtime::Epoll, "a:2380", move |_| Ok(vec![four])).await.unwrap();
             assert!(!cache.is_stale("a:2380"));

@@ -18,7 +18,7 @@ use super::{Outcome, Shell, Tools, without_fsync};
 
 const LOGINS_METRIC: &str = r#"grpc_server_started_total{grpc_method="Authenticate""#;
 
-/// Enables authentication, with the users `root` and `reader`, who may only read. Both have the password
+/// Enables authentication, with the user `root` and the read-only user `reader`. Both have the password
 /// `pw`.
 pub(super) fn enable_auth(shell: &Shell<'_>) -> Result<()> {
     [

@@ -81,8 +81,8 @@ fn assert_no_secret(what: &str, text: &str) {
     assert!(!text.contains(SECRET) && !text.contains(SECRET_BASE64), "{what} contains a secret: {text}");
 }
 
-/// Enables authentication with the users `root` and `ann`, who has no role. Both have the password
-/// [`SECRET`].
+/// Enables authentication with the users `root` and `ann`. Both have the password [`SECRET`], and `ann`
+/// has no role.
 fn enable_auth(address: SocketAddr) -> Result<()> {
     let mut client = Client::open(address)?;
     for name in ["root", "ann"] {
@@ -140,8 +140,8 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
         let gets = [status("/status", None)?, status("/status/data", None)?, status("/status/config", None)?];
         Ok([gets[0], gets[1], gets[2], status("/status/backup", Some(&backup))?])
     };
-    let check = |who: &str, address, token: &str, expected: [u16; 4]| -> Result<()> {
-        assert_eq!(statuses(address, token)?, expected, "the status codes for {who} are wrong");
+    let check = |caller: &str, address, token: &str, expected: [u16; 4]| -> Result<()> {
+        assert_eq!(statuses(address, token)?, expected, "the status codes for {caller} are wrong");
         Ok(())
     };
     check("a client of the metrics port", metrics, "", [404; 4])?;

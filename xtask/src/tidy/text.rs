@@ -79,7 +79,10 @@ fn check_line(file: &File, line: &str) -> Vec<String> {
     let mut messages = Vec::new();
     let code = line.split("//").next().unwrap_or_default();
     if file.is_rust() {
-        if let Some(word) = UNFINISHED.iter().find(|word| code.contains(**word)) {
+        // The release check runs the process tests that are ignored, and each of them gives its reason.
+        let is_slow_test =
+            file.path.starts_with("tests/process/") && code.contains(concat!("#[", "ignore = "));
+        if let Some(word) = UNFINISHED.iter().find(|word| code.contains(**word) && !is_slow_test) {
             messages.push(format!("`{word}` marks unfinished code; finish it or remove it"));
         }
         if code.contains(RUSTIX_DSYNC) {
