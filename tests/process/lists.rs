@@ -110,7 +110,7 @@ struct Writer {
 impl Writer {
     /// Connects, and lists the store once to learn its initial state.
     fn open(address: SocketAddr, objects: u64) -> Result<Writer> {
-        let list = list(address, &Barrier::new(1))?;
+        let list = list(address, &Barrier::new(1), CpuQuota::new(100))?;
         let ListSummary { len, checksum, .. } = list.summary();
         assert_eq!(len as u64, objects, "the initial list has the wrong length");
         Ok(Writer {

@@ -68,13 +68,15 @@ impl Server {
 
 /// Returns the checks that need only Rust and a C compiler.
 pub fn quick(server: Server) -> Vec<Check> {
-    let clippy = Step::cargo(["clippy", "--quiet", "--workspace", "--all-targets", "--all-features"]);
+    let clippy = |targets: &str| {
+        Step::cargo(["clippy", "--quiet", "--workspace", "--all-features", targets, "--", "-D", "warnings"])
+    };
     let rustdoc = Step::cargo(["doc", "--quiet", "--workspace", "--no-deps", "--all-features"]);
     vec![
         check("lint/tidy", [xtask(&["tidy"])]),
         check("lint/rustfmt", [Step::cargo(["fmt", "--all", "--check"])]),
-        // `--all-targets` leaves out the test targets that run only when they are named, and `--test '*'` adds them.
-        check("lint/clippy", [clippy.args(["--test", "*", "--", "-D", "warnings"])]),
+        // `--all-targets` leaves out the test targets that run only when they are named.
+        check("lint/clippy", [clippy("--all-targets"), clippy("--test=*")]),
         check("lint/rustdoc", [rustdoc.env("RUSTDOCFLAGS", "-D warnings")]),
         server.check("cargo-test", [Step::cargo(["test", "--workspace", "--no-fail-fast"])]),
         check("simulator/long-runs", [Step::cargo(["test", "--workspace", "--test", "long_runs"])]),

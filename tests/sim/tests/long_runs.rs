@@ -1,12 +1,26 @@
-//! Runs random cluster scenarios and the fault campaigns, with fewer cases than `cargo xtask sim`.
+//! Runs random scenarios and the fault campaigns, with fewer cases than `cargo xtask sim`.
 //!
-//! These tests take about two minutes of CPU time, so a plain `cargo test` skips them. CI runs them with
+//! These tests take several minutes of CPU time, so a plain `cargo test` skips them. CI runs them with
 //! `cargo test --workspace --test long_runs`.
 
 use sim::cluster;
 use sim::faults;
 use sim::outcome::Summary;
 use sim::seeds;
+
+#[test]
+fn single_member_runs_pass_and_are_deterministic() {
+    let (mut applied, mut not_applied) = (0, 0);
+    for seed in 0..200 {
+        let report = seeds::run_twice(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        (applied, not_applied) =
+            (applied + report.stats.unknown_applied, not_applied + report.stats.unknown_not_applied);
+    }
+    assert!(
+        applied > 20 && not_applied > 20,
+        "too few unknown outcomes: {applied} took effect, {not_applied} did not"
+    );
+}
 
 #[test]
 fn cluster_runs_converge_and_are_deterministic() {

@@ -13,7 +13,7 @@ use crate::root;
 use crate::step::Step;
 
 /// The Cargo profile of the released binaries.
-const PROFILE: &str = "dist";
+const PROFILE: &str = "production";
 
 /// Each shell, with the place below `/usr/share` in which Debian keeps its completion scripts.
 const SHELLS: [(&str, &str); 3] = [
