@@ -41,6 +41,11 @@ build_tools() { # DIRECTORY VERSION
   build "$here/bin/$1/etcdutl" go.etcd.io/etcd/etcdutl/v3 "$2"
 }
 
+# The release check calls this script from several checks at once.
+mkdir -p "$here/bin"
+exec 9>"$here/bin/get-etcd.lock"
+flock 9
+
 [ $# -gt 0 ] || set -- etcd36 etcd37
 for name in "$@"; do
   case $name in

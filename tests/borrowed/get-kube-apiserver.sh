@@ -6,5 +6,9 @@ if [ -n "${KUBE_APISERVER:-}" ]; then exec realpath -e "$KUBE_APISERVER"; fi
 here=$(cd "$(dirname "$0")" && pwd)
 cd "$here/envtest"
 target="$here/bin/envtest/$(go list -m -f '{{.Version}}' k8s.io/kubernetes)/kube-apiserver"
+# The release check calls this script from several checks at once.
+mkdir -p "$(dirname "$target")"
+exec 9>"$target.lock"
+flock 9
 [ -x "$target" ] || CGO_ENABLED=0 go build -trimpath -ldflags '-s -w' -o "$target" k8s.io/kubernetes/cmd/kube-apiserver
 echo "$target"

@@ -32,6 +32,51 @@ pub struct Check {
     pub steps: Vec<Step>,
 }
 
+impl Check {
+    /// Returns the part of the name before the slash, or the whole name if it has none.
+    pub fn group(&self) -> &str {
+        self.name.split('/').next().unwrap_or_default()
+    }
+
+    /// Returns the queue in which the release check runs this check.
+    pub fn queue(&self) -> Queue {
+        match self.group() {
+            "lint" | "simulator" | "loom" | "miri" | "tour" => Queue::Background,
+            "packages" | "kubeadm" => Queue::Packages,
+            "etcd-common" | "kubernetes" | "envtest" => Queue::BorrowedSuites,
+            _ => Queue::Servers,
+        }
+    }
+}
+
+/// A sequence of checks that run one at a time. The release check runs all queues at once, because most checks
+/// that start servers spend their time waiting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Queue {
+    /// The project's own checks that start servers. Many of them depend on real timers.
+    Servers,
+    /// The test suites of etcd and Kubernetes.
+    BorrowedSuites,
+    /// The checks that write or read `target/dist`.
+    Packages,
+    /// The checks that mostly compile or compute.
+    Background,
+}
+
+impl Queue {
+    /// Every queue.
+    pub const ALL: [Queue; 4] = [Queue::Servers, Queue::BorrowedSuites, Queue::Packages, Queue::Background];
+
+    /// Returns the amount by which the queue's nice value is raised. Long builds get only the CPU time that the
+    /// servers under test leave unused.
+    pub fn niceness(self) -> i32 {
+        match self {
+            Queue::Servers | Queue::BorrowedSuites => 0,
+            Queue::Packages | Queue::Background => 15,
+        }
+    }
+}
+
 /// The build of the server that the checks start as a process. Both builds have the test-only flags.
 #[derive(Clone, Copy)]
 pub enum Server {
@@ -103,7 +148,7 @@ pub fn ci(server: Server) -> Vec<Check> {
     checks
 }
 
-/// Returns every check. Those that are most likely to fail after an ordinary change come first.
+/// Returns every check. In each queue, those that are most likely to fail after an ordinary change come first.
 pub fn release() -> Vec<Check> {
     let server = Server::Optimized;
     let mut checks = ci(server);

@@ -4,7 +4,7 @@
 //! in a directory that is named after the commit. A result is kept only if the working tree was that commit,
 //! without changes, both before and after the check.
 //!
-//! [`crate::checks`] lists the checks, `supervisor` runs the steps of one, and `report` stores and presents
+//! [`crate::checks`] lists the checks and their queues, `supervisor` runs the steps of one, and `report` stores and presents
 //! the results.
 
 mod report;
@@ -12,11 +12,13 @@ mod supervisor;
 
 use std::io;
 use std::process::Command;
+use std::sync::Mutex;
+use std::thread;
 use std::time::Instant;
 
 use clap::Args;
 
-use crate::checks::{self, Check};
+use crate::checks::{self, Check, Queue};
 use crate::root;
 use report::{Outcome, Report, Results};
 
@@ -77,34 +79,66 @@ fn run_checks(options: &Options, checks: &[Check]) -> Result<bool, Error> {
     let commit = clean_commit()?;
     let results =
         Results::open(&root().join("target/release-check"), &commit)?.ok_or(Error::AlreadyRunning)?;
-    let write_report = || -> io::Result<Report> {
-        let names = checks.iter().map(|check| (check.name.as_str(), is_named(check, &options.exclude)));
-        results.write_report(&commit, names)
-    };
-    let has_passed = |check: &Check| results.get(&check.name).is_some_and(|outcome| outcome.passed);
+    let run = Run { checks, exclude: &options.exclude, commit, results, report_lock: Mutex::new(()) };
+    let has_passed = |check: &Check| run.results.get(&check.name).is_some_and(|outcome| outcome.passed);
     let pending: Vec<_> = selected.iter().filter(|check| options.again || !has_passed(check)).collect();
-    println!("release-check: {} of {} selected checks remain on {commit}", pending.len(), selected.len());
-    for (index, check) in pending.iter().enumerate() {
-        println!("release-check: [{}/{}] {}", index + 1, pending.len(), check.name);
-        let log = results.begin(&check.name)?;
-        write_report()?;
+    let (remaining, total) = (pending.len(), selected.len());
+    println!("release-check: {remaining} of {total} selected checks remain on {}", run.commit);
+    let start = Instant::now();
+    let run_queue = |queue: Queue| -> Result<(), Error> {
+        // On Linux, each thread has its own nice value, which the processes that it starts inherit.
+        rustix::process::nice(queue.niceness()).map_err(io::Error::from)?;
+        pending.iter().filter(|check| check.queue() == queue).try_for_each(|check| run.execute(check))
+    };
+    thread::scope(|scope| {
+        let threads = Queue::ALL.map(|queue| scope.spawn(move || run_queue(queue)));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("a queue does not panic"))
+    })?;
+    let minutes = start.elapsed().as_secs().div_ceil(60);
+    println!("release-check: {}, after {minutes} minutes", run.write_report()?.verdict());
+    println!("release-check: the report is {}", run.results.report_path().display());
+    Ok(selected.iter().all(|check| has_passed(check)))
+}
+
+/// The state that the queues of one run share.
+struct Run<'a> {
+    checks: &'a [Check],
+    exclude: &'a [String],
+    commit: String,
+    results: Results,
+    /// A lock that is held while the report is written.
+    report_lock: Mutex<()>,
+}
+
+impl Run<'_> {
+    /// Runs `check`, and stores and prints its result.
+    fn execute(&self, check: &Check) -> Result<(), Error> {
+        let name = &check.name;
+        println!("{name}: started");
+        let log = self.results.begin(name)?;
+        self.write_report()?;
         let start = Instant::now();
-        let passed = supervisor::run(&check.steps, &log, supervisor::SILENCE_MAX)?;
-        if clean_commit()? != commit {
-            return Err(Error::CommitChanged(check.name.clone()));
+        let passed = supervisor::run(name, &check.steps, &log, supervisor::SILENCE_MAX)?;
+        if clean_commit()? != self.commit {
+            return Err(Error::CommitChanged(name.clone()));
         }
         let seconds = start.elapsed().as_secs();
-        results.finish(&check.name, Outcome { passed, seconds })?;
+        self.results.finish(name, Outcome { passed, seconds })?;
+        self.write_report()?;
         if passed {
-            println!("    passed in {seconds} s");
+            println!("{name}: passed in {seconds} s");
         } else {
-            println!("    FAILED after {seconds} s. {} ends with:", log.display());
-            supervisor::last_lines(&log, 12)?.iter().for_each(|line| println!("    | {line}"));
+            let tail = supervisor::last_lines(&log, 12)?.join("\n    | ");
+            println!("{name}: FAILED after {seconds} s. {} ends with:\n    | {tail}", log.display());
         }
+        Ok(())
     }
-    println!("release-check: {}", write_report()?.verdict());
-    println!("release-check: the report is {}", results.report_path().display());
-    Ok(selected.iter().all(|check| has_passed(check)))
+
+    fn write_report(&self) -> io::Result<Report> {
+        let _guard = self.report_lock.lock();
+        let names = self.checks.iter().map(|check| (check.name.as_str(), is_named(check, self.exclude)));
+        self.results.write_report(&self.commit, names)
+    }
 }
 
 /// Returns the checks that `names` selects, or all if it is empty, without those that `exclude` names.
@@ -120,13 +154,12 @@ fn select<'a>(checks: &'a [Check], names: &[String], exclude: &[String]) -> Resu
 
 /// Returns whether `names` contains the name of `check` or of its group.
 fn is_named(check: &Check, names: &[String]) -> bool {
-    let group = check.name.split('/').next();
-    names.iter().any(|name| *name == check.name || Some(name.as_str()) == group)
+    names.iter().any(|name| *name == check.name || name == check.group())
 }
 
 /// Returns the hash of the commit that is checked out, provided that no file differs from it.
 fn clean_commit() -> Result<String, Error> {
-    let changes = git(&["status", "--porcelain", "--untracked-files=normal"])?;
+    let changes = git(&["--no-optional-locks", "status", "--porcelain", "--untracked-files=normal"])?;
     if changes.is_empty() { git(&["rev-parse", "HEAD"]) } else { Err(Error::Uncommitted(changes)) }
 }
 

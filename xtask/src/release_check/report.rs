@@ -171,9 +171,8 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds: u64 = self.rows.iter().filter_map(|row| Some(row.outcome?.seconds)).sum();
         writeln!(f, "# Release check of commit {}\n\n**{}**\n", self.commit, self.verdict())?;
-        writeln!(f, "The checks took {} minutes. The host ran {}.", seconds.div_ceil(60), self.host)?;
+        writeln!(f, "The host ran {}. Several checks ran at once, so their times overlap.", self.host)?;
         let sections = [
             (State::Failed, "Failed"),
             (State::Excluded, "Excluded"),

@@ -19,7 +19,7 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(45 * 60);
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(120);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Variables with which a developer narrows a test down, or lets it rewrite what it expects. A check must not
 /// inherit them from the caller's shell.
@@ -27,8 +27,8 @@ const DEVELOPER_VARIABLES: [&str; 4] = ["ONLY", "UPDATE_DOCS", "PROPTEST_CASES",
 
 /// Runs `steps` in order until one fails, writes their output to `log`, and returns whether all succeeded.
 ///
-/// A step that cannot be started, or that writes nothing for `silence_max`, has failed.
-pub fn run(steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<bool> {
+/// Progress is printed under the check's `name`. A step that cannot be started, or that writes nothing for `silence_max`, has failed.
+pub fn run(name: &str, steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<bool> {
     let mut file = File::create(log)?;
     for step in steps {
         writeln!(file, "$ {step}")?;
@@ -37,7 +37,7 @@ pub fn run(steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<bool
         command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
         let failure = match command.spawn() {
-            Ok(child) => match supervise(child, log, silence_max)? {
+            Ok(child) => match supervise(name, child, log, silence_max)? {
                 Some(status) if status.success() => continue,
                 Some(status) => status.to_string(),
                 None => format!("no output for {} s", silence_max.as_secs()),
@@ -61,7 +61,12 @@ pub fn last_lines(log: &Path, count: usize) -> io::Result<Vec<String>> {
 }
 
 /// Waits for `child` and returns its status, or `None` if it was ended because `log` had stopped growing.
-fn supervise(mut child: Child, log: &Path, silence_max: Duration) -> io::Result<Option<ExitStatus>> {
+fn supervise(
+    name: &str,
+    mut child: Child,
+    log: &Path,
+    silence_max: Duration,
+) -> io::Result<Option<ExitStatus>> {
     let (mut log_bytes, mut last_output, mut last_progress) = (0, Instant::now(), Instant::now());
     while last_output.elapsed() < silence_max {
         if let Some(status) = child.try_wait()? {
@@ -72,7 +77,7 @@ fn supervise(mut child: Child, log: &Path, silence_max: Duration) -> io::Result<
             (log_bytes, last_output) = (bytes, Instant::now());
         }
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
-            println!("    still running: {}", last_lines(log, 1)?.concat());
+            println!("{name}: still running: {}", last_lines(log, 1)?.concat());
             last_progress = Instant::now();
         }
         thread::sleep(POLL_INTERVAL);
@@ -113,7 +118,7 @@ mod tests {
 
     fn run_steps(steps: &[Step], silence_max: Duration) -> (bool, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
-        (run(steps, log.path(), silence_max).unwrap(), fs::read_to_string(log.path()).unwrap())
+        (run("check", steps, log.path(), silence_max).unwrap(), fs::read_to_string(log.path()).unwrap())
     }
 
     #[test]
