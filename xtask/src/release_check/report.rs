@@ -19,7 +19,14 @@ pub struct Outcome {
 pub struct Results {
     dir: PathBuf,
     /// An exclusive lock. Two runs in one working tree would disturb each other's builds and ports.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for Results {
+    /// Closing the file would not release the lock while a child process that has not called `exec` yet shares it.
+    fn drop(&mut self) {
+        let _ = self.lock.unlock();
+    }
 }
 
 impl Results {
@@ -29,7 +36,7 @@ impl Results {
         fs::create_dir_all(&dir)?;
         let lock = File::create(parent.join("lock"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Some(Results { dir, _lock: lock })),
+            Ok(()) => Ok(Some(Results { dir, lock })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
