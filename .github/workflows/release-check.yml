@@ -34,6 +34,14 @@ jobs:
             micromamba minio-server
           echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
           rustup toolchain install nightly --profile minimal --component miri,rust-src
+      # The power cuts boot Debian's kernel, and the kubeadm nodes run Debian. The low priority keeps Ubuntu's packages.
+      - name: Make Debian's packages available
+        run: |
+          keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+          echo "deb [signed-by=$keyring] https://deb.debian.org/debian bookworm main" |
+            sudo tee /etc/apt/sources.list.d/debian.list
+          printf 'Package: *\nPin: release o=Debian\nPin-Priority: 1\n' | sudo tee /etc/apt/preferences.d/debian
+          sudo apt-get update
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask release-check
       - if: always()
         run: cat "target/release-check/$(git rev-parse HEAD)/report.md" >>"$GITHUB_STEP_SUMMARY"
