@@ -5,10 +5,13 @@ set -euo pipefail
 if [ -n "${KUBE_APISERVER:-}" ]; then exec realpath -e "$KUBE_APISERVER"; fi
 here=$(cd "$(dirname "$0")" && pwd)
 cd "$here/envtest"
-target="$here/bin/envtest/$(go list -m -f '{{.Version}}' k8s.io/kubernetes)/kube-apiserver"
+version=$(go list -m -f '{{.Version}}' k8s.io/kubernetes)
+target="$here/bin/envtest/$version/kube-apiserver"
 # The release check calls this script from several checks at once.
 mkdir -p "$(dirname "$target")"
 exec 9>"$target.lock"
 flock 9
-[ -x "$target" ] || CGO_ENABLED=0 go build -trimpath -ldflags '-s -w' -o "$target" k8s.io/kubernetes/cmd/kube-apiserver
+# Without the linker flag, the program reports version 0.0.0, and Helm refuses to install the chart.
+flags="-s -w -X k8s.io/component-base/version.gitVersion=$version"
+[ -x "$target" ] || CGO_ENABLED=0 go build -trimpath -ldflags "$flags" -o "$target" k8s.io/kubernetes/cmd/kube-apiserver
 echo "$target"
