@@ -28,11 +28,10 @@ pub enum SeededBug {
 }
 
 /// Engine bugs without a directed scenario that only have an effect in a cluster of several members.
-const CLUSTER_ONLY_BUGS: [Bug; 9] = [
+const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
     Bug::ExpireWithoutLeadership,
-    Bug::LocalReadWithOtherVoters,
     Bug::ProcessChunkTwice,
     Bug::SnapshotIndexTooHigh,
     Bug::SnapshotWithoutLeases,
@@ -51,6 +50,7 @@ const DATA_LOSS_BUGS: &[SeededBug] = &[
 const DIRECTED_BUGS: &[(SeededBug, Scenario)] = &[
     (SeededBug::Engine(Bug::VoteNotWritten), directed::elections::RESTART_BETWEEN_VOTES),
     (SeededBug::Raft(RaftBug::ReadBeforeCommitInTerm), directed::elections::READ_AT_NEW_LEADER),
+    (SeededBug::Engine(Bug::LocalReadWithOtherVoters), directed::elections::READ_AT_OLD_LEADER),
     (SeededBug::Raft(RaftBug::CountAckOfOlderTerm), directed::replication::ACK_FROM_OLDER_TERM),
     (SeededBug::Raft(RaftBug::CommitBeyondAppend), directed::replication::APPEND_BEFORE_CONFLICT),
     (SeededBug::Engine(Bug::CommitSnapshotBeforeMark), directed::replication::POWER_CUT_BEFORE_MARK),
@@ -183,7 +183,6 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 /// loss is tested with recovery runs, and one that needs a cluster with cluster runs. Any other bug is tested
 /// with single-member runs, and every tenth seed also tries some crash points, bit flips and lost files.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
-    SeededBug::enable(Some(bug));
     let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
         try_recovery_seed
     } else if bug.needs_cluster() {
@@ -191,12 +190,16 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     } else {
         try_single_member_seed
     };
-    let detection = match bug.scenario() {
-        Some(scenario) => (0..DIRECTED_SEEDS_MAX).find_map(|seed| try_directed_seed(scenario, seed)),
-        None => (0..SEEDS_MAX).find_map(try_seed),
+    let run = |enabled, seed| {
+        SeededBug::enable(enabled);
+        let detection =
+            bug.scenario().map_or_else(|| try_seed(seed), |scenario| try_directed_seed(scenario, seed));
+        SeededBug::enable(None);
+        detection
     };
-    SeededBug::enable(None);
-    detection
+    let seeds = if bug.scenario().is_some() { DIRECTED_SEEDS_MAX } else { SEEDS_MAX };
+    // A seed that also fails without the bug has not detected it.
+    (0..seeds).find_map(|seed| run(Some(bug), seed).filter(|_| run(None, seed).is_none()))
 }
 
 /// A script that misses a step has detected nothing, so only the failure of a check counts.

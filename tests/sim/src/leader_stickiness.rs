@@ -52,9 +52,10 @@ pub struct StickinessChecker {
 }
 
 impl StickinessChecker {
-    /// Records that a new process has started on `node`.
+    /// Records that a new process has started on `node`. A pause of the node also holds the new process.
     pub fn on_start(&mut self, node: usize) {
-        self.nodes.insert(node, Contacts::default());
+        let contacts = self.nodes.entry(node).or_default();
+        *contacts = Contacts { paused_until: contacts.paused_until, ..Contacts::default() };
     }
 
     /// Records that `node` is paused until its clock reads `until`.

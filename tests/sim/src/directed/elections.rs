@@ -55,3 +55,20 @@ fn read_at_new_leader(script: &mut Script<'_>) -> Step {
         replica.raft().commit_index() < index
     })
 }
+
+/// A new leader acknowledges a write, and clients then read at the old leader, which knows of neither.
+pub const READ_AT_OLD_LEADER: Scenario = Scenario { name: "read-at-old-leader", steps: read_at_old_leader };
+
+fn read_at_old_leader(script: &mut Script<'_>) -> Step {
+    let [old, new, _] = script.start()?;
+    script.hold(move |message| message.to == id(old));
+    script.move_leader(old, new)?;
+    script.until_on(new, "the transfer succeeds", |replica| replica.raft().is_leader())?;
+    script.call(new, put(1))?;
+    // Each read goes to a random thread, and a frontend thread has its own way of confirming a read.
+    for _ in 0..3 {
+        script.send(old, Request::Op(Op::Range(Range::new(Keys::all(), 0))))?;
+    }
+    script.settle()?;
+    script.until_on(old, "the old leader has not stepped down", |replica| replica.raft().is_leader())
+}

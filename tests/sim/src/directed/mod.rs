@@ -24,6 +24,7 @@ use script::{Script, ScriptError, Step};
 pub const SCENARIOS: &[Scenario] = &[
     elections::RESTART_BETWEEN_VOTES,
     elections::READ_AT_NEW_LEADER,
+    elections::READ_AT_OLD_LEADER,
     replication::ACK_FROM_OLDER_TERM,
     replication::APPEND_BEFORE_CONFLICT,
     replication::POWER_CUT_BEFORE_MARK,
