@@ -118,7 +118,8 @@ impl Effect {
     }
 }
 
-fn membership_change(message: &[u8]) -> Result<MemberChange, ConvertError> {
+/// Decodes a `ConfChange`.
+pub(super) fn membership_change(message: &[u8]) -> Result<MemberChange, ConvertError> {
     let id =
         Some(integer(message, 3)?).filter(|id| *id != 0).ok_or(ConvertError::Unsupported("no member ID"))?;
     let kind = integer(message, 2)?;

@@ -56,11 +56,11 @@ pub enum ImportError {
          etcd to one of those versions first"
     )]
     Version(PathBuf, String),
-    /// The `members` bucket disagrees with Raft's configuration.
+    /// The `members` bucket and Raft's configuration have different members.
     #[error(
         "cannot import etcd's data: the members in {path} ({listed}) differ from Raft's configuration \
-         ({configured}); with etcd 3.5, upgrade to 3.5.26 or later, which corrects promoted learners; then \
-         {RESTART_ADVICE}"
+         ({configured}); {RESTART_ADVICE}. If they still differ, replace this member with \
+         `etcdctl member remove` and `etcdctl member add` before the switch"
     )]
     Membership {
         /// The path of the database.

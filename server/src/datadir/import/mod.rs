@@ -133,6 +133,7 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
     if source.is_torn {
         log.warn("etcd's WAL ends with an incomplete write, which is left out", &[]);
     }
+    source.warnings.iter().for_each(|warning| log.warn(warning, &[]));
     let progress = Progress::new(log);
     let read_at = |buffer: &mut [u8], offset: u64| {
         progress.on_read(buffer.len());

@@ -5,6 +5,7 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use engine::membership::MemberChange;
 use engine::membership::record::Row;
 use engine::snapshot::bbolt::read::{self, Database};
 use engine::types::Member;
@@ -15,7 +16,7 @@ use rustix::io::Errno;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::entry::{ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, v2_request};
+use super::entry::{ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, membership_change, v2_request};
 use super::error::ImportError;
 use super::fields::{bytes, integer};
 use super::wal::{EtcdEntry, EtcdLog, NUMBER_MAX, SnapshotRecord};
@@ -141,6 +142,8 @@ pub(super) struct EtcdMember {
     pub entries: Vec<Entry>,
     /// Whether etcd's WAL ends with an incomplete write, which is left out.
     pub is_torn: bool,
+    /// A message for each part of etcd's data that is corrected or left out.
+    pub warnings: Vec<String>,
 }
 
 impl EtcdMember {
@@ -162,6 +165,7 @@ impl EtcdMember {
         }
         let applied = stored.applied;
         let tail = tail(&log, applied).map_err(damaged)?;
+        let mut warnings = Vec::new();
         let v2_index = check_v2_snapshot(snap, &log)?;
         let effect_of = |entry: &EtcdEntry| {
             Effect::of(entry, limits)
@@ -185,6 +189,7 @@ impl EtcdMember {
             return Err(ImportError::Downgrade(database.path));
         }
         let conf_state = check_membership(&stored, &log, &database.path)?;
+        warnings.extend(correct_learner_flags(&mut stored.members, &conf_state));
 
         let term = log.hard_state.term.max(entries.last().map_or(applied.term, |last| last.term));
         let vote = log.hard_state.vote.filter(|_| term == log.hard_state.term);
@@ -192,7 +197,17 @@ impl EtcdMember {
         let members = stored.members.into_iter().map(Row::Member);
         let member_rows = members.chain(stored.removed.into_iter().map(Row::Removed)).collect();
         let is_torn = log.is_torn;
-        Ok(EtcdMember { identity, database, applied, conf_state, member_rows, hard_state, entries, is_torn })
+        Ok(EtcdMember {
+            identity,
+            database,
+            applied,
+            conf_state,
+            member_rows,
+            hard_state,
+            entries,
+            is_torn,
+            warnings,
+        })
     }
 }
 
@@ -264,10 +279,12 @@ fn tail(log: &EtcdLog, applied: EntryId) -> Result<&[EtcdEntry], String> {
     Ok(tail)
 }
 
-/// Returns the configuration that the `members` bucket describes, after checking that Raft has the same.
+/// Returns Raft's configuration, after checking that the `members` bucket has the same IDs. The bucket's
+/// learner flags do not count, because etcd 3.5 can fail to record a promotion there.
 ///
 /// Raft's configuration is the row `confState`. However, `etcdutl snapshot restore` leaves the old cluster's
-/// row in place until the next change. If there has been none, the newest snapshot record counts as well.
+/// row in place until the next change. If there has been none, the newest snapshot record counts as well. If
+/// both have the bucket's IDs, the one with fewer learners is the newer, because etcd never demotes a voter.
 fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<ConfState, ImportError> {
     let ids = |is_learner| {
         let members = stored.members.iter().filter(move |member| member.is_learner == is_learner);
@@ -275,15 +292,35 @@ fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<
     };
     let listed = ConfState::new(ids(false), ids(true));
     let snapshot = newest_snapshot(log, stored.applied.index);
+    let changes = || {
+        let indexes = snapshot.id.index + 1..=stored.applied.index;
+        log.entries
+            .iter()
+            .filter(move |entry| entry.kind == MEMBERSHIP_CHANGE && indexes.contains(&entry.id.index))
+    };
     // A change that names a member of which the database has no trace was rejected.
-    let has_changed = log.entries.iter().any(|entry| {
-        (snapshot.id.index + 1..=stored.applied.index).contains(&entry.id.index)
-            && entry.kind == MEMBERSHIP_CHANGE
-            && integer(&entry.data, 3).is_ok_and(|id| stored.has_listed(id))
-    });
+    let has_changed = changes().any(|entry| integer(&entry.data, 3).is_ok_and(|id| stored.has_listed(id)));
+    // etcd 3.5 rewrites the row while it replays its log. If it is killed then, the row can lack a promotion
+    // that the bucket has.
+    let lacks_promotion = |conf_state: &ConfState| {
+        changes().any(|entry| {
+            matches!(membership_change(&entry.data), Ok(MemberChange::Promote(id))
+                if listed.is_voter(MemberId(id)) && conf_state.is_learner(MemberId(id)))
+        })
+    };
+    let all_ids = |conf_state: &ConfState| {
+        let mut ids = [&conf_state.voters[..], &conf_state.learners[..]].concat();
+        ids.sort();
+        ids
+    };
     let configured = stored.conf_state.as_ref().unwrap_or(&snapshot.conf_state);
-    if listed == *configured || (!has_changed && listed == snapshot.conf_state) {
-        return Ok(listed);
+    let newest = [Some(configured), (!has_changed).then_some(&snapshot.conf_state)]
+        .into_iter()
+        .flatten()
+        .filter(|conf_state| all_ids(conf_state) == all_ids(&listed) && !lacks_promotion(conf_state))
+        .min_by_key(|conf_state| conf_state.learners.len());
+    if let Some(conf_state) = newest {
+        return Ok(conf_state.clone());
     }
     let describe = |conf_state: &ConfState| {
         let hex = |ids: &[MemberId]| ids.iter().map(|id| format!("{:x}", id.0)).collect::<Vec<_>>().join(" ");
@@ -294,6 +331,26 @@ fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<
         listed: describe(&listed),
         configured: describe(configured),
     })
+}
+
+/// Gives `members` the roles that they have in `conf_state`, and returns a message for each one that changes.
+fn correct_learner_flags(members: &mut [Member], conf_state: &ConfState) -> Vec<String> {
+    let role = |is_learner| if is_learner { "learner" } else { "voter" };
+    let mut warnings = Vec::new();
+    for member in members {
+        let is_learner = conf_state.is_learner(MemberId(member.id));
+        if member.is_learner != is_learner {
+            warnings.push(format!(
+                "etcd's database lists member {:x} as a {}, but the import makes it a {}, as in Raft's \
+                 configuration",
+                member.id,
+                role(member.is_learner),
+                role(is_learner)
+            ));
+            member.is_learner = is_learner;
+        }
+    }
+    warnings
 }
 
 /// Checks that the v2 store in the newest `.snap` file holds only etcd's own metadata. Returns the index of

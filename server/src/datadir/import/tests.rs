@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use engine::auth::{AuthRequest, Principal};
 use engine::command;
 use engine::membership::MemberChange;
+use engine::membership::record::Row;
 use engine::request::{LeaseGrant, Write};
 use engine::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
@@ -12,6 +13,7 @@ use engine::types::{LeaseId, Member};
 use engine::wal::EntryId;
 use net::pb::wire::{put_len_prefix, put_varint_field};
 use proptest::prelude::*;
+use raft::MemberId;
 
 use super::entry::Effect;
 use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE, WalDamage};
@@ -501,13 +503,51 @@ fn rollback_of_an_interrupted_import_leaves_another_members_wal_alone() {
     assert!(other.contents() == before);
 }
 
+/// The rows of the bucket `members` for member 2.
+const LEARNER: &[u8] = br#"{"id":2,"peerURLs":["http://b:1"],"isLearner":true}"#;
+const VOTER: &[u8] = br#"{"id":2,"peerURLs":["http://b:1"]}"#;
+
+#[test]
+fn learner_flag_is_taken_from_raft_if_the_ids_agree() {
+    let (before, after) = (br#"{"voters":[1],"learners":[2]}"#.as_slice(), br#"{"voters":[1,2]}"#.as_slice());
+    // The snapshot record lists member 2 in `field`, which is 1 for the voters and 2 for the learners.
+    let log = |field| {
+        let conf_state = message(&[(1, 1), (field, 2)], &[]);
+        Segment::new().record(SNAPSHOT, &message(&[(1, 2), (2, 2)], &[(3, &conf_state)]))
+    };
+    let promotion = message(&[(3, 2)], &[(4, br#"{"id":2,"isPromote":true}"#)]);
+    let promoted = || log(2).entry(3, 2, 1, &promotion);
+    let dir = |listed, row, segment: &Segment| {
+        EtcdDir::new(&database(3, 2, &[("members", "2", listed), ("meta", "confState", row)]), segment)
+    };
+    for (case, listed, row, segment, is_learner) in [
+        ("old promotion", LEARNER, after, log(1), false),
+        ("promotion after the snapshot", LEARNER, after, promoted(), false),
+        ("promotion that the WAL lacks", LEARNER, after, log(2), false),
+        ("rejected promotion", LEARNER, before, promoted(), true),
+        ("learner that is listed as a voter", VOTER, before, log(2), true),
+        ("row from before a restore", VOTER, before, log(1), false),
+    ] {
+        let member = dir(listed, row, &segment).read();
+        let flags: Vec<bool> = member
+            .member_rows
+            .iter()
+            .map(|row| matches!(row, Row::Member(member) if member.is_learner))
+            .collect();
+        assert_eq!(flags, [false, is_learner], "{case}");
+        assert_eq!(member.conf_state.is_learner(MemberId(2)), is_learner, "{case}");
+        assert_eq!(member.warnings.len(), usize::from((listed == LEARNER) != is_learner), "{case}");
+    }
+    dir(LEARNER, after, &promoted()).import().unwrap();
+    // A row that lacks a promotion which both the log and the bucket have must not demote the member.
+    dir(VOTER, before, &promoted()).assert_rejected("differ from Raft's");
+}
+
 #[test]
 fn members_must_agree_with_raft() {
-    let learner = br#"{"id":2,"peerURLs":["http://b:1"],"isLearner":true}"#;
-    let promoted =
-        database(3, 2, &[("members", "2", learner), ("meta", "confState", br#"{"voters":[1,2]}"#)]);
     let log = || Segment::new().snapshot(2, 2);
-    EtcdDir::new(&promoted, &log()).assert_rejected("(voters [1], learners [2]) differ from Raft's");
+    let unknown = database(3, 2, &[("members", "2", LEARNER)]);
+    EtcdDir::new(&unknown, &log()).assert_rejected("(voters [1], learners [2]) differ from Raft's");
     // A restore leaves the old cluster's row, which is out of date only until the next change.
     let restored = database(3, 2, &[("meta", "confState", br#"{"voters":[7]}"#)]);
     EtcdDir::new(&restored, &log().puts(3..=3, 2)).read();
