@@ -25,6 +25,9 @@ use crate::datadir::{DataDirError, ETCD_DATABASE, etcd_segments, list};
 /// The newest storage version of etcd whose files are understood.
 const STORAGE_VERSION_MAX: [u64; 2] = [3, 7];
 
+/// The first version of etcd that does not serve the v2 API.
+const V2_REMOVED_VERSION: [u64; 2] = [3, 6];
+
 /// An open bbolt file of etcd.
 pub(super) struct DatabaseFile {
     pub path: PathBuf,
@@ -54,8 +57,7 @@ impl DatabaseFile {
         let state =
             Database::open(&read_at, self.len, true).and_then(|database| StoredState::read(&database));
         let state = state.map_err(|error| self.error(error))?;
-        let version: Vec<u64> = state.storage_version.split('.').take(2).flat_map(str::parse).collect();
-        if version[..] > STORAGE_VERSION_MAX[..] {
+        if minor_version(&state.storage_version)[..] > STORAGE_VERSION_MAX[..] {
             return Err(ImportError::Version(self.path.clone(), state.storage_version));
         } else if state.applied.index > 0 && state.applied.term == 0 {
             return Err(ImportError::Version(self.path.clone(), "3.4 or older".into()));
@@ -64,10 +66,17 @@ impl DatabaseFile {
     }
 }
 
+/// Returns the first two numbers of a version such as `3.6.0`, or none if the text is empty.
+fn minor_version(version: &str) -> Vec<u64> {
+    version.split('.').take(2).flat_map(str::parse).collect()
+}
+
 /// The rows of a database that describe its place in the cluster.
 struct StoredState {
     applied: EntryId,
     storage_version: String,
+    /// The lowest version of etcd among the members, or an empty string if it has not been recorded.
+    cluster_version: String,
     conf_state: Option<ConfState>,
     members: Vec<Member>,
     removed: Vec<u64>,
@@ -100,8 +109,9 @@ impl StoredState {
             meta.get(&b"confState"[..]).map(|json| serde_json::from_slice::<ConfStateJson>(json));
         let ids = |ids: Option<Vec<u64>>| ids.into_iter().flatten().map(MemberId);
         let conf_state = conf_state.transpose().map_err(|_| malformed("confState"))?;
-        let downgrade = database.rows("cluster")?.remove(&b"downgrade"[..]);
-        let downgrade = downgrade.map(|json| serde_json::from_slice::<DowngradeJson>(&json)).transpose();
+        let cluster = database.rows("cluster")?;
+        let downgrade = cluster.get(&b"downgrade"[..]);
+        let downgrade = downgrade.map(|json| serde_json::from_slice::<DowngradeJson>(json)).transpose();
         let parse_id =
             |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().filter(|id| *id != 0);
         let member = |(key, json): (Vec<u8>, Vec<u8>)| {
@@ -111,15 +121,27 @@ impl StoredState {
         let members: Option<Vec<Member>> = database.rows("members")?.into_iter().map(member).collect();
         let removed: Option<Vec<u64>> =
             database.rows("members_removed")?.keys().map(|key| parse_id(key)).collect();
-        let storage_version = meta.get(&b"storageVersion"[..]).map(|text| String::from_utf8_lossy(text));
+        let text =
+            |row: Option<&Vec<u8>>| row.map_or_else(String::new, |text| String::from_utf8_lossy(text).into());
         Ok(StoredState {
             applied: EntryId { index: number("consistent_index")?, term: number("term")? },
-            storage_version: storage_version.unwrap_or_default().into_owned(),
+            storage_version: text(meta.get(&b"storageVersion"[..])),
+            cluster_version: text(cluster.get(&b"clusterVersion"[..])),
             conf_state: conf_state.map(|json| ConfState::new(ids(json.voters), ids(json.learners))),
             members: members.ok_or_else(|| malformed("the bucket members"))?,
             removed: removed.ok_or_else(|| malformed("the bucket members_removed"))?,
             is_downgrading: downgrade.map_err(|_| malformed("downgrade"))?.is_some_and(|json| json.enabled),
         })
+    }
+
+    /// Returns whether a member of the cluster may still serve the v2 API.
+    ///
+    /// The cluster version comes first. etcd 3.5 maintains it, but ignores the storage version, which can
+    /// therefore be left from a snapshot of a newer release.
+    fn may_serve_v2(&self) -> bool {
+        let version =
+            if self.cluster_version.is_empty() { &self.storage_version } else { &self.cluster_version };
+        minor_version(version)[..] < V2_REMOVED_VERSION[..]
     }
 
     fn has_listed(&self, id: u64) -> bool {
@@ -166,17 +188,19 @@ impl EtcdMember {
         let applied = stored.applied;
         let tail = tail(&log, applied).map_err(damaged)?;
         let mut warnings = Vec::new();
-        let v2_index = check_v2_snapshot(snap, &log)?;
+        match check_v2_store(snap, wal, &log, limits) {
+            Err(ImportError::V2Data(path)) if !stored.may_serve_v2() => warnings.push(format!(
+                "left out the data of the v2 API in {}, which etcd no longer served",
+                path.display()
+            )),
+            // A `.snap` file holds nothing else that the import needs.
+            Err(ImportError::Damaged(..)) if !stored.may_serve_v2() => {}
+            outcome => outcome?,
+        }
         let effect_of = |entry: &EtcdEntry| {
             Effect::of(entry, limits)
                 .map_err(|error| ImportError::Entry(wal.to_owned(), entry.id.index, error.to_string()))
         };
-        // The v2 store is not in the database. Its changes since the last `.snap` file are only in the log.
-        let is_v2_write = |entry| matches!(Effect::of(entry, limits), Ok(Effect::V2Write));
-        let v2_entries = log.entries.iter().filter(|entry| v2_request(&entry.data).is_some());
-        if v2_entries.filter(|entry| entry.id.index > v2_index).any(is_v2_write) {
-            return Err(ImportError::V2Data(wal.to_owned()));
-        }
         let mut entries = Vec::with_capacity(tail.len());
         for entry in tail {
             let effect = effect_of(entry)?;
@@ -351,6 +375,18 @@ fn correct_learner_flags(members: &mut [Member], conf_state: &ConfState) -> Vec<
         }
     }
     warnings
+}
+
+/// Checks that the v2 store holds only etcd's own metadata. That store is not in the database, but in the
+/// newest `.snap` file and in the later entries of the log.
+fn check_v2_store(snap: &Path, wal: &Path, log: &EtcdLog, limits: ApplyLimits) -> Result<(), ImportError> {
+    let v2_index = check_v2_snapshot(snap, log)?;
+    let is_v2_write = |entry| matches!(Effect::of(entry, limits), Ok(Effect::V2Write));
+    let v2_entries = log.entries.iter().filter(|entry| v2_request(&entry.data).is_some());
+    if v2_entries.filter(|entry| entry.id.index > v2_index).any(is_v2_write) {
+        return Err(ImportError::V2Data(wal.to_owned()));
+    }
+    Ok(())
 }
 
 /// Checks that the v2 store in the newest `.snap` file holds only etcd's own metadata. Returns the index of

@@ -461,19 +461,49 @@ fn downgrade_is_rejected_unless_it_was_cancelled() {
     EtcdDir::new(&downgrading, &log().entry(4, 2, 0, &set(0))).read();
 }
 
+const SNAPSHOT_FILE: &str = "snap/0000000000000002-0000000000000003.snap";
+
+/// Returns a `.snap` file whose v2 store has `keys`, which is a JSON object.
+fn v2_snapshot(keys: &str) -> Vec<u8> {
+    let json =
+        format!(r#"{{"Root":{{"Children":{{"0":{{"Children":{{"m":{{}}}}}},"1":{{"Children":{keys}}}}}}}}}"#);
+    let data = message(&[], &[(1, json.as_bytes())]);
+    message(&[(1, crc32c::crc32c(&data).into())], &[(2, &data)])
+}
+
+#[test]
+fn v2_data_is_left_out_once_the_cluster_has_version_3_6() {
+    let cluster = |version: &'static str| ("cluster", "clusterVersion", version.as_bytes());
+    let storage = |version: &'static str| ("meta", "storageVersion", version.as_bytes());
+    let write = message(&[(1, 8)], &[(2, b"PUT"), (3, b"/1/key")]);
+    for (rows, is_accepted) in [
+        (vec![cluster("3.6.0")], true),
+        (vec![cluster("3.7.0"), storage("3.7.0")], true),
+        (vec![storage("3.6.0")], true),
+        (vec![cluster("3.5.0")], false),
+        (vec![cluster("3.5.0"), storage("3.6.0")], false),
+    ] {
+        let database = database(3, 2, &rows);
+        let in_wal = EtcdDir::new(&database, &Segment::new().entry(2, 2, 0, &write).puts(3..=3, 2));
+        let in_snapshot = EtcdDir::new(&database, &Segment::new().puts(2..=3, 2));
+        in_snapshot.write(SNAPSHOT_FILE, &v2_snapshot(r#"{"key":{}}"#));
+        for dir in [in_wal, in_snapshot] {
+            if is_accepted {
+                assert!(dir.read().warnings[0].contains("left out the data of the v2 API"), "{rows:?}");
+                dir.import().unwrap();
+            } else {
+                dir.assert_rejected("holds data of the v2 API");
+            }
+        }
+    }
+}
+
 #[test]
 fn v2_data_is_rejected_in_the_wal_and_in_a_snapshot() {
     let write = message(&[(1, 8)], &[(2, b"PUT"), (3, b"/1/key")]);
     let dir = EtcdDir::new(&database(3, 2, &[]), &Segment::new().entry(2, 2, 0, &write).puts(3..=3, 2));
     dir.assert_rejected("wal holds data of the v2 API");
-    let write_snapshot = |keys: &str| {
-        let json = format!(
-            r#"{{"Root":{{"Children":{{"0":{{"Children":{{"m":{{}}}}}},"1":{{"Children":{keys}}}}}}}}}"#
-        );
-        let data = message(&[], &[(1, json.as_bytes())]);
-        let file = message(&[(1, crc32c::crc32c(&data).into())], &[(2, &data)]);
-        dir.write("snap/0000000000000002-0000000000000003.snap", &file);
-    };
+    let write_snapshot = |keys| dir.write(SNAPSHOT_FILE, &v2_snapshot(keys));
     write_snapshot(r#"{"key":{}}"#);
     dir.assert_rejected(".snap holds data of the v2 API");
     write_snapshot("{}");
