@@ -75,3 +75,20 @@ fn v2_discovery_flag_stops_only_a_new_member() {
     drop(start(&[&data_dir]));
     assert_eq!(with_discovery().unwrap().put(), Ok(()));
 }
+
+/// Debian's unit for etcd adds `default` to the directory that operators know as etcd's.
+#[test]
+fn no_cluster_is_founded_above_another_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(start(&[&format!("--data-dir={}/default", dir.path().display())]));
+    let data_dir = format!("--data-dir={}", dir.path().display());
+    let advice = format!("set --data-dir to {}/default", dir.path().display());
+    let log = Server::start(Command::new(kontiki()), &[&data_dir]).err().unwrap();
+    assert!(log.contains(&advice) && !dir.path().join("member").exists(), "{log}");
+
+    let check = |flag| Command::new(kontiki()).args(["check-config", &data_dir, flag]).output().unwrap();
+    let founding = check("--initial-cluster-state=new");
+    assert!(String::from_utf8_lossy(&founding.stderr).contains(&advice), "{founding:?}");
+    let joining = check("--initial-cluster-state=existing");
+    assert!(!founding.status.success() && joining.status.success(), "{joining:?}");
+}

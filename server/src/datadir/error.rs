@@ -47,6 +47,12 @@ pub enum DataDirError {
          of a directory named member that holds these files"
     )]
     IsMemberDir(PathBuf),
+    /// The given data directory has no member, but its subdirectory in the second field has one.
+    #[error(
+        "data directory {0} holds no member, but its subdirectory {1} does, so a new cluster would hide that \
+         data; set --data-dir to {1}, or move {1} elsewhere to start an empty cluster"
+    )]
+    MemberBelow(PathBuf, PathBuf),
     /// `member` is a file or a broken symbolic link.
     #[error(
         "{0} is not a directory; if it is a symbolic link, mount or create its target, and otherwise move \

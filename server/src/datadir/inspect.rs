@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{self, Path};
+use std::path::{self, Path, PathBuf};
 
 use super::{
     DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, IDENTITY, IDENTITY_IMPORT, IDENTITY_NEW, INDEX,
@@ -63,6 +63,29 @@ pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Inspection, Da
     unknown_files.retain(|name| name != MEMBER && name != FIXTURES);
     let mode = fs::metadata(data_dir).map(|meta| meta.permissions().mode() & 0o777).unwrap_or(0o700);
     Ok(Inspection { state, unknown_files, permissive_mode: Some(mode).filter(|mode| mode & 0o077 != 0) })
+}
+
+/// Checks that no subdirectory of `data_dir` is itself the data directory of an etcd or Kontiki member. A new
+/// cluster must not be founded otherwise, because `--data-dir` is probably one level too high. Debian's etcd,
+/// for example, keeps its data in `/var/lib/etcd/default`.
+///
+/// A directory `member` that was renamed does not count, because that is how operators discard a member.
+///
+/// # Errors
+///
+/// Returns [`DataDirError::MemberBelow`] if there is such a subdirectory, and [`DataDirError::Io`] if
+/// `data_dir` cannot be read.
+pub fn check_no_member_below(data_dir: &Path) -> Result<(), DataDirError> {
+    let has_member = |dir: &PathBuf| {
+        let member = member_dir(dir);
+        [IDENTITY, IDENTITY_IMPORT].iter().any(|name| member.join(name).exists())
+            || member.join(GUARD).join(ETCD_DATABASE).exists()
+            || etcd_segments(&member.join(ETCD_WAL)).is_ok_and(|segments| !segments.is_empty())
+    };
+    match list(data_dir)?.iter().map(|name| data_dir.join(name)).find(has_member) {
+        Some(below) => Err(DataDirError::MemberBelow(data_dir.to_owned(), below)),
+        None => Ok(()),
+    }
 }
 
 /// Rejects a directory that holds data in any other arrangement than Kontiki's or etcd's.

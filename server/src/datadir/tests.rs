@@ -57,6 +57,32 @@ fn missing_or_empty_directory_is_fresh() {
 }
 
 #[test]
+fn member_in_a_subdirectory_is_found() {
+    for (file, is_member) in [
+        ("default/member/snap/db", true),
+        ("default/member/wal/0000000000000000-0000000000000000.wal", true),
+        ("data/member/identity", true),
+        ("data/member/identity.import", true),
+        ("data/member/identity.new", false),
+        ("member.old/identity", false),
+        ("member.old/snap/db", false),
+        ("backups/monday/member/snap/db", false),
+        ("etcd.log", false),
+    ] {
+        let (_parent, path) = dir();
+        check_no_member_below(&path).unwrap();
+        fs::create_dir_all(path.join(file).parent().unwrap()).unwrap();
+        fs::write(path.join(file), "x").unwrap();
+        let found = match check_no_member_below(&path) {
+            Ok(()) => None,
+            Err(DataDirError::MemberBelow(_, below)) => Some(below),
+            Err(error) => panic!("{file}: {error}"),
+        };
+        assert_eq!(found, is_member.then(|| path.join(file.split('/').next().unwrap())), "{file}");
+    }
+}
+
+#[test]
 fn directory_with_unexpected_contents_is_rejected() {
     for (entries, text) in [
         (&["member/snap/1-1.snap"] as &[&str], "member/snap/db is missing"),

@@ -14,9 +14,9 @@ use super::error::RunError;
 use super::listeners::resolve;
 use super::startup::{check_host, inspect_data_dir, load_jwt, load_tls};
 use crate::bootstrap::check_cluster_flags;
-use crate::config::Config;
 use crate::config::flags::StartupError;
-use crate::datadir::{DirState, member_dir};
+use crate::config::{ClusterState, Config};
+use crate::datadir::{DirState, check_no_member_below, member_dir};
 use crate::telemetry::logging::{Logger, Output};
 
 /// Checks whether a member could start with `config`, and returns what its data directory holds. Warnings are
@@ -60,6 +60,9 @@ fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
     }
     if matches!(state, DirState::Fresh | DirState::Unfinished) {
         check_cluster_flags(config, log).map_err(RunError::Bootstrap)?;
+        if config.initial_cluster_state == ClusterState::New {
+            check_no_member_below(&config.data_dir).map_err(RunError::data_dir)?;
+        }
     }
     for dir in config.wal_dir.iter().chain([&member_dir(&config.data_dir)]) {
         check_writable(dir, usize::MAX)?;

@@ -100,6 +100,10 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     } else {
         let peer_tls = credentials.peer_tls.as_ref().map(|(_, configs)| configs);
         let (identity, members) = bootstrap(config, peer_tls, log).map_err(RunError::Bootstrap)?;
+        // A member that joins a running cluster has no initial members, and gets the cluster's data.
+        if !identity.initial_members.is_empty() {
+            datadir::check_no_member_below(&config.data_dir).map_err(RunError::data_dir)?;
+        }
         (Some(identity), members)
     };
 
