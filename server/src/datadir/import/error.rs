@@ -25,6 +25,12 @@ pub enum ImportError {
          with `etcdctl member remove` and `etcdctl member add`, or restore a snapshot if it is the only one"
     )]
     Damaged(PathBuf, String),
+    /// A running etcd changed the file during every attempt to read it. This does not indicate damage.
+    #[error(
+        "cannot check {0}, because etcd kept changing it while it was read; try again when no \
+         compaction is in progress"
+    )]
+    Changing(PathBuf),
     /// The WAL directory holds no segment of etcd.
     #[error(
         "cannot import etcd's data: its WAL was not found in {0}; give Kontiki the --wal-dir that etcd had, \

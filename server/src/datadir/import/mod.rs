@@ -12,17 +12,21 @@
 //!
 //! After a crash before step 3, the next start deletes Kontiki's files and begins again, because etcd may
 //! have run in between. After a later crash it only repeats step 4. A rollback takes the steps backwards.
+//!
+//! [`ImportPreview`] makes the checks of step 1 while etcd is still running.
 
 mod entry;
 mod error;
 mod fields;
+mod pinned;
+mod preview;
 mod source;
 mod wal;
 
 use std::cell::Cell;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -37,7 +41,8 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 pub use self::entry::ApplyLimits;
 pub use self::error::ImportError;
-use self::source::EtcdMember;
+pub use self::preview::{DatabaseSummary, ExchangeSupport, ImportPreview, check_exchange};
+use self::source::{EtcdMember, EtcdState};
 use super::{
     DataDir, DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_IMPORT,
     Identity, ROLLBACK_OPEN, UNVERIFIED, WAL, clear_unfinished, etcd_segments, guard, inspect, list, lock,
@@ -71,6 +76,11 @@ impl Paths {
     fn is_owned_by_etcd(&self) -> bool {
         self.member.join(GUARD).is_dir()
     }
+}
+
+/// Returns whether etcd can start on `data_dir`, which it cannot from the commit point of an import on.
+pub fn is_owned_by_etcd(data_dir: &Path) -> bool {
+    Paths::new(data_dir, None).is_owned_by_etcd()
 }
 
 /// Imports etcd's data in `data_dir`, or completes an import that was interrupted. The directory must be in
@@ -109,8 +119,8 @@ pub fn import(
     Ok(())
 }
 
-/// Performs steps 1 and 2. If writing fails, the new files are removed again.
-fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> Result<(), ImportError> {
+/// Reads and checks etcd's WAL and the metadata in its database.
+fn read_source(paths: &Paths, limits: ApplyLimits, state: EtcdState) -> Result<EtcdMember, ImportError> {
     let default_wal = paths.member.join(ETCD_WAL);
     if default_wal.canonicalize().ok() != paths.etcd_wal.canonicalize().ok()
         && !etcd_segments(&default_wal)?.is_empty()
@@ -118,7 +128,12 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
     {
         return Err(ImportError::TwoWals(paths.etcd_wal.clone(), default_wal));
     }
-    let source = EtcdMember::read(&paths.member.join(GUARD), &paths.etcd_wal, limits)?;
+    EtcdMember::read(&paths.member.join(GUARD), &paths.etcd_wal, limits, state)
+}
+
+/// Performs steps 1 and 2. If writing fails, the new files are removed again.
+fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> Result<(), ImportError> {
+    let source = read_source(paths, limits, EtcdState::Stopped)?;
     log.info(
         "read etcd's WAL",
         &[
@@ -137,7 +152,7 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
     let progress = Progress::new(log);
     let read_at = |buffer: &mut [u8], offset: u64| {
         progress.on_read(buffer.len());
-        source.database.file.read_exact_at(buffer, offset)
+        source.database.read_at(buffer, offset)
     };
     let damaged = |error| source.database.error(error);
     let database = Database::open(&read_at, source.database.len, true).map_err(damaged)?;
@@ -145,10 +160,7 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
     let _wal_lock = lock_dir(&paths.etcd_wal, wait)?;
     inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
     remove_own_files(paths)?;
-    let entry_bytes: u64 = source.entries.iter().map(|entry| entry.data.len() as u64).sum();
-    let wal_bytes = 2 * entry_bytes + WAL_OVERHEAD_BYTES;
-    check_space(&paths.member, database.size_bytes() + wal_bytes)?;
-    check_space(&paths.etcd_wal, wal_bytes)?;
+    check_import_space(paths, &source, database.size_bytes())?;
 
     progress.begin("checking etcd's database", database.size_bytes());
     let plan = RestorePlan::new(&database, 0).map_err(damaged)?;
@@ -196,6 +208,15 @@ impl Progress<'_> {
         self.log.info(message, &[("read-bytes", &read_bytes), ("total-bytes", &total_bytes)]);
         self.logged_at.set(Instant::now());
     }
+}
+
+/// Checks that Kontiki's files fit beside etcd's. Returns their estimated size in bytes.
+fn check_import_space(paths: &Paths, source: &EtcdMember, database_bytes: u64) -> Result<u64, ImportError> {
+    let entry_bytes: u64 = source.entries.iter().map(|entry| entry.data.len() as u64).sum();
+    let wal_bytes = 2 * entry_bytes + WAL_OVERHEAD_BYTES;
+    check_space(&paths.member, database_bytes + wal_bytes)?;
+    check_space(&paths.etcd_wal, wal_bytes)?;
+    Ok(database_bytes + wal_bytes)
 }
 
 fn check_space(dir: &Path, needed_bytes: u64) -> Result<(), ImportError> {

@@ -1,8 +1,7 @@
-//! Reads and checks the files of a stopped etcd member, and decides what to import. Nothing here writes.
+//! Reads and checks the files of an etcd member, and decides what to import. Nothing here writes.
 
 use std::fs::{self, File};
-use std::io::Read;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use engine::membership::MemberChange;
@@ -19,6 +18,7 @@ use serde_json::Value;
 use super::entry::{ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, membership_change, v2_request};
 use super::error::ImportError;
 use super::fields::{bytes, integer};
+use super::pinned::PinnedPages;
 use super::wal::{EtcdEntry, EtcdLog, NUMBER_MAX, SnapshotRecord};
 use crate::datadir::{DataDirError, ETCD_DATABASE, etcd_segments, list};
 
@@ -28,19 +28,44 @@ const STORAGE_VERSION_MAX: [u64; 2] = [3, 7];
 /// The first version of etcd that does not serve the v2 API.
 const V2_REMOVED_VERSION: [u64; 2] = [3, 6];
 
+/// Whether etcd may be using the files that are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EtcdState {
+    /// etcd must have stopped, which is checked with locks.
+    Stopped,
+    /// etcd may be running. No lock is taken, and an error may be due to a concurrent write.
+    Running,
+}
+
 /// An open bbolt file of etcd.
 pub(super) struct DatabaseFile {
     pub path: PathBuf,
-    pub file: File,
     pub len: u64,
+    file: File,
+    /// The pages that a running etcd may overwrite. There are none if it has stopped.
+    pinned: PinnedPages,
 }
 
 impl DatabaseFile {
-    fn open(path: PathBuf) -> Result<DatabaseFile, DataDirError> {
-        match File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file))) {
-            Ok((len, file)) => Ok(DatabaseFile { path, file, len }),
-            Err(error) => Err(DataDirError::Io(path, "open", error)),
-        }
+    pub fn open(path: PathBuf, state: EtcdState) -> Result<DatabaseFile, ImportError> {
+        let failed = |error| DataDirError::Io(path.clone(), "open", error);
+        let file = File::open(&path).map_err(failed)?;
+        let (pinned, len) = match state {
+            EtcdState::Stopped => (PinnedPages::default(), file.metadata().map_err(failed)?.len()),
+            EtcdState::Running => PinnedPages::capture(&file)
+                .map_err(failed)?
+                .ok_or_else(|| ImportError::Changing(path.clone()))?,
+        };
+        Ok(DatabaseFile { path, len, file, pinned })
+    }
+
+    pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.pinned.read_at(&self.file, buffer, offset)
+    }
+
+    /// Returns whether etcd has committed nothing to the file since it was opened.
+    pub fn is_newest(&self) -> bool {
+        self.pinned.is_newest(&self.file)
     }
 
     /// Converts an error of the bbolt reader, whose own messages refer to a snapshot file.
@@ -53,7 +78,7 @@ impl DatabaseFile {
     }
 
     fn read_state(&self) -> Result<StoredState, ImportError> {
-        let read_at = |buffer: &mut [u8], offset: u64| self.file.read_exact_at(buffer, offset);
+        let read_at = |buffer: &mut [u8], offset: u64| self.read_at(buffer, offset);
         let state =
             Database::open(&read_at, self.len, true).and_then(|database| StoredState::read(&database));
         let state = state.map_err(|error| self.error(error))?;
@@ -149,12 +174,14 @@ impl StoredState {
     }
 }
 
-/// The state of a stopped etcd member, in Kontiki's terms.
+/// The state of an etcd member, in Kontiki's terms.
 pub(super) struct EtcdMember {
     pub identity: Identity,
     /// The bbolt file that holds the state as of `applied`.
     pub database: DatabaseFile,
     pub applied: EntryId,
+    /// etcd's cluster version, or an empty string if the database has none.
+    pub cluster_version: String,
     /// The voters and learners as of `applied`.
     pub conf_state: ConfState,
     /// The current and the removed members as of `applied`.
@@ -170,9 +197,14 @@ pub(super) struct EtcdMember {
 
 impl EtcdMember {
     /// Reads the member whose database is in the directory `snap` and whose WAL is in `wal`.
-    pub fn read(snap: &Path, wal: &Path, limits: ApplyLimits) -> Result<EtcdMember, ImportError> {
-        let segments = open_segments(wal)?;
-        let mut database = DatabaseFile::open(snap.join(ETCD_DATABASE))?;
+    pub fn read(
+        snap: &Path,
+        wal: &Path,
+        limits: ApplyLimits,
+        state: EtcdState,
+    ) -> Result<EtcdMember, ImportError> {
+        let segments = open_segments(wal, state)?;
+        let mut database = DatabaseFile::open(snap.join(ETCD_DATABASE), state)?;
         let mut stored = database.read_state()?;
         let log = read_log(segments, stored.applied.index)?;
         let damaged = |problem: String| ImportError::Damaged(wal.to_owned(), problem);
@@ -182,7 +214,7 @@ impl EtcdMember {
         let recorded = newest_snapshot(&log, log.hard_state.commit).id.index;
         let received = snap.join(format!("{recorded:016x}.snap.db"));
         if recorded > stored.applied.index && received.exists() {
-            database = DatabaseFile::open(received)?;
+            database = DatabaseFile::open(received, state)?;
             stored = database.read_state()?;
         }
         let applied = stored.applied;
@@ -225,6 +257,7 @@ impl EtcdMember {
             identity,
             database,
             applied,
+            cluster_version: stored.cluster_version,
             conf_state,
             member_rows,
             hard_state,
@@ -235,14 +268,18 @@ impl EtcdMember {
     }
 }
 
-/// Opens the segments in order, and checks that etcd holds no lock on them.
+/// Opens the segments in order, and checks that an etcd that must have stopped holds no lock on them.
 ///
 /// The lock on the database is not enough, because a running etcd replaces that file when it defragments.
-fn open_segments(wal: &Path) -> Result<Vec<(PathBuf, File)>, ImportError> {
+fn open_segments(wal: &Path, state: EtcdState) -> Result<Vec<(PathBuf, File)>, ImportError> {
     let mut segments = Vec::new();
     for path in etcd_segments(wal)? {
         let file = File::open(&path).map_err(|error| DataDirError::Io(path.clone(), "open", error))?;
-        match fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
+        let locked = match state {
+            EtcdState::Stopped => fcntl_lock(&file, FlockOperation::NonBlockingLockShared),
+            EtcdState::Running => Ok(()),
+        };
+        match locked {
             Ok(()) => segments.push((path, file)),
             Err(Errno::AGAIN | Errno::ACCESS) => {
                 return Err(DataDirError::Locked(wal.to_owned(), None).into());

@@ -342,7 +342,7 @@ impl EtcdDir {
     }
 
     fn read(&self) -> EtcdMember {
-        EtcdMember::read(&self.member().join("snap"), &self.member().join("wal"), LIMITS).unwrap()
+        read_source(&Paths::new(self.0.path(), None), LIMITS, EtcdState::Stopped).unwrap()
     }
 
     fn import(&self) -> Result<(), ImportError> {
@@ -449,6 +449,33 @@ fn locked_directory_is_rejected() {
     let dir = EtcdDir::typical();
     let _lock = lock_file(&dir.member().join("snap/db"), &dir.member(), Duration::ZERO).unwrap();
     dir.assert_rejected("is in use by");
+}
+
+#[test]
+fn preview_ignores_the_lock_and_changes_nothing() {
+    let dir = EtcdDir::typical();
+    let _lock = lock_file(&dir.member().join("snap/db"), &dir.member(), Duration::ZERO).unwrap();
+    let before = dir.contents();
+    let preview = ImportPreview::read(dir.0.path(), None, LIMITS).unwrap();
+    assert_eq!((preview.cluster_id(), preview.member_id(), preview.members().count()), (9, 1, 1));
+    preview.check_space(preview.check_database().unwrap().size_bytes).unwrap();
+    assert!(matches!(preview.check_space(u64::MAX / 2), Err(ImportError::NoSpace { .. })));
+    assert!(dir.contents() == before);
+}
+
+#[test]
+fn preview_fails_with_the_error_of_the_import() {
+    let log = || Segment::new().puts(1..=3, 2);
+    let mut corrupt = log();
+    corrupt.bytes[200] ^= 1;
+    for (database, segment) in
+        [(database(3, 2, &[]), corrupt), (database(3, 2, &[("key", "x", b"y")]), log())]
+    {
+        let dir = EtcdDir::new(&database, &segment);
+        let preview =
+            ImportPreview::read(dir.0.path(), None, LIMITS).and_then(|preview| preview.check_database());
+        assert_eq!(preview.unwrap_err().to_string(), dir.import().unwrap_err().to_string());
+    }
 }
 
 #[test]

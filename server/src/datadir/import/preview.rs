@@ -1,0 +1,228 @@
+//! Makes the checks of an import on the files of an etcd member that may be running.
+//!
+//! The checks are the import's own. Nothing here writes or takes a lock, not even a shared one, because etcd
+//! locks the segments of its WAL when it deletes them. The files change while they are read, so a read can
+//! fail without any fault. An error therefore counts only if it is the same several times in a row.
+
+use std::path::Path;
+use std::time::Duration;
+
+use engine::membership::record::Row;
+use engine::snapshot::bbolt::read::Database;
+use engine::snapshot::bbolt::restore::RestorePlan;
+use engine::types::Member;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use tuning::probe::file_system::FileSystem;
+
+use super::entry::ApplyLimits;
+use super::error::ImportError;
+use super::source::{DatabaseFile, EtcdMember, EtcdState};
+use super::{Paths, check_import_space, read_source};
+use crate::datadir::{GUARD, inspect, member_dir};
+
+/// The number of times that the files are read before the check gives up, and the pause after each.
+const ATTEMPTS_MAX: usize = 60;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
+
+/// The number of consecutive attempts that must fail in the same way before the error is reported.
+const CONFIRMATIONS: usize = 3;
+
+/// The file systems that are known to support `RENAME_EXCHANGE`, and those that are known not to.
+const WITH_EXCHANGE: [&str; 7] = ["bcachefs", "btrfs", "ext3", "ext4", "f2fs", "tmpfs", "xfs"];
+const WITHOUT_EXCHANGE: [&str; 6] = ["9p", "ceph", "cifs", "nfs", "nfs4", "smb3"];
+
+/// An etcd member whose WAL, version and membership the import accepts.
+pub struct ImportPreview {
+    paths: Paths,
+    source: EtcdMember,
+}
+
+/// The result of the check of a database.
+#[derive(Debug)]
+pub struct DatabaseSummary {
+    /// The size of the pages in use, in bytes.
+    pub size_bytes: u64,
+    /// Whether an alarm is active.
+    pub has_alarm: bool,
+    /// A message for each item that the import leaves out.
+    pub warnings: Vec<String>,
+}
+
+impl ImportPreview {
+    /// Reads the member in `data_dir`, except for its keys. `wal_dir` is the value of `--wal-dir`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which an import would fail, or [`ImportError::Changing`] if that is unknown.
+    pub fn read(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        limits: ApplyLimits,
+    ) -> Result<ImportPreview, ImportError> {
+        let paths = Paths::new(data_dir, wal_dir);
+        let source =
+            confirm(&paths.member, ATTEMPT_PAUSE, || read_source(&paths, limits, EtcdState::Running))?;
+        inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
+        Ok(ImportPreview { paths, source })
+    }
+
+    /// Returns the ID of the cluster.
+    pub fn cluster_id(&self) -> u64 {
+        self.source.identity.cluster
+    }
+
+    /// Returns the ID of the member.
+    pub fn member_id(&self) -> u64 {
+        self.source.identity.member
+    }
+
+    /// Returns the members of the cluster, as of the last entry that the database holds.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.source.member_rows.iter().filter_map(|row| match row {
+            Row::Member(member) => Some(member),
+            _ => None,
+        })
+    }
+
+    /// Returns etcd's cluster version, such as `3.6.0`, or an empty string if the database has none.
+    pub fn cluster_version(&self) -> &str {
+        &self.source.cluster_version
+    }
+
+    /// Returns a message for each part of the member's state that the import corrects or leaves out.
+    pub fn warnings(&self) -> &[String] {
+        &self.source.warnings
+    }
+
+    /// Reads and checks every row of the database. The names of all keys are held in memory meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which an import would fail, or [`ImportError::Changing`] if that is unknown.
+    pub fn check_database(&self) -> Result<DatabaseSummary, ImportError> {
+        let path = &self.source.database.path;
+        let open = || DatabaseFile::open(path.clone(), EtcdState::Running);
+        confirm(path, ATTEMPT_PAUSE, || {
+            let file = open()?;
+            summarize(&file).or_else(|error| {
+                // Only a compaction frees pages that are not pinned.
+                let is_consistent = file.is_newest()
+                    || finished_compaction(&file)?.is_some_and(|before| {
+                        open().and_then(|now| finished_compaction(&now)).is_ok_and(|now| now == Some(before))
+                    });
+                Err(if is_consistent { error } else { ImportError::Changing(path.clone()) })
+            })
+        })
+    }
+
+    /// Checks that there is space to import a database of `database_bytes`. Returns the number of bytes that
+    /// the import needs in the data directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ImportError::NoSpace`] if there is too little, and another error if it cannot be determined.
+    pub fn check_space(&self, database_bytes: u64) -> Result<u64, ImportError> {
+        check_import_space(&self.paths, &self.source, database_bytes)
+    }
+}
+
+fn summarize(file: &DatabaseFile) -> Result<DatabaseSummary, ImportError> {
+    let read_at = |buffer: &mut [u8], offset: u64| file.read_at(buffer, offset);
+    let summary = Database::open(&read_at, file.len, true).and_then(|database| {
+        let warnings = RestorePlan::new(&database, 0)?.warnings().to_vec();
+        let has_alarm = !database.rows("alarm")?.is_empty();
+        Ok(DatabaseSummary { size_bytes: database.size_bytes(), has_alarm, warnings })
+    });
+    summary.map_err(|error| file.error(error))
+}
+
+/// Returns the encoded revision of the last compaction, which is empty if there has been none. Returns `None`
+/// while a compaction is in progress.
+fn finished_compaction(file: &DatabaseFile) -> Result<Option<Vec<u8>>, ImportError> {
+    let read_at = |buffer: &mut [u8], offset: u64| file.read_at(buffer, offset);
+    let meta = Database::open(&read_at, file.len, true).and_then(|database| database.rows("meta"));
+    let mut meta = meta.map_err(|error| file.error(error))?;
+    let [scheduled, finished] = ["scheduledCompactRev", "finishedCompactRev"]
+        .map(|name| meta.remove(name.as_bytes()).unwrap_or_default());
+    Ok((scheduled <= finished).then_some(finished))
+}
+
+/// Repeats `read` until it succeeds or has failed [`CONFIRMATIONS`] times in a row with the same message. The
+/// message of a torn read of the WAL has the offset of the newest write, and so does not repeat.
+fn confirm<T>(
+    path: &Path,
+    pause: Duration,
+    mut read: impl FnMut() -> Result<T, ImportError>,
+) -> Result<T, ImportError> {
+    let (mut last_message, mut count) = (String::new(), 0);
+    for _ in 0..ATTEMPTS_MAX {
+        let error = match read() {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        let message = error.to_string();
+        count = if message == last_message { count + 1 } else { 1 };
+        if count >= CONFIRMATIONS && !matches!(error, ImportError::Changing(_)) {
+            return Err(error);
+        }
+        last_message = message;
+        std::thread::sleep(pause);
+    }
+    Err(ImportError::Changing(path.to_owned()))
+}
+
+/// The support for exchanging `member/snap` with the guard file. Each field is the type of the file system.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ExchangeSupport {
+    /// The file system supports the exchange.
+    Known(String),
+    /// The support depends on the version or the configuration of the file system.
+    Unknown(String),
+}
+
+/// Finds out, without trying it, whether the import can exchange `member/snap` in `data_dir`.
+///
+/// # Errors
+///
+/// Returns [`ImportError::Exchange`] if the directory is a mount point, or if its file system lacks the
+/// operation.
+pub fn check_exchange(data_dir: &Path) -> Result<ExchangeSupport, ImportError> {
+    let member = member_dir(data_dir);
+    let snap = member.join(GUARD);
+    let status = statx(CWD, &snap, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+    let name = FileSystem::of(&member).name;
+    let problem = if status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
+        "it is a mount point".to_owned()
+    } else if WITHOUT_EXCHANGE.contains(&name.as_str()) {
+        format!("its file system is {name}")
+    } else if WITH_EXCHANGE.contains(&name.as_str()) {
+        return Ok(ExchangeSupport::Known(name));
+    } else {
+        return Ok(ExchangeSupport::Unknown(name));
+    };
+    Err(ImportError::Exchange(snap, std::io::Error::other(problem)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the outcome of reads that fail at the `offsets` in turn, and then succeed. An offset of 0
+    /// stands for a read that is known to be inconsistent.
+    fn confirm_reads(offsets: impl IntoIterator<Item = usize>) -> Result<(), ImportError> {
+        let mut offsets = offsets.into_iter();
+        confirm(Path::new("wal"), Duration::ZERO, || match offsets.next() {
+            None => Ok(()),
+            Some(0) => Err(ImportError::Changing("wal".into())),
+            Some(offset) => Err(ImportError::Damaged("wal".into(), format!("offset {offset}"))),
+        })
+    }
+
+    #[test]
+    fn damage_is_reported_only_if_it_repeats() {
+        assert!(confirm_reads([8, 16, 16, 24, 24, 0, 24, 0, 0, 0, 0]).is_ok());
+        assert!(matches!(confirm_reads([8, 16, 16, 16]), Err(ImportError::Damaged(..))));
+        assert!(matches!(confirm_reads(1..), Err(ImportError::Changing(_))));
+        assert!(matches!(confirm_reads(std::iter::repeat(0)), Err(ImportError::Changing(_))));
+    }
+}
