@@ -9,6 +9,7 @@
 //! | `kontiki backup` | Backs up a running cluster, and restores it to a revision or a time. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
 //! | `kontiki check-config` | Validates the server's configuration without starting a server. |
+//! | `kontiki migrate` | Checks whether a running etcd member can be switched to Kontiki. |
 //! | `kontiki debug` | Collects the state of a cluster for a bug report. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
 //! | `kontiki bench` | Measures the throughput and latency of a running server. |
@@ -47,6 +48,7 @@ mod flag_order;
 mod json;
 mod kv;
 mod man;
+mod migrate;
 mod output;
 mod status;
 mod top;
@@ -179,6 +181,10 @@ enum Command {
     #[command(verbatim_doc_comment, after_help = check_config::EXAMPLES)]
     CheckConfig(check_config::CheckConfigArgs),
 
+    /// Prepare the switch of a cluster from etcd to Kontiki.
+    #[command(subcommand, verbatim_doc_comment, after_help = migrate::EXAMPLES)]
+    Migrate(migrate::Command),
+
     /// Collect information for diagnosing a problem.
     #[command(subcommand, verbatim_doc_comment, after_help = debug::EXAMPLES)]
     Debug(debug::Command),
@@ -256,6 +262,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Completion { shell }) => print_completion(shell).unwrap_or_else(report_command_error),
         Ok(Command::Backup(command)) => backup::run(command).unwrap_or_else(report_error),
         Ok(Command::CheckConfig(args)) => check_config::run(args).unwrap_or_else(report_error),
+        Ok(Command::Migrate(command)) => migrate::run(command).unwrap_or_else(report_error),
         Ok(Command::Debug(command)) => debug::run(command).unwrap_or_else(report_error),
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),

@@ -24,6 +24,7 @@ pub use acceptor::TlsAcceptor;
 pub use connector::TlsConnector;
 pub use error::TlsError;
 pub use reload::{TlsConfigs, TlsFiles, system_cas};
+pub use self_signed::is_generated;
 pub use state::ConnectionKind;
 
 use crate::runtime::Runtime;

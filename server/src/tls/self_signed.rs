@@ -7,7 +7,7 @@
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use jiff::{Span, Timestamp, Zoned, tz::TimeZone};
 use rcgen::{
@@ -19,10 +19,20 @@ use super::error::TlsError;
 use crate::config::SelfSignedCert;
 use crate::telemetry::logging::Logger;
 
+/// Returns the paths of the certificate and of its key.
+fn paths(settings: &SelfSignedCert) -> [PathBuf; 2] {
+    ["cert.pem", "key.pem"].map(|name| settings.dir.join(name))
+}
+
+/// Returns whether the self-signed certificate and its key exist, so that loading them writes nothing.
+pub fn is_generated(settings: &SelfSignedCert) -> bool {
+    paths(settings).iter().all(|path| path.exists())
+}
+
 /// Generates the certificate and its key unless both files exist. Returns their paths, certificate first.
 pub(super) fn ensure_exists(settings: &SelfSignedCert, log: &Logger) -> Result<(String, String), TlsError> {
-    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| settings.dir.join(name));
-    if !certificate.exists() || !key.exists() {
+    let [certificate, key] = paths(settings);
+    if !is_generated(settings) {
         let now = Timestamp::now().to_zoned(TimeZone::UTC);
         let generated = issue(settings, &now)?;
         let not_after = generated.not_after.timestamp().to_string();

@@ -1,0 +1,93 @@
+//! `kontiki migrate check`: predicts whether a running etcd member can be switched to Kontiki.
+//!
+//! The server's own code makes the checks. This module only presents the results.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use server::config::Loaded;
+use server::lifecycle::{CheckResult, CheckStatus, check_migration, load_config};
+use server::telemetry::logging::{Logger, Options, redact_urls};
+
+use crate::output::{counted, print_line, printable};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kontiki migrate check --config-file /etc/etcd/etcd.yaml
+  kontiki migrate check --name m1 --data-dir /var/lib/etcd";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Check whether an etcd member can be switched to Kontiki, while etcd is still serving.
+    ///
+    /// Run the command on every node, with etcd's flags, ETCD_* variables or --config-file, and with
+    /// its proxy variables. It checks the flags, etcd's version, the WAL, the whole database, the free
+    /// space and the file system. It also contacts every member at its peer URL, and warns about HTTP
+    /// proxies. It changes nothing and takes no lock. The exit status is 0 only if no check fails.
+    #[command(verbatim_doc_comment, after_help = EXAMPLES)]
+    Check(CheckArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckArgs {
+    /// The flags with which etcd is running
+    #[arg(value_name = "ETCD FLAGS", allow_hyphen_values = true, trailing_var_arg = true)]
+    flags: Vec<OsString>,
+}
+
+/// The logger for the warnings of the server's code could not be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct LogError(String);
+
+pub(crate) fn run(Command::Check(args): Command) -> Result<ExitCode, LogError> {
+    let mut statuses = Vec::new();
+    // The exit status is the result, whether or not anything reads the text.
+    let mut report = |result: CheckResult| {
+        let _ = print_line(line(&result));
+        statuses.push(result.status);
+    };
+    match load_config([vec!["kontiki".into()], args.flags].concat()) {
+        Loaded::Serve(config) => {
+            let log = Logger::open(&Options::for_terminal()).map_err(LogError)?;
+            check_migration(&config, &log, &mut report);
+            log.flush();
+        }
+        Loaded::Failed(failure, _) => report(CheckResult::failed("Flags", failure.error())),
+        Loaded::EarlyExit(exit) if exit.code == 0 => return Ok(exit.print()),
+        // The first line names the flag that was rejected, and the usage follows.
+        Loaded::EarlyExit(exit) => {
+            report(CheckResult::failed("Flags", exit.stderr.lines().next().unwrap_or_default()))
+        }
+        Loaded::Help => {
+            let _ = print_line(server::config::flags::help_text());
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+    let _ = print_line(format_args!("\n{}", verdict(&statuses)));
+    Ok(if statuses.contains(&CheckStatus::Failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+fn line(result: &CheckResult) -> String {
+    let status = match result.status {
+        CheckStatus::Passed => "ok",
+        CheckStatus::Warning => "WARNING",
+        CheckStatus::Failed => "FAILED",
+    };
+    format!("{status:<9}{:<16}{}", result.subject, printable(redact_urls(&result.detail).as_bytes()))
+}
+
+fn verdict(statuses: &[CheckStatus]) -> String {
+    let count = |status| statuses.iter().filter(|found| **found == status).count() as u64;
+    match (count(CheckStatus::Failed), count(CheckStatus::Warning)) {
+        (0, 0) => "This member can be switched to Kontiki.".to_owned(),
+        (0, warnings) => {
+            format!(
+                "This member can be switched to Kontiki, but read the {} first.",
+                counted(warnings, "warning")
+            )
+        }
+        (failures, _) => format!("Do not switch this cluster yet: {} failed.", counted(failures, "check")),
+    }
+}

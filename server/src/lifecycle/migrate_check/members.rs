@@ -1,0 +1,146 @@
+//! Contacts every member at its peer URL, with Kontiki's own TLS client and this member's certificates.
+//!
+//! During the trial with one switched member, no two Kontiki members connect to each other. A certificate or
+//! an address that only etcd can use would therefore be found only when the majority has been switched.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use client::{Endpoint, HttpResponse};
+use engine::types::Member;
+use net::gocompat::url::Url;
+use net::http::peer::SERVER;
+use serde::Deserialize;
+
+use super::report::{CheckResult, ReportCheck};
+use crate::config::Config;
+use crate::datadir::import::ImportPreview;
+use crate::lifecycle::startup::load_tls;
+use crate::telemetry::logging::Logger;
+use crate::tls::{self, TlsConfigs};
+
+const SUBJECT: &str = "Member";
+
+/// The time that a member has for each step of a request.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The releases of etcd whose data can be imported.
+const SUPPORTED_RELEASES: [&str; 3] = ["3.5.", "3.6.", "3.7."];
+
+/// The reason why a member cannot take part in the switch.
+#[derive(Debug, thiserror::Error)]
+enum MemberError {
+    #[error("has no peer URL")]
+    NoUrl,
+    #[error("has an invalid peer URL: {0}")]
+    InvalidUrl(String),
+    #[error("cannot be reached at {0}: {1}")]
+    Request(Url, Box<client::Error>),
+    #[error("is not the server at {0}, whose response is not from this cluster")]
+    OtherServer(Url),
+    #[error("runs etcd {0}, but only 3.5 to 3.7 are supported")]
+    Version(String),
+}
+
+impl MemberError {
+    /// Returns whether no connection was made. A failed TLS handshake does not count.
+    fn is_unreachable(&self) -> bool {
+        let MemberError::Request(_, error) = self else { return false };
+        match error.as_ref() {
+            client::Error::Connect(error) => error.kind() != ErrorKind::InvalidData,
+            error => matches!(error, client::Error::Timeout(_)),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct VersionJson {
+    etcdserver: String,
+}
+
+/// Reports on each member of the cluster. Returns the responses to `/members` that arrived, with their URLs.
+pub(super) fn check(
+    config: &Config,
+    preview: &ImportPreview,
+    log: &Logger,
+    report: ReportCheck<'_>,
+) -> Vec<(Url, HttpResponse)> {
+    // Loading automatic TLS would generate a missing certificate. `dry_run` reports any other error.
+    let can_load = config.peer_tls.self_signed.as_ref().is_none_or(tls::is_generated);
+    let tls = can_load.then(|| load_tls(config, &config.peer_tls, "read the TLS files", log).ok()?).flatten();
+    let mut client = MemberClient {
+        tls: tls.map(|(_, configs)| configs),
+        cluster_id: preview.cluster_id(),
+        responses: Vec::new(),
+    };
+    for member in preview.members() {
+        let is_local = member.id == preview.member_id();
+        let name =
+            format!("{:x} ({})", member.id, if member.name.is_empty() { "unstarted" } else { &member.name });
+        report(match client.find_server(member) {
+            Ok(server) => CheckResult::passed(SUBJECT, format!("{name} runs {server}")),
+            // The local etcd may have been stopped already, and a learner is not needed for a quorum.
+            Err(error) if error.is_unreachable() && (is_local || member.is_learner) => {
+                CheckResult::warning(SUBJECT, format!("{name} {error}"))
+            }
+            Err(error) => CheckResult::failed(SUBJECT, format!("{name} {error}")),
+        });
+    }
+    match preview.members().find(|member| member.id == preview.member_id()) {
+        None => report(CheckResult::failed(
+            SUBJECT,
+            "this member is not in its own member list; it has been removed, or has not caught up yet",
+        )),
+        Some(local) if !local.name.is_empty() && local.name != config.name => report(CheckResult::warning(
+            SUBJECT,
+            format!(
+                "this member is called {}, but --name is {}; are these etcd's flags?",
+                local.name, config.name
+            ),
+        )),
+        Some(_) => {}
+    }
+    client.responses
+}
+
+struct MemberClient {
+    tls: Option<TlsConfigs>,
+    cluster_id: u64,
+    responses: Vec<(Url, HttpResponse)>,
+}
+
+impl MemberClient {
+    /// Describes the server at the first peer URL of `member` that works.
+    fn find_server(&mut self, member: &Member) -> Result<String, MemberError> {
+        let mut outcome = Err(MemberError::NoUrl);
+        for url in &member.peer_urls {
+            outcome =
+                outcome.or_else(|_| self.describe_server(&Url::parse(url).map_err(MemberError::InvalidUrl)?));
+        }
+        outcome
+    }
+
+    fn describe_server(&mut self, url: &Url) -> Result<String, MemberError> {
+        let response = self.get(url, "/members")?;
+        let cluster_id = response.header("x-etcd-cluster-id").and_then(|id| u64::from_str_radix(id, 16).ok());
+        let is_kontiki = response.header("server").is_some_and(|server| server.starts_with(SERVER));
+        self.responses.push((url.clone(), response));
+        if cluster_id != Some(self.cluster_id) {
+            return Err(MemberError::OtherServer(url.clone()));
+        } else if is_kontiki {
+            return Ok(format!("Kontiki at {url}"));
+        }
+        let version = serde_json::from_slice::<VersionJson>(&self.get(url, "/version")?.body);
+        let version = version.map_err(|_| MemberError::OtherServer(url.clone()))?.etcdserver;
+        if !SUPPORTED_RELEASES.iter().any(|release| version.starts_with(release)) {
+            return Err(MemberError::Version(version));
+        }
+        Ok(format!("etcd {version} at {url}"))
+    }
+
+    fn get(&self, url: &Url, path: &str) -> Result<HttpResponse, MemberError> {
+        let tls = self.tls.as_ref().map(|configs| &configs.client);
+        client::block_on(client::http_get(&Endpoint::from(url), tls, path, TIMEOUT))
+            .map_err(|error| MemberError::Request(url.clone(), Box::new(error)))
+    }
+}

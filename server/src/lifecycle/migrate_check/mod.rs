@@ -1,0 +1,218 @@
+//! Predicts whether a member can be switched from etcd, while etcd is still serving. `kontiki migrate check`
+//! prints the results.
+//!
+//! Once a majority has been switched, the way back needs a snapshot. These checks find what would otherwise
+//! fail only then. They change nothing. The configuration is checked by `dry_run`, and the data by the code
+//! of the import. `members` contacts the peer URLs, and `proxy` looks for an HTTP proxy in front of them.
+
+mod members;
+mod proxy;
+mod report;
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use tuning::probe::{limits, ring};
+use tuning::profile::IoBackendKind;
+
+pub use self::report::{CheckResult, CheckStatus, ReportCheck};
+use super::dry_run::dry_run;
+use super::error::RunError;
+use super::settings::apply_limits;
+use crate::config::Config;
+use crate::datadir::import::{ExchangeSupport, ImportError, ImportPreview, check_exchange};
+use crate::datadir::{self, DataDirError, DirState, member_dir};
+use crate::telemetry::logging::Logger;
+
+/// The programs that read or delete etcd's own files, by the end of the data directory that they give etcd.
+const MANAGERS: [(&str, &str); 4] = [
+    ("data/new.etcd", "Gardener's etcdbrctl"),
+    ("k3s/server/db/etcd", "k3s"),
+    ("rke2/server/db/etcd", "RKE2"),
+    ("k0s/etcd", "k0s"),
+];
+
+/// Checks whether the etcd member that runs with `config` can be switched to Kontiki, and passes each result
+/// to `report`. A check is left out if one that it depends on has failed. The warnings that a start would log
+/// are written to `log`.
+///
+/// The call blocks while it reads the whole database, and while it waits for the members to respond.
+pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
+    let directory = check_directory(config);
+    let is_etcd = directory.status != CheckStatus::Failed;
+    report(directory);
+    if !is_etcd {
+        return;
+    }
+    report(check_flags(config, log));
+    report(check_owner(&config.data_dir));
+    report(check_file_system(&config.data_dir));
+    if let Some(manager) = manager_of(&config.data_dir) {
+        let detail = format!(
+            "{manager} uses a data directory of this name. It reads etcd's own files, and can delete or \
+             replace Kontiki's; do not switch a member that it manages"
+        );
+        report(CheckResult::failed("Manager", detail));
+    }
+    let preview = check_data(config, report);
+    let responses = preview.as_ref().map(|preview| members::check(config, preview, log, report));
+    let members = preview.iter().flat_map(ImportPreview::members);
+    let environment = proxy::ProxyEnvironment::read(|name| std::env::var(name).ok());
+    proxy::check(config, members, &responses.unwrap_or_default(), &environment, report);
+}
+
+fn check_directory(config: &Config) -> CheckResult {
+    const SUBJECT: &str = "Data directory";
+    let dir = config.data_dir.display();
+    let problem = match datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map(|found| found.state)
+    {
+        Ok(DirState::Etcd) if datadir::import::is_owned_by_etcd(&config.data_dir) => {
+            return CheckResult::passed(SUBJECT, format!("{dir} holds an etcd member"));
+        }
+        Ok(DirState::Etcd) => format!("the import of {dir} was interrupted; start Kontiki to complete it"),
+        Ok(DirState::Initialized(_)) => format!("{dir} already holds a Kontiki member"),
+        Ok(DirState::Fresh | DirState::Unfinished) => {
+            match datadir::check_no_member_below(&config.data_dir) {
+                Err(DataDirError::MemberBelow(_, below)) => {
+                    format!("{dir} holds no member, but {} does; set --data-dir to that", below.display())
+                }
+                _ => format!("{dir} holds no member; give this command etcd's flags and ETCD_* variables"),
+            }
+        }
+        Err(error) => error.to_string(),
+    };
+    CheckResult::failed(SUBJECT, problem)
+}
+
+fn check_flags(config: &Config, log: &Logger) -> CheckResult {
+    const SUBJECT: &str = "Flags";
+    if let Err(failure) = dry_run(config, log) {
+        return CheckResult::failed(SUBJECT, failure.error());
+    }
+    if config.force_new_cluster {
+        return CheckResult::failed(
+            SUBJECT,
+            "--force-new-cluster would remove the other members and close the rollback at once; remove it",
+        );
+    }
+    if config.io_backend == Some(IoBackendKind::IoUring)
+        && let Err(error) = ring::allowed().and_then(|()| limits::check_memlock(limits::memlock_bytes()))
+    {
+        return CheckResult::failed(SUBJECT, RunError::UringUnavailable(error.0));
+    }
+    CheckResult::passed(SUBJECT, "Kontiki accepts the flags and the files that they name")
+}
+
+/// The other checks use the permissions of this process, so they hold only for a server of the same user.
+fn check_owner(data_dir: &Path) -> CheckResult {
+    const SUBJECT: &str = "Owner";
+    let (member, user) = (member_dir(data_dir), rustix::process::geteuid().as_raw());
+    match member.metadata().map(|metadata| metadata.uid()) {
+        Ok(owner) if owner == user => {
+            CheckResult::passed(SUBJECT, format!("the data belongs to the current user, {user}"))
+        }
+        Ok(owner) => CheckResult::warning(
+            SUBJECT,
+            format!(
+                "the data belongs to user {owner}, but user {user} runs this check; make sure that Kontiki's \
+                 user can write to the data and read the TLS files"
+            ),
+        ),
+        Err(error) => CheckResult::failed(SUBJECT, DataDirError::Io(member, "find the owner of", error)),
+    }
+}
+
+fn check_file_system(data_dir: &Path) -> CheckResult {
+    const SUBJECT: &str = "File system";
+    match check_exchange(data_dir) {
+        Ok(ExchangeSupport::Known(name)) => {
+            CheckResult::passed(SUBJECT, format!("{name} supports RENAME_EXCHANGE"))
+        }
+        Ok(ExchangeSupport::Unknown(name)) => CheckResult::warning(
+            SUBJECT,
+            format!(
+                "the import needs RENAME_EXCHANGE, and whether this file system ({name}) has it cannot be \
+                 told without writing; use a member with the same storage for the trial"
+            ),
+        ),
+        Err(error) => CheckResult::failed(SUBJECT, error),
+    }
+}
+
+/// Returns the program whose conventions the path of `data_dir` follows, if it is unsafe with Kontiki.
+fn manager_of(data_dir: &Path) -> Option<&'static str> {
+    MANAGERS.iter().find(|(path, _)| data_dir.ends_with(path)).map(|(_, name)| *name)
+}
+
+/// Makes the checks of the import. Returns the member if its WAL and its membership could be read.
+fn check_data(config: &Config, report: ReportCheck<'_>) -> Option<ImportPreview> {
+    let preview = match ImportPreview::read(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config))
+    {
+        Ok(preview) => preview,
+        Err(error) => {
+            let is_version = matches!(error, ImportError::Version(..) | ImportError::Downgrade(_));
+            report(CheckResult::failed(if is_version { "etcd version" } else { "Raft state" }, error));
+            return None;
+        }
+    };
+    let version =
+        Some(preview.cluster_version()).filter(|version| !version.is_empty()).unwrap_or("not recorded");
+    report(CheckResult::passed(
+        "etcd version",
+        format!("the cluster version is {version}, and no downgrade is enabled"),
+    ));
+    let (member, cluster) = (preview.member_id(), preview.cluster_id());
+    report(CheckResult::passed(
+        "Raft state",
+        format!("the import accepts member {member:x} of cluster {cluster:x}"),
+    ));
+    preview.warnings().iter().for_each(|warning| report(CheckResult::warning("Raft state", warning)));
+    check_database(config, &preview, report);
+    Some(preview)
+}
+
+fn check_database(config: &Config, preview: &ImportPreview, report: ReportCheck<'_>) {
+    const SUBJECT: &str = "Database";
+    let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
+    let summary = match preview.check_database() {
+        Ok(summary) => summary,
+        Err(error) => return report(CheckResult::failed(SUBJECT, error)),
+    };
+    let size = mebibytes(summary.size_bytes);
+    report(CheckResult::passed(SUBJECT, format!("the import accepts its contents of {size} MiB")));
+    summary.warnings.iter().for_each(|warning| report(CheckResult::warning(SUBJECT, warning)));
+    if summary.has_alarm {
+        let detail = "an alarm is active, and stays so after the switch; see `etcdctl alarm list`";
+        report(CheckResult::warning(SUBJECT, detail));
+    }
+    if config.quota_backend_bytes.is_some_and(|quota| summary.size_bytes > quota) {
+        let detail = "it is larger than --quota-backend-bytes, so Kontiki may reject writes";
+        report(CheckResult::warning(SUBJECT, detail));
+    }
+    report(match preview.check_space(summary.size_bytes) {
+        Ok(needed) => CheckResult::passed(
+            "Free space",
+            format!("the import needs about {} MiB, which are free", mebibytes(needed)),
+        ),
+        Err(error) => CheckResult::failed("Free space", error),
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manager_is_recognized_by_its_default_directory() {
+        for (dir, manager) in [
+            ("/var/etcd/data/new.etcd", Some("Gardener's etcdbrctl")),
+            ("/var/lib/rancher/rke2/server/db/etcd/", Some("RKE2")),
+            ("/var/lib/k0s/etcd", Some("k0s")),
+            ("/var/lib/etcd", None),
+            ("/bitnami/etcd/data", None),
+            ("new.etcd", None),
+        ] {
+            assert_eq!(manager_of(Path::new(dir)), manager, "{dir}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Runs `kontiki migrate check` beside real etcd members that are serving.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use anyhow::Result;
+use kontiki_tests::harness::model::verify_inserted;
+use kontiki_tests::harness::server::{Binary, Server, Site};
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
+use kontiki_tests::harness::workload::{ClientOptions, RetryPolicy, Session, Workload};
+
+use super::{FLAGS, as_strs, etcd_tool, run_tool, state};
+use crate::subject;
+
+/// The exit status and the output of one run of the command.
+struct Outcome {
+    code: Option<i32>,
+    lines: Vec<String>,
+}
+
+impl Outcome {
+    fn has_line(&self, status: &str, text: &str) -> bool {
+        self.lines.iter().any(|line| line.starts_with(status) && line.contains(text))
+    }
+
+    /// Checks the exit status, and that a line starts with `status` and contains `text`.
+    #[track_caller]
+    fn assert(&self, code: i32, status: &str, text: &str) {
+        let is_expected = self.code == Some(code) && self.has_line(status, text);
+        assert!(
+            is_expected,
+            "expected {code}, {status} and {text:?}, got {:?}: {:#?}",
+            self.code, self.lines
+        );
+    }
+}
+
+/// Runs the command with the flags of the member at `site`, followed by `flags`.
+fn check(site: &Site, flags: &[&str], env: &[(&str, &str)]) -> Result<Outcome> {
+    let own = site.flags();
+    let args = [&["migrate", "check"][..], &as_strs(&own), &FLAGS, flags].concat();
+    let exit = subject::kontiki()?.run_with_env(&args, env, HANG_TIMEOUT)?;
+    Ok(Outcome { code: exit.status.code(), lines: exit.output })
+}
+
+fn names(dir: &Path) -> Result<Vec<String>> {
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let mut names = names.collect::<Result<Vec<_>>>()?;
+    names.sort();
+    Ok(names)
+}
+
+/// Waits until etcd has written its membership to its database, which it does in batches.
+fn wait_until_accepted(site: &Site) {
+    let is_accepted = || check(site, &[], &[]).is_ok_and(|outcome| outcome.code == Some(0));
+    assert!(
+        wait_until(HANG_TIMEOUT, is_accepted).is_some(),
+        "{:#?}",
+        check(site, &[], &[]).map(|last| last.lines)
+    );
+}
+
+test_each_release!(member_under_load_passes_and_is_then_imported);
+
+/// The load includes compactions, and etcd writes and deletes `.snap` files meanwhile.
+fn member_under_load_passes_and_is_then_imported(etcd: &Binary) -> Result<()> {
+    let server = Server::start(etcd, &[&FLAGS[..], &["--snapshot-count=50"]].concat())?;
+    wait_until_accepted(server.site());
+    let clients = [ClientOptions { policy: RetryPolicy::Sticky, user: None }; 2];
+    let workload = Workload::start(&[server.client()], state::MIX, clients, subject::seed()?);
+    for _ in 0..3 {
+        workload.wait_for_more_writes(50)?;
+        let outcome = check(server.site(), &[], &[])?;
+        outcome.assert(0, "This member can be switched", "");
+        outcome.assert(0, "ok", "the import accepts its contents");
+        outcome.assert(0, "ok", "(m0) runs etcd 3.");
+    }
+    workload.wait_for_more_writes(50)?;
+    let calls = workload.stop()?.calls;
+    assert_eq!(names(&server.site().member_dir())?, ["snap", "wal"]);
+
+    let binary = subject::kontiki()?;
+    let server = Server::start_at(&binary, server.kill()?, &FLAGS).map_err(|(error, _)| error)?;
+    verify_inserted(&mut state::connect(server.client())?, &calls)?;
+    check(server.site(), &[], &[])?.assert(1, "FAILED", "already holds a Kontiki member");
+    Ok(())
+}
+
+#[test]
+fn flags_that_would_fail_or_lose_the_data_are_reported() -> Result<()> {
+    let server = Server::start(&Binary::etcd()?, &FLAGS)?;
+    let site = server.site();
+    let above = format!("--data-dir={}", site.data_dir().parent().expect("the path is absolute").display());
+    let wal_dir = format!("--wal-dir={}", site.data_dir().with_file_name("no-wal").display());
+    for (flag, text) in [
+        ("--enable-v2", "enable-v2"),
+        ("--election-timeout=30", "--election-timeout"),
+        ("--force-new-cluster", "would remove the other members"),
+        (&above, "/data does; set --data-dir to that"),
+        (&wal_dir, "its WAL was not found"),
+    ] {
+        let outcome = check(site, &[flag], &[])?;
+        outcome.assert(1, "FAILED", text);
+        outcome.assert(1, "Do not switch", "");
+    }
+    Ok(())
+}
+
+#[test]
+fn proxy_in_front_of_a_peer_url_causes_a_warning() -> Result<()> {
+    let server = Server::start(&Binary::etcd()?, &FLAGS)?;
+    wait_until_accepted(server.site());
+    // The command connects only to the URLs in the member list, so nothing is sent to this address.
+    let advertised =
+        format!("--initial-advertise-peer-urls=http://192.0.2.1:{}", server.site().peer().port());
+    for (exceptions, status, text) in [
+        ("example.com", "WARNING", "HTTP_PROXY makes etcd reach http://192.0.2.1"),
+        ("192.0.2.0/24", "ok", "HTTP proxy"),
+    ] {
+        let env = [("HTTP_PROXY", "http://127.0.0.1:1"), ("NO_PROXY", exceptions)];
+        check(server.site(), &[&advertised], &env)?.assert(0, status, text);
+    }
+    let forwarded = check(server.site(), &["--initial-advertise-peer-urls=http://127.0.0.1:1"], &[])?;
+    forwarded.assert(0, "WARNING", "must pass TCP connections unchanged");
+    Ok(())
+}
+
+#[test]
+fn voter_that_does_not_respond_fails_the_check() -> Result<()> {
+    let etcd = Binary::etcd()?;
+    let server = Server::start(&etcd, &FLAGS)?;
+    let args = [
+        &format!("--endpoints={}", server.client()),
+        "member",
+        "add",
+        "m1",
+        "--peer-urls=http://127.0.0.1:1",
+    ];
+    run_tool(&etcd_tool(&etcd, "etcdctl")?, &args.map(String::from), 0)?;
+    let has_failed = || {
+        check(server.site(), &[], &[]).is_ok_and(|outcome| {
+            outcome.code == Some(1) && outcome.has_line("FAILED", "cannot be reached at http://127.0.0.1:1")
+        })
+    };
+    assert!(wait_until(HANG_TIMEOUT, has_failed).is_some(), "{:#?}", check(server.site(), &[], &[])?.lines);
+    Ok(())
+}
+
+/// etcd reads its WAL only when it starts, so it keeps serving.
+#[test]
+fn damage_in_the_wal_of_a_serving_member_fails_the_check() -> Result<()> {
+    let server = Server::start(&Binary::etcd()?, &FLAGS)?;
+    let mut client = state::connect(server.client())?;
+    Session::new(state::MIX, 1).run(&mut client, 20)?;
+    // The byte belongs to the member ID in the second record.
+    let segment = server.site().member_dir().join("wal/0000000000000000-0000000000000000.wal");
+    let (file, mut byte) = (File::options().read(true).write(true).open(segment)?, [0]);
+    file.read_exact_at(&mut byte, 38)?;
+    file.write_all_at(&[byte[0] ^ 1], 38)?;
+    check(server.site(), &[], &[])?.assert(1, "FAILED", "has a wrong checksum");
+    state::insert(&mut client, 2).map(drop)
+}
