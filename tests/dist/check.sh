@@ -78,6 +78,30 @@ run_image() { # ROOT
   grep -q 'BEGIN CERTIFICATE' "$1/etc/ssl/certs/ca-certificates.crt" || fail "the image has no CA certificates"
 }
 
+# Runs the command that precedes each start of the installed service, with the given variables.
+precheck() { # VARIABLE=VALUE...
+  local command
+  command=$(sed -n 's/^ExecStartPre=+//p' host/usr/lib/systemd/system/kontiki.service)
+  chroot host env ETCD_DATA_DIR=/var/lib/kontiki/empty "$@" "${command:?the unit has no ExecStartPre}"
+}
+
+refuse_beside_etcd() {
+  local dir
+  # These are in the overlay, so the host keeps its own.
+  rm -rf host/var/lib/etcd host/etc/default/etcd
+  precheck || fail "the service does not start on a host without etcd"
+  echo 'ETCD_DATA_DIR="/srv/etcd"' >host/etc/default/etcd
+  for dir in /var/lib/etcd/default /srv/etcd; do
+    install -D /dev/null "host$dir/member/snap/db"
+    ! precheck 2>refusal || fail "the service starts with an empty store beside $dir"
+    grep -q "mv -T $dir /var/lib/kontiki/empty" refusal || fail "the service does not explain how to take over $dir"
+  done
+  precheck ETCD_DATA_DIR=/var/lib/kontiki/data || fail "the service does not restart beside etcd's data"
+  precheck ETCD_DATA_DIR=/srv/etcd >/dev/null || fail "the service does not start on etcd's data"
+  precheck KONTIKI_IGNORE_ETCD_DATA=true || fail "the service cannot be told to ignore etcd's data"
+  echo "ok: the $arch package does not start with an empty store beside etcd's data"
+}
+
 install_and_purge() { # PACKAGE
   mkdir overlay host
   mount -t tmpfs tmpfs overlay
@@ -97,6 +121,7 @@ install_and_purge() { # PACKAGE
     install -d -m 0700 -o kontiki -g kontiki /var/lib/kontiki' >/dev/null || fail "the installation failed"
   server=(chroot --userspec kontiki:kontiki host /usr/bin/kontiki --data-dir /var/lib/kontiki/data)
   put_restart_get "the installed $arch package"
+  refuse_beside_etcd
   chroot host dpkg --purge kontiki >/dev/null
   [ ! -e host/usr/bin/kontiki ] && [ ! -e host/etc/default/kontiki ] || fail "the purge left the package's files"
   [ -d host/var/lib/kontiki/data/member ] || fail "the purge deleted the data"

@@ -54,20 +54,26 @@ start_node cp2
 require "tarball: the commands of the guide install it" install_tarball cp2
 check_service cp2 tarball
 
+# Prints the commands that the service has logged when it refused to start.
+advice() { on "$1" journalctl --unit kontiki --output cat | sed -n '/^ *systemctl stop kontiki/,/systemctl enable/p'; }
+has_advice() { [[ $(advice "$1") == *"systemctl enable"* ]]; }
+
 start_node cp3
+echo ETCD_NAME=old-name | write_file cp3 /etc/default/etcd
 on cp3 systemctl start etcd
 etcdctl cp3 put b 2
-on cp3 systemctl disable --now etcd
 install_package cp3
-# Debian's etcd keeps its data in a directory that Kontiki's unit neither uses nor may write by default.
-write_file cp3 /etc/systemd/system/kontiki.service.d/data.conf <<END
-[Service]
-ReadWritePaths=/var/lib/etcd
-END
-shell_on cp3 '
-  echo ETCD_DATA_DIR=/var/lib/etcd/default >>/etc/default/kontiki
-  chown -R kontiki: /var/lib/etcd
-  systemctl daemon-reload
-  systemctl start --no-block kontiki'
+check "switch: the running etcd passes the check" eventually shell_on cp3 \
+  'runuser -u etcd -- env ETCD_NAME=old-name ETCD_DATA_DIR=/var/lib/etcd/default kontiki migrate check'
+on cp3 systemctl stop etcd
+on cp3 systemctl start --no-block kontiki
+require "switch: the service refuses to start beside etcd's data" eventually has_advice cp3
+check "switch: it has not founded a cluster" on cp3 test ! -e /var/lib/kontiki/data
+# systemd repeats the start, so the journal has the commands several times.
+commands=$(advice cp3)
+require "switch: the commands in its message succeed" shell_on cp3 "$(sed '/systemctl enable/q' <<<"$commands")"
 check "switch: etcd has stopped" has_no_process cp3 etcd
 check "switch: Kontiki serves the key that etcd.service stored" eventually has_value cp3 b 2
+check "switch: Kontiki has etcd's settings" on cp3 grep -qx ETCD_NAME=old-name /etc/default/kontiki
+check "switch: purging etcd's package keeps the data" shell_on cp3 \
+  'dpkg --purge etcd-server && test -e /var/lib/kontiki/data/member/identity'

@@ -1,7 +1,9 @@
 //! Builds a Debian package, as `deb(5)` describes it, from a program and the files in `tuning/host`.
 //!
-//! The package shares no path, user or service name with Debian's etcd packages, so that both can be installed
-//! during a migration. In particular, it does not provide a command named `etcd`.
+//! The package shares no path, user or service name with Debian's etcd packages, so that both can be
+//! installed during a migration. In particular, it does not provide a command named `etcd`. Its service
+//! refuses to start with an empty data directory while the host has etcd's data, and explains how to take
+//! that data over.
 
 use std::io::{self, Write};
 
@@ -11,6 +13,9 @@ use super::{Commit, Error, NamedFile, read};
 
 /// The path of the configuration file, which dpkg keeps when the package is upgraded.
 const CONFIG_PATH: &str = "etc/default/kontiki";
+
+/// The path of the script that looks for etcd's data before each start of the service.
+const ETCD_CHECK_PATH: &str = "usr/libexec/kontiki/check-etcd-data";
 
 /// dpkg requires an address. The project has no mailing list, so this one is in a reserved domain.
 const MAINTAINER: &str = "The Kontiki maintainers <maintainers@kontiki.invalid>";
@@ -44,7 +49,13 @@ fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error
     tree.add_executable("usr/bin/kontiki", program.binary.clone());
     tree.add_file(CONFIG_PATH, read("tuning/host/kontiki.env")?);
     let unit = String::from_utf8_lossy(&read("tuning/host/kontiki.service")?).into_owned();
-    tree.add_file("usr/lib/systemd/system/kontiki.service", unit.replace("/usr/local/bin/", "/usr/bin/"));
+    // The prefix `+` runs the script as root and without the unit's restrictions.
+    let commands = format!("ExecStartPre=+/{ETCD_CHECK_PATH}\nExecStart=/usr/bin/");
+    tree.add_file(
+        "usr/lib/systemd/system/kontiki.service",
+        unit.replace("ExecStart=/usr/local/bin/", &commands),
+    );
+    tree.add_executable(ETCD_CHECK_PATH, read("tuning/host/debian/check-etcd-data")?);
     for (page, text) in &program.manual {
         tree.add_file(format!("usr/share/man/man1/{page}.gz"), gzip(text)?);
     }
